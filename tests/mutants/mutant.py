@@ -38,9 +38,9 @@ class Mutant(NamedTuple):
         body = "".join(lines[first:last])
         found = body.count(self.old)
         if found != 1:
-            raise ValueError(f"{self.name}: its text stands {found} times in {self.place}")
+            raise ValueError(f"{self.name}: its text occurs {found} times in {self.place}")
         mutated = "".join([*lines[:first], body.replace(self.old, self.new), *lines[last:]])
-        if _dumped(body.replace(self.old, self.new)) == _dumped(body):
+        if _normalized(body.replace(self.old, self.new)) == _normalized(body):
             raise ValueError(f"{self.name}: it changes nothing")
         return mutated
 
@@ -69,7 +69,7 @@ def function_in(module: ast.Module, function: str) -> ast.FunctionDef | ast.Asyn
     return node
 
 
-def _dumped(function: str) -> str:
+def _normalized(function: str) -> str:
     indented = function[0].isspace()
     return ast.dump(ast.parse(f"if 1:\n{function}" if indented else function))
 

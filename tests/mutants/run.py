@@ -43,7 +43,7 @@ class Run(NamedTuple):
     """The exit code of pytest, or None after a timeout."""
     failed: frozenset[str]
     """Test functions that failed."""
-    said: str
+    output: str
     stale_names: Sequence[str] = ()
     """Errors that show a broken patch."""
 
@@ -61,17 +61,17 @@ class Outcome(NamedTuple):
 class Copy:
     """A copy of the tree, from which `timeball` is imported instead of the checkout."""
 
-    def __init__(self, folder: Path) -> None:
-        self.root = folder / "tree"
+    def __init__(self, directory: Path) -> None:
+        self.root = directory / "tree"
         unwanted = shutil.ignore_patterns("__pycache__", "*.so", ".*")
         for name in (*LAYERS, "tests"):
             shutil.copytree(ROOT / name, self.root / name, ignore=unwanted)
         shutil.copy(ROOT / "pyproject.toml", self.root)
-        packages = folder / "packages" / "timeball"
+        packages = directory / "packages" / "timeball"
         packages.mkdir(parents=True)
         for layer in LAYERS:
             (packages / layer).symlink_to(self.root / layer)
-        self._stale_names = folder / "stale-names"
+        self._stale_names = directory / "stale-names"
         self._environment = {
             **os.environ,
             broken_patch.REPORT_FILE: str(self._stale_names),
@@ -86,12 +86,12 @@ class Copy:
         self._check_imports()
 
     def _check_imports(self) -> None:
-        told = subprocess.run(
+        imported = subprocess.run(
             [sys.executable, "-c", "import timeball.cluster as c; print(c.__file__)"],
             env=self._environment, capture_output=True, text=True, check=True,
         ).stdout  # fmt: skip
-        if Path(told.strip()).resolve() != (self.root / "cluster/__init__.py").resolve():
-            raise RuntimeError(f"not the copy is imported, but {told}")
+        if Path(imported.strip()).resolve() != (self.root / "cluster/__init__.py").resolve():
+            raise RuntimeError(f"imported {imported} instead of the copy")
 
     def test(self, node_ids: Sequence[str], limit_s: float) -> Run:
         """Run tests in this copy."""
@@ -107,13 +107,13 @@ class Copy:
             cpu_s = int(2 * limit_s) + 1  # ends an endless loop even if this runner is killed
             resource.prlimit(process.pid, resource.RLIMIT_CPU, (cpu_s, cpu_s))
             try:
-                said, _ = process.communicate(timeout=limit_s)
+                output, _ = process.communicate(timeout=limit_s)
             except subprocess.TimeoutExpired:
                 os.killpg(process.pid, signal.SIGKILL)
-                said, _ = process.communicate()
-                return Run(None, frozenset(), said, self._stale_names_in(said))
-        failed = re.findall(r"^FAILED [\w/.]+::(\w+)", said, re.MULTILINE)
-        return Run(process.returncode, frozenset(failed), said, self._stale_names_in(said))
+                output, _ = process.communicate()
+                return Run(None, frozenset(), output, self._stale_names_in(output))
+        failed = re.findall(r"^FAILED [\w/.]+::(\w+)", output, re.MULTILINE)
+        return Run(process.returncode, frozenset(failed), output, self._stale_names_in(output))
 
     def _stale_names_in(self, output: str) -> list[str]:
         failures = rf"^(?:(?:FAILED|ERROR) .*? - |E +)((?:{broken_patch.NAMES}):.*)"
@@ -156,7 +156,7 @@ def verdict(mutant: Mutant, run: Run) -> tuple[bool, str]:
         return mutant.hangs, "did not end in time"
     passed = [test for test in mutant.tests if test not in run.failed]
     if run.code not in (0, 1):
-        last = run.said.strip().rpartition("\n")[2]
+        last = run.output.strip().rpartition("\n")[2]
         return False, f"the run broke with code {run.code}: {last}"
     if passed:
         return False, f"passed without the rule: {', '.join(passed)}"
@@ -181,7 +181,7 @@ def judge_all(
     node_ids = sorted({test for mutant in mutants for test in mutant.node_ids(ROOT)})
     run = copies[0].test(node_ids, limit_s * 10)
     if run.code != 0:
-        raise RuntimeError(f"the tests must pass before a rule is removed:\n{run.said}")
+        raise RuntimeError(f"the tests must pass before a rule is removed:\n{run.output}")
     # Parse here, not in the pool: in Python 3.11 `ast.parse` shares its depth counter between
     # threads, and raises SystemError when two of them run it at once.
     modules = [copies[0].mutated(mutant) for mutant in mutants]
@@ -196,7 +196,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "--only", nargs="*", default=[""], help="mutants whose name or place holds one of these"
+        "--only", nargs="*", default=[""], help="mutants whose name or place contains one of these"
     )
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="runs at once")
     parser.add_argument("--limit-s", type=float, default=120.0, help="of one run, in seconds")
@@ -205,11 +205,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         one for one in MUTANTS if any(word in f"{one.name} {one.place}" for word in chosen.only)
     ]
     if not mutants:
-        parser.error(f"no mutant holds any of {chosen.only}")
+        parser.error(f"no mutant matches any of {chosen.only}")
     survived = 0
-    with tempfile.TemporaryDirectory(prefix="timeball-mutants-") as folder:
+    with tempfile.TemporaryDirectory(prefix="timeball-mutants-") as directory:
         try:
-            copies = [Copy(Path(folder) / str(number)) for number in range(chosen.jobs)]
+            copies = [Copy(Path(directory) / str(number)) for number in range(chosen.jobs)]
             for one in judge_all(mutants, copies, chosen.limit_s):
                 survived += not one.caught
                 word = "caught" if one.caught else "SURVIVED"

@@ -33,7 +33,7 @@ def test_mutant_names_are_unique():
 def test_mutant_with_ambiguous_or_ineffective_patch_text_is_rejected():
     source = "def rule():\n    a = 1  # a\n    return a\n"
     for old, new in [("a", "b"), ("nothing of it", "b"), ("# a", "# b")]:
-        with pytest.raises(ValueError, match=r"text stands|changes nothing"):
+        with pytest.raises(ValueError, match=r"text occurs|changes nothing"):
             Mutant("m", "r.", "f.py::rule", old, new, []).applied_to(source)
     with pytest.raises(ValueError, match="names 0 tests"):
         Mutant("m", "r.", "f.py::rule", "a", "b", ["test_of_nothing"]).node_ids(ROOT)

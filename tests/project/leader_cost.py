@@ -151,15 +151,15 @@ def count_instructions(load: Load, executions: int) -> int:
     """Return the instruction count of a process that runs only this load."""
     command = ["valgrind", "--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"]
     program = [sys.executable, __file__, "--load", load.name, "--executions", str(executions)]
-    told = subprocess.run(
+    output = subprocess.run(
         [*command, *program],
         env={**os.environ, "PYTHONHASHSEED": "0"},
         capture_output=True,
         text=True,
         check=True,
     ).stderr
-    found = re.search(r"I\s+refs:\s+([\d,]+)", told)
-    assert found is not None, told
+    found = re.search(r"I\s+refs:\s+([\d,]+)", output)
+    assert found is not None, output
     return int(found[1].replace(",", ""))
 
 
@@ -172,10 +172,10 @@ def main() -> None:
     for load in [LOADS[asked.load]] if asked.load else LOADS.values():
         if asked.instructions:
             more = count_instructions(load, load.long) - count_instructions(load, load.short)
-            told = f"{more / (load.long - load.short):,.0f} instructions"
+            output = f"{more / (load.long - load.short):,.0f} instructions"
         else:
-            told = f"{asyncio.run(run(load, asked.executions or load.long)):.1f} µs"
-        print(f"{load.name}: {told} an execution, those of the load among them")
+            output = f"{asyncio.run(run(load, asked.executions or load.long)):.1f} µs"
+        print(f"{load.name}: {output} an execution, those of the load among them")
 
 
 if __name__ == "__main__":

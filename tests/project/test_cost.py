@@ -15,7 +15,7 @@ def test_leader_cost_script_reports_a_cost_for_each_load() -> None:
         "--executions",
         "2000",
     ]
-    told = subprocess.run(program, capture_output=True, text=True, check=True).stdout
-    found = re.findall(r"^(\w+): ([\d.]+) µs an execution", told, re.MULTILINE)
+    output = subprocess.run(program, capture_output=True, text=True, check=True).stdout
+    found = re.findall(r"^(\w+): ([\d.]+) µs an execution", output, re.MULTILINE)
     assert [load for load, _ in found] == ["batched", "steady", "single"]
     assert all(float(cost) > 0 for _, cost in found)

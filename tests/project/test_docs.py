@@ -21,10 +21,10 @@ def test_protocol_reference_lists_exactly_the_served_routes() -> None:
 
 def test_protocol_reference_lists_every_problem_type_with_its_status() -> None:
     rows = re.findall(r"^\| `([a-z-]+)` \| ([0-9, ]+) \|", PROTOCOL, re.MULTILINE)
-    told = {code: {int(status) for status in statuses.split(",")} for code, statuses in rows}
+    documented = {code: {int(status) for status in statuses.split(",")} for code, statuses in rows}
     kinds = set(errors._CLASSES.values())
-    assert told.keys() == {kind.code for kind in kinds}
-    assert all(kind.status in told[kind.code] for kind in kinds)
+    assert documented.keys() == {kind.code for kind in kinds}
+    assert all(kind.status in documented[kind.code] for kind in kinds)
 
 
 def test_protocol_reference_lists_every_dead_letter_reason() -> None:
@@ -75,6 +75,8 @@ def test_every_section_link_in_the_docs_points_to_an_existing_heading() -> None:
 
 
 def test_the_list_of_decisions_is_complete() -> None:
-    folder = DOCS / "decisions"
-    listed = set(re.findall(r"\((\d{4}-[\w-]+\.md)\)", (folder / "README.md").read_text("utf-8")))
-    assert listed == {page.name for page in folder.glob("0*.md")}
+    directory = DOCS / "decisions"
+    listed = set(
+        re.findall(r"\((\d{4}-[\w-]+\.md)\)", (directory / "README.md").read_text("utf-8"))
+    )
+    assert listed == {page.name for page in directory.glob("0*.md")}

@@ -71,7 +71,7 @@ class Bench:
         self.wall_ms = 1000
         self.state_log_time = 0
         self.loop = asyncio.get_running_loop()
-        self.stood_s = 0.0
+        self.stall_s = 0.0
         """The simulated duration of an event loop stall."""
         self.commit = GroupCommit(
             self.replica,
@@ -79,7 +79,7 @@ class Bench:
             lambda: self.wall_ms,
             CommitSettings(**settings),
             last_log_time=lambda: self.state_log_time,
-            clock=lambda: self.loop.time() + self.stood_s,
+            clock=lambda: self.loop.time() + self.stall_s,
             may_wait=lambda op: op == "patient",
         )
         self.replica.observer.on_leadership(3)
@@ -344,7 +344,7 @@ async def test_long_wait_in_the_proposal_queue_alone_signals_congestion():
     bench = Bench(max_wait_s=0.5)
     bench.commit.propose("first")
     assert not bench.commit.congested
-    bench.stood_s = 0.51
+    bench.stall_s = 0.51
     assert bench.commit.congested
 
 
@@ -373,7 +373,7 @@ async def test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time():
             if bench.replica.applied < len(bench.replica.log):
                 bench.replica.commit()
 
-    def told(began):
+    def observed(began):
         return lambda future: waits.append((began, loop.time() - began, future.exception()))
 
     working = loop.create_task(work())
@@ -381,7 +381,7 @@ async def test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time():
         for _ in range(50):
             if not bench.commit.congested:
                 bench.commit.propose("create", is_new_work=True).add_done_callback(
-                    told(loop.time())
+                    observed(loop.time())
                 )
         await asyncio.sleep(0.01)
     offered_until = loop.time()
@@ -396,7 +396,7 @@ async def test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time():
     assert max(wait for _, wait, _ in waits) < 2, "before the pace is known, too"
 
 
-async def a_bench_whose_pace_is_known() -> Bench:
+async def bench_with_known_drain_rate() -> Bench:
     """Return an idle bench whose entries were measured at 10 items and 0.1 s each."""
     bench = Bench(entry_weight=10, max_in_flight=1)
     for _ in range(30):
@@ -409,7 +409,7 @@ async def a_bench_whose_pace_is_known() -> Bench:
 
 @virtual
 async def test_burst_is_admitted_according_to_the_previously_measured_drain_rate():
-    bench = await a_bench_whose_pace_is_known()
+    bench = await bench_with_known_drain_rate()
     taken = 0
     while not bench.commit.congested:
         bench.commit.propose("create", is_new_work=True)
@@ -422,7 +422,7 @@ async def test_burst_is_admitted_according_to_the_previously_measured_drain_rate
 
 @virtual
 async def test_stale_drain_rate_does_not_limit_a_burst():
-    bench = await a_bench_whose_pace_is_known()
+    bench = await bench_with_known_drain_rate()
     await asyncio.sleep(bench.commit._settings.deadline_s)
     for _ in range(100):
         assert not bench.commit.congested
@@ -591,14 +591,14 @@ async def test_an_entry_that_was_written_in_part_has_an_unknown_outcome():
 @virtual
 async def test_exception_during_append_gives_outcome_unknown_and_reaches_the_loop_handler():
     bench = Bench()
-    told: list[dict[str, Any]] = []
-    bench.loop.set_exception_handler(lambda _loop, context: told.append(context))
+    observed: list[dict[str, Any]] = []
+    bench.loop.set_exception_handler(lambda _loop, context: observed.append(context))
     bench.replica.fault = ValueError("a defect")
     future = bench.commit.propose("x")
     await turn()
     with pytest.raises(OutcomeUnknown):
         future.result()
-    assert [context["exception"] for context in told] == [bench.replica.fault]
+    assert [context["exception"] for context in observed] == [bench.replica.fault]
 
 
 @virtual
@@ -663,7 +663,7 @@ class Source:
         self.futures: dict[Any, asyncio.Future[object]] = {}
         self.asked_at: list[int] = []
 
-    def __call__(self, now_ms: int, _room: int):
+    def __call__(self, now_ms: int, _capacity: int):
         self.asked_at.append(now_ms)
         while self.items:
             op, weight = self.items.pop(0)
@@ -763,14 +763,14 @@ async def test_apply_time_of_small_entries_does_not_shrink_the_entry_size():
 @virtual
 async def test_source_is_passed_the_remaining_entry_capacity():
     bench = Bench(entry_weight=100, max_in_flight=100)
-    told: list[int] = []
+    observed: list[int] = []
 
     def source(_now_ms: int, room: int):
-        told.append(room)
+        observed.append(room)
         return iter(())
 
     def taker(_now_ms: int, room: int):
-        told.append(room)
+        observed.append(room)
         yield "taken", 30, asyncio.get_running_loop().create_future()
 
     bench.commit.add_source(taker)
@@ -779,8 +779,8 @@ async def test_source_is_passed_the_remaining_entry_capacity():
     await turn()
     bench.commit.propose("heavy", weight=90)
     await asyncio.sleep(0.01)
-    assert told[:2] == [80, 50]
-    assert sorted(told[2:4]) == [0, 10] or told[2:4] == [10, 10]
+    assert observed[:2] == [80, 50]
+    assert sorted(observed[2:4]) == [0, 10] or observed[2:4] == [10, 10]
 
 
 @virtual
@@ -947,7 +947,7 @@ async def test_failing_source_loses_no_operation_already_collected():
     bench = Bench()
     good = Source(("good", 1))
 
-    def bad(_now_ms: int, _room: int):
+    def bad(_now_ms: int, _capacity: int):
         raise RuntimeError("a fault in a source")
 
     bench.commit.add_source(good)
@@ -1029,7 +1029,7 @@ async def test_every_proposal_ends_by_its_deadline_while_links_flap():
     """
     cluster, commits = await committing_cluster(Cluster(snapshot_entries=30, trailing_entries=1))
     await cluster.elected()
-    told: dict[str, object] = {}
+    observed: dict[str, object] = {}
     took: list[float] = []
     asked = 0
 
@@ -1040,7 +1040,7 @@ async def test_every_proposal_ends_by_its_deadline_while_links_flap():
         verdict = commits[name].propose(op)
 
         def ended(done: asyncio.Future[object]) -> None:
-            told[op] = done.exception() or "applied"
+            observed[op] = done.exception() or "applied"
             took.append(cluster.loop.time() - began)
 
         verdict.add_done_callback(ended)
@@ -1059,13 +1059,13 @@ async def test_every_proposal_ends_by_its_deadline_while_links_flap():
     await asyncio.sleep(CommitSettings().deadline_s * 1.1)
     await cluster.settled()
     assert sum(len(member.recorder.installed) for member in cluster.members.values()) > 0
-    assert len(told) == asked
+    assert len(observed) == asked
     assert max(took) <= CommitSettings().deadline_s * 1.1
     applied = [op for entry in cluster["a"].machine.entries() for op in operations(entry)]
     assert len(applied) == len(set(applied))
-    kinds = {type(outcome) for outcome in told.values()}
+    kinds = {type(outcome) for outcome in observed.values()}
     assert {str, NotLeader, OutcomeUnknown} <= kinds
-    for op, outcome in told.items():
+    for op, outcome in observed.items():
         if not isinstance(outcome, OutcomeUnknown):
             assert (op in applied) == (outcome == "applied"), (op, outcome)
     for commit in commits.values():

@@ -41,8 +41,8 @@ OVERRIDDEN = {
 }
 DISABLED = {"sendAppendEntries", "applyLogEntries", "tryLogCompaction", "loadDumpFile"}
 OVERRIDDEN_PLAIN = {"_onTick", "_checkCommandsToApply", "_applyCommand"}
-FOLDER = Path(raft.__file__).parent
-ADAPTER = FOLDER / "core" / "pysyncobj_adapter.py"
+DIRECTORY = Path(raft.__file__).parent
+ADAPTER = DIRECTORY / "core" / "pysyncobj_adapter.py"
 
 
 def library_source() -> str:
@@ -80,7 +80,7 @@ def test_each_override_accepts_the_arguments_that_pysyncobj_passes():
 
 
 def test_only_the_adapter_imports_pysyncobj():
-    for path in FOLDER.rglob("*.py"):
+    for path in DIRECTORY.rglob("*.py"):
         if path != ADAPTER:
             text = path.read_text()
             assert "import pysyncobj" not in text
@@ -102,5 +102,5 @@ def test_pysyncobj_keeps_the_extension_points_that_the_adapter_uses():
 
 
 def test_no_pickle_is_used_by_the_consensus_layer():
-    for path in FOLDER.rglob("*.py"):
+    for path in DIRECTORY.rglob("*.py"):
         assert not re.search(r"^\s*(import|from) .*pickle", path.read_text(), re.MULTILINE)

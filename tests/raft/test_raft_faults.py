@@ -279,10 +279,10 @@ async def test_partitioned_node_neither_raises_the_term_nor_deposes_the_leader()
     cluster = await Cluster().start()
     await cluster.propose(b"one")
     leader, term = cluster.leader, cluster.leader.consensus.term
-    loner = cluster.followers()[0]
-    cluster.isolate(loner.name)
+    isolated = cluster.followers()[0]
+    cluster.isolate(isolated.name)
     await asyncio.sleep(10)
-    assert loner.consensus.term == term
+    assert isolated.consensus.term == term
     cluster.heal()
     await asyncio.sleep(5)
     assert cluster.leader is leader
@@ -602,8 +602,8 @@ async def test_append_shared_between_followers_carries_the_latest_commit_index()
     for peer, commit in ("b", 1), ("c", 3):
         network.on_connected(peer)
         puppet.say(peer, AppendReply(term, True, 1))
-        told = puppet.heard(Append, peer)[-1]
-        assert told == Append(term, 1, term, commit, [(term, b"x"), (term, b"y")], 1)
+        reported = puppet.heard(Append, peer)[-1]
+        assert reported == Append(term, 1, term, commit, [(term, b"x"), (term, b"y")], 1)
         puppet.say(peer, AppendReply(term, True, 3))
 
 

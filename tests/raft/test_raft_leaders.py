@@ -27,7 +27,7 @@ class Witness(Recorder):
     def __init__(self, node: Node) -> None:
         super().__init__()
         self._node = node
-        self.told_at: list[tuple[int, int]] = []
+        self.elected_at: list[tuple[int, int]] = []
         """Applied index, and index of the own barrier."""
         self.leases_at_start: list[int] = []
         dispatcher = node.group.dispatcher
@@ -42,7 +42,7 @@ class Witness(Recorder):
         super().on_leadership(term)
         if term is not None:
             engine: Any = self._node.group.consensus._engine
-            self.told_at.append((engine.applied_index, engine.leadership.barrier_index))
+            self.elected_at.append((engine.applied_index, engine.leadership.barrier_index))
 
 
 class Nodes(Cluster):
@@ -109,7 +109,7 @@ async def test_new_leader_knows_every_lease_granted_by_the_killed_leader():
 
     new = await cluster.serving()
     witness: Any = cluster[new.me.name].recorder
-    ((applied, barrier),) = witness.told_at
+    ((applied, barrier),) = witness.elected_at
     assert applied >= barrier, "nothing is told before the barrier of the own term is applied"
     assert witness.leases_at_start == [500], "it begins with all that was ever granted"
     assert set(new.group.state.leased) == set(tokens)

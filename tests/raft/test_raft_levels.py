@@ -55,7 +55,7 @@ def next_release(monkeypatch):
     monkeypatch.setattr(operations, "_decoder", msgspec.msgpack.Decoder(EntryOfNext))
 
 
-class _Duty(Observer):
+class _LeaderWork(Observer):
     """The part of a node's leader work that raises the feature level."""
 
     def __init__(self, keeper: FeatureLevelUpgrader) -> None:
@@ -94,7 +94,7 @@ class Fleet(Cluster):
         )
         self.commits[member.name] = commit
         keeper = FeatureLevelUpgrader(state, replica, commit.propose)
-        replica.add_observer(_Duty(keeper))
+        replica.add_observer(_LeaderWork(keeper))
 
     async def restart(self, name: str, supports: int) -> None:
         """Restart a node with another release."""
@@ -237,15 +237,15 @@ async def test_old_release_halts_on_receiving_a_snapshot_of_a_higher_feature_lev
 async def test_leader_learns_feature_levels_from_replies_and_forgets_them_on_reconnect():
     puppet = await Puppet.start()
     term = await puppet.lead()
-    told = lambda: [peer.level for peer in puppet.consensus.peers()]  # noqa: E731
-    assert told() == [None, None]
+    reported = lambda: [peer.level for peer in puppet.consensus.peers()]  # noqa: E731
+    assert reported() == [None, None]
     puppet.say("b", AppendReply(term, True, 1, level=3))
     puppet.say("c", AppendReply(term, False, 1, 1))
-    assert told() == [3, 1], "who tells no level is of the first"
+    assert reported() == [3, 1], "who tells no level is of the first"
     puppet.node.endpoint.receiver.on_disconnected("b")
-    assert told() == [None, 1]
+    assert reported() == [None, 1]
     puppet.node.endpoint.receiver.on_connected("b")
-    assert told() == [None, 1]
+    assert reported() == [None, 1]
 
 
 @virtual

@@ -101,21 +101,21 @@ async def test_bootstrap_requires_all_members_to_report_the_same_disk_ids():
 @virtual
 async def test_bootstrap_is_durable_before_it_is_announced():
     cluster = Cluster()
-    told = 0
+    reported = 0
 
     def tap(source: str, _target: str, message: object) -> bool:
-        nonlocal told
+        nonlocal reported
         disk = cluster[source].disk
         if isinstance(message, Introduction):
             assert on_disk(disk).incarnation == message.incarnation
             assert on_disk(disk).standing == message.standing
-            told += message.standing == "voter"
+            reported += message.standing == "voter"
         return True
 
     cluster.wire.tap = tap
     await cluster.start()
     await cluster.elected()
-    assert told
+    assert reported
 
 
 @virtual
@@ -616,12 +616,14 @@ async def test_new_cluster_can_be_forced_from_one_surviving_disk(snapshot: bool)
     cluster = await one_disk_is_left(snapshot)
     entries = cluster["a"].machine.entries()
     before = on_disk(cluster["a"].disk)
-    folders = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
-    assert recovered(cluster, folders) == cluster["a"].consensus.last_index
+    directories = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
+    assert recovered(cluster, directories) == cluster["a"].consensus.last_index
     disk = cluster["a"].disk
     for name in "bc":
         cluster[name].disk.wipe()
-        of_it = [(p.name, file) for p, file in disk.durable.items() if p.parent == folders[name]]
+        of_it = [
+            (p.name, file) for p, file in disk.durable.items() if p.parent == directories[name]
+        ]
         moved = {Path("/data", found): file for found, file in of_it}
         cluster[name].disk.files, cluster[name].disk.durable = dict(moved), dict(moved)
         assert all(bytes(file.written) == file.synced for file in moved.values())
@@ -640,11 +642,11 @@ async def test_new_cluster_can_be_forced_from_one_surviving_disk(snapshot: bool)
 async def test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_source():
     cluster = await one_disk_is_left(snapshot=False)
     disk = cluster["a"].disk
-    folders = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
+    directories = {name: Path("/data" if name == "a" else f"/of-{name}") for name in "abc"}
     disk.create(Path("/of-c/journal-00000000000000000001"))
     before = dict(disk.files)
     with pytest.raises(Misconfigured, match=r"of node 'c' is not empty .*/of-c"):
-        recovered(cluster, folders)
+        recovered(cluster, directories)
     assert disk.files == before
     disk.remove(Path("/of-c/journal-00000000000000000001"))
     storage = Storage(disk, Path("/data"), cluster.settings)
@@ -652,7 +654,7 @@ async def test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_sou
     storage.give_up_vote(5)
     storage.close()
     with pytest.raises(Misconfigured, match="from node 'a': it was not a voter"):
-        recovered(cluster, folders)
+        recovered(cluster, directories)
 
 
 @virtual

@@ -581,7 +581,7 @@ async def test_strong_read_on_any_node_sees_every_earlier_acknowledged_write(see
     """Over a network that loses, repeats and reorders, with leaders cut off again and again."""
     cluster = await Cluster(seed=seed).start()
     await cluster.elected()
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     cluster.wire.loss, cluster.wire.repetition, cluster.wire.reordering = 0.05, 0.2, 0.2
     acknowledged: list[bytes] = []
     answered, refused = [0] * 3, 0
@@ -590,7 +590,7 @@ async def test_strong_read_on_any_node_sees_every_earlier_acknowledged_write(see
     async def write(name: str) -> None:
         number = 0
         while cluster.loop.time() < end:
-            await asyncio.sleep(chance.uniform(0, 0.02))
+            await asyncio.sleep(rng.uniform(0, 0.02))
             number += 1
             consensus, entry = cluster[name].consensus, b"%s %d" % (name.encode(), number)
             try:
@@ -606,7 +606,7 @@ async def test_strong_read_on_any_node_sees_every_earlier_acknowledged_write(see
     async def read(place: int, name: str) -> None:
         nonlocal refused
         while cluster.loop.time() < end:
-            await asyncio.sleep(chance.uniform(0, 0.02))
+            await asyncio.sleep(rng.uniform(0, 0.02))
             before = set(acknowledged)
             try:
                 await cluster[name].consensus.read(0, strong=True)
@@ -619,11 +619,11 @@ async def test_strong_read_on_any_node_sees_every_earlier_acknowledged_write(see
 
     async def cut() -> None:
         while cluster.loop.time() < end - 3:
-            await asyncio.sleep(chance.uniform(0.5, 3))
+            await asyncio.sleep(rng.uniform(0.5, 3))
             leader = cluster.leader
             if leader is not None:
                 cluster.isolate(leader.name)
-                await asyncio.sleep(chance.uniform(0.2, 2.5))
+                await asyncio.sleep(rng.uniform(0.2, 2.5))
                 cluster.heal()
 
     work = [write(name) for name in "abc"] + [read(p, name) for p, name in enumerate("abc")]

@@ -23,7 +23,7 @@ def test_default_raft_settings_are_valid():
 
 
 @pytest.mark.parametrize(
-    ("wrong", "told"),
+    ("wrong", "message"),
     [
         ({"heartbeat_s": 0.3}, "election_min_s"),
         ({"election_max_s": 0.3}, "election_max_s"),
@@ -42,8 +42,8 @@ def test_default_raft_settings_are_valid():
         ({"cluster": "x" * 65}, "cluster"),
     ],
 )
-def test_contradictory_raft_settings_are_rejected(wrong: dict, told: str):
-    with pytest.raises(ValueError, match=told):
+def test_contradictory_raft_settings_are_rejected(wrong: dict, message: str):
+    with pytest.raises(ValueError, match=message):
         RaftSettings(**wrong).validate()
 
 

@@ -245,8 +245,8 @@ async def test_all_nodes_killed_during_their_snapshots_lose_nothing(moment: int)
     for entry in proposed[100:]:
         leader.consensus.append(entry)
     await cluster.wait(lambda: leader.machine.entries() == proposed)  # acknowledged, by now
-    under_way = [m.consensus.stats.snapshot_under_way for m in cluster.members.values()]
-    assert all(under_way)
+    in_progress = [m.consensus.stats.snapshot_under_way for m in cluster.members.values()]
+    assert all(in_progress)
     await asyncio.sleep(moment * 0.005)
     for name in "abc":
         cluster.kill(name, power_lost=moment % 2 == 0)

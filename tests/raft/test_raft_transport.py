@@ -428,13 +428,13 @@ async def test_slow_unauthenticated_connections_are_closed_at_the_deadline(net: 
 
 async def test_oldest_unauthenticated_connections_are_closed_beyond_the_limit(net: Net):
     await net.start("a", settings=RaftSettings(handshake_timeout_s=60, max_unauthenticated=5))
-    strangers = [await net.dial() for _ in range(5)]
+    connections = [await net.dial() for _ in range(5)]
     await until(lambda: len(net.networks["a"]._unauthenticated) == 5)
-    strangers += [await net.dial() for _ in range(3)]
-    for reader, _ in strangers[:3]:
+    connections += [await net.dial() for _ in range(3)]
+    for reader, _ in connections[:3]:
         await assert_closed(reader)
     assert len(net.networks["a"]._unauthenticated) == 5
-    for _, writer in strangers:
+    for _, writer in connections:
         writer.close()
     await until(lambda: not net.networks["a"]._unauthenticated)
 
@@ -458,7 +458,7 @@ async def test_idle_unauthenticated_connections_do_not_lock_out_a_member(net: Ne
             writer.close()
             await asyncio.sleep(0.5)
 
-    crowd = [asyncio.create_task(idle()) for _ in range(300)]
+    idlers = [asyncio.create_task(idle()) for _ in range(300)]
     await until(lambda: net.networks["a"].refusals > 100)
     await net.start("b", settings=settings, members=sees.get("b", {}))
     await until(lambda: net.receivers["a"].connected and net.receivers["b"].connected)
@@ -468,10 +468,10 @@ async def test_idle_unauthenticated_connections_do_not_lock_out_a_member(net: Ne
     await until(lambda: net.receivers["a"].messages and net.receivers["b"].messages)
     assert len([one for one in a._unauthenticated if not one.dials]) <= 5
     over = True
-    while not all(one.done() for one in crowd):
+    while not all(one.done() for one in idlers):
         for writer in net.writers:
             writer.transport.abort()
-        await asyncio.wait(crowd, timeout=0.1)
+        await asyncio.wait(idlers, timeout=0.1)
 
 
 async def test_messages_to_a_peer_that_does_not_read_are_dropped_not_kept(net: Net):

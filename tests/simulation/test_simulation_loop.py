@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.sim.checks.run import JudgesClock, Ledger
+from support.sim.checks.run import CheckerClock, ConsensusChecker
 from support.sim.disk import FaultyDisk
 from support.sim.faults import (
     KINDS,
@@ -28,7 +28,7 @@ from timeball.cluster.raft.transport.messages import AppendReply
 class World:
     def __init__(self) -> None:
         self.loop = SimLoop()
-        self.told: list[tuple[str, float]] = []
+        self.recorded: list[tuple[str, float]] = []
 
     def process(self, name: str) -> Process:
         process = Process(self.loop, name)
@@ -38,7 +38,7 @@ class World:
     async def _beat(self, name: str) -> None:
         while True:
             await asyncio.sleep(1)
-            self.told.append((name, self.loop.time()))
+            self.recorded.append((name, self.loop.time()))
 
     def at(self, when: float, callback) -> None:
         self.loop.call_at_for(None, when, callback)
@@ -48,7 +48,7 @@ class World:
         self.loop.run(lambda: self.loop.time() >= end)
 
     def beats(self, name: str) -> list[float]:
-        return [when for who, when in self.told if who == name]
+        return [when for who, when in self.recorded if who == name]
 
 
 @pytest.fixture
@@ -231,7 +231,7 @@ def test_simulated_bit_rot_spares_the_last_journal_batch(world: World):
         assert written.content()[:3] != before[:3]
 
 
-class Ear:
+class Listener:
     def __init__(self) -> None:
         self.heard: list[str] = []
 
@@ -251,11 +251,11 @@ class Two:
     def __init__(self, world: World) -> None:
         self.world = world
         self.network = Network(world.loop, random.Random(1))
-        self.ears = {name: Ear() for name in "ab"}
+        self.listeners = {name: Listener() for name in "ab"}
         self.ends = {}
         for name in "ab":
             end = Endpoint(self.network, name, Process(world.loop, name))
-            end.process.start(end.start(self.ears[name]))
+            end.process.start(end.start(self.listeners[name]))
             self.ends[name] = end
         world.run_to(1)
 
@@ -268,31 +268,31 @@ def test_simulated_network_delivers_in_order_by_default(world: World):
     for index in range(20):
         two.say(index)
     world.run_to(2)
-    assert two.ears["b"].heard == ["a connected", *(f"{index} from a" for index in range(20))]
-    two.ears["b"].heard.clear()
+    assert two.listeners["b"].heard == ["a connected", *(f"{index} from a" for index in range(20))]
+    two.listeners["b"].heard.clear()
     two.network.between("a", "b").reordering = 0.5
     for index in range(20):
         two.say(index)
     world.run_to(4)
-    told = [f"{index} from a" for index in range(20)]
-    assert sorted(two.ears["b"].heard) == sorted(told)
-    assert two.ears["b"].heard != told
+    recorded = [f"{index} from a" for index in range(20)]
+    assert sorted(two.listeners["b"].heard) == sorted(recorded)
+    assert two.listeners["b"].heard != recorded
 
 
 def test_simulated_link_cut_blocks_one_direction_and_then_breaks_the_connection(world: World):
     two = Two(world)
-    mend = two.network.cut("a", "b")
+    repair = two.network.cut("a", "b")
     two.say(1)
     world.run_to(1.5)
-    assert two.ears["b"].heard == ["a connected"]
+    assert two.listeners["b"].heard == ["a connected"]
     world.run_to(5)
-    assert two.ears["b"].heard == ["a connected", "a gone"]
+    assert two.listeners["b"].heard == ["a connected", "a gone"]
     two.say(2)
-    mend()
+    repair()
     world.run_to(6)
     two.say(3)
     world.run_to(7)
-    assert two.ears["b"].heard[2:] == ["a connected", "3 from a"]
+    assert two.listeners["b"].heard[2:] == ["a connected", "3 from a"]
 
 
 @pytest.mark.parametrize("vanished", [False, True])
@@ -300,9 +300,9 @@ def test_vanished_host_is_detected_later_than_a_killed_process(world: World, van
     two = Two(world)
     two.ends["b"].die(vanished=vanished)
     world.run_to(1.5)
-    assert ("b gone" in two.ears["a"].heard) is not vanished
+    assert ("b gone" in two.listeners["a"].heard) is not vanished
     world.run_to(5)
-    assert two.ears["a"].heard[-1] == "b gone"
+    assert two.listeners["a"].heard[-1] == "b gone"
 
 
 def test_every_kind_of_fault_can_be_injected():
@@ -324,7 +324,7 @@ def test_seeds_cover_every_fault_kind_and_destroy_at_most_one_disk():
 
 def test_consensus_checker_detects_each_kind_of_violation():
     def violations(*calls) -> list[str]:
-        ledger = Ledger()
+        ledger = ConsensusChecker()
         for name, *arguments in calls:
             getattr(ledger, name)(*arguments)
         return [violation.partition(":")[0] for violation in ledger.violations]
@@ -343,7 +343,7 @@ def test_consensus_checker_detects_each_kind_of_violation():
 
 
 def test_checker_clock_is_the_highest_time_that_any_leader_has_used():
-    clock = JudgesClock()
+    clock = CheckerClock()
     times = {"a": 10, "b": 7}
     clock.begins("a", lambda: times["a"])
     assert clock.read_us() == 10

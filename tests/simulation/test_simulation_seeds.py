@@ -63,14 +63,14 @@ def test_writes_whose_responses_are_lost_take_effect_once():
 
 def test_same_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path):
     def run(hash_seed: str) -> tuple[str, str]:
-        told = subprocess.run(
+        result = subprocess.run(
             [sys.executable, str(RUN), "--seed", "9", "--traces", str(tmp_path / hash_seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
             check=True,
         )
-        return told.stdout, (tmp_path / hash_seed / "seed-9.trace").read_text()
+        return result.stdout, (tmp_path / hash_seed / "seed-9.trace").read_text()
 
     assert run("1") == run("2")
 
@@ -78,16 +78,16 @@ def test_same_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path):
 def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):
     def run(*arguments: str) -> str:
         broken = ("--unsafe", "followers-differ", "--traces", str(tmp_path))
-        told = subprocess.run(
+        result = subprocess.run(
             [sys.executable, RUN, *arguments, *broken], capture_output=True, text=True, check=False
         )
-        assert told.returncode == 1, told.stderr
-        return told.stdout
+        assert result.returncode == 1, result.stderr
+        return result.stdout
 
     kept = tmp_path / "seed-11-followers-differ.plan.json"
     assert f"--plan {kept} --shrink" in run("--seed", "11")
-    told = run("--plan", str(kept), "--shrink")
-    assert f"shortened from {len(plan(11).faults)} faults to " in told
+    result = run("--plan", str(kept), "--shrink")
+    assert f"shortened from {len(plan(11).faults)} faults to " in result
     assert "VIOLATION" in kept.with_name("seed-11-followers-differ.trace").read_text()
 
 

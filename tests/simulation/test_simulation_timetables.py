@@ -9,7 +9,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Handed, Told
+from support.sim.checks.timetable_events import (
+    QUEUE,
+    Explained,
+    PayloadDelivered,
+    Requested,
+    Responded,
+)
 from support.sim.checks.timetables import RULES, judge_timetables
 from support.sim.faults import plan
 from support.sim.run import Simulation, quiet
@@ -84,12 +90,12 @@ def _paused(one: Explained) -> Explained:
     )
 
 
-def _runs_once(asked: Asked) -> Asked | None:
+def _runs_once(asked: Requested) -> Requested | None:
     schedule = asked.schedule
     return None if schedule is None else replace(asked, schedule=replace(schedule, max_runs=1))
 
 
-def _never_pauses(asked: Asked) -> Asked | None:
+def _never_pauses(asked: Requested) -> Requested | None:
     if asked.schedule is None:
         return None
     return replace(asked, schedule=replace(asked.schedule, pause_on_failure=False))
@@ -112,11 +118,11 @@ def _delivered_in_a_pause(events: list[Any], final: FinalState) -> tuple[list[An
 
     def falsified() -> Iterator[Any]:
         pauses = {
-            (e.source, e.number) for e in events if isinstance(e, Asked) if e.action == "pause"
+            (e.source, e.number) for e in events if isinstance(e, Requested) if e.action == "pause"
         }
         for event in events:
             yield event
-            if isinstance(event, Told) and (event.source, event.number) in pauses:
+            if isinstance(event, Responded) and (event.source, event.number) in pauses:
                 for view in final.executions:
                     if view.job_id == event.job_id and view.origin == "timetable":
                         yield Delivered(
@@ -141,19 +147,21 @@ def _goes_on(events: list[Any], final: FinalState) -> tuple[list[Any], FinalStat
 FALSIFIED: dict[str, list[Falsify]] = {
     "unnamed": [_views(_elsewhen)],
     "accounting": [_events(Explained, _one_more)],
-    "max_runs": [_events(Asked, _runs_once)],
+    "max_runs": [_events(Requested, _runs_once)],
     "pause": [_delivered_in_a_pause],
     "trigger": [
         _without("trigger"),
-        _events(Told, lambda told: replace(told, executions=("1-1",)) if told.executions else None),
+        _events(
+            Responded, lambda told: replace(told, executions=("1-1",)) if told.executions else None
+        ),
     ],
     "backfill": [_without("backfill")],
-    "failure": [lambda e, f: _events(Asked, _never_pauses)(*_events(Explained, _paused)(e, f))],
+    "failure": [lambda e, f: _events(Requested, _never_pauses)(*_events(Explained, _paused)(e, f))],
     "payload": [
-        _events(Handed, lambda one: replace(one, payload=1)),
-        _events(Asked, lambda one: replace(one, at_us=one.at_us + 60_000_000)),
+        _events(PayloadDelivered, lambda one: replace(one, payload=1)),
+        _events(Requested, lambda one: replace(one, at_us=one.at_us + 60_000_000)),
     ],
-    "version": [_events(Told, lambda told: replace(told, version=told.version + 1))],
+    "version": [_events(Responded, lambda told: replace(told, version=told.version + 1))],
     "jitter": [_views(_early)],
     "cancel": [_goes_on],
 }
@@ -162,8 +170,8 @@ FALSIFIED: dict[str, list[Falsify]] = {
 @pytest.mark.parametrize("rule", RULES)
 def test_each_timetable_checker_detects_a_falsified_run(rule: str):
     def seen(falsify: Falsify, run: Simulation) -> bool:
-        told = judge_timetables(*falsify(run.events, run.final), skewed=False)
-        return rule in {violation.partition(":")[0] for violation in told}
+        found = judge_timetables(*falsify(run.events, run.final), skewed=False)
+        return rule in {violation.partition(":")[0] for violation in found}
 
     for falsify in FALSIFIED[rule]:
         assert any(seen(falsify, good(seed)) for seed in SEEDS)

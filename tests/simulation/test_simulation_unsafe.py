@@ -13,7 +13,7 @@ from support.sim.unsafe import UNSAFE
 
 RUN = Path(__file__).with_name("simulate.py")
 RAFT_TESTS = Path(__file__).parents[1] / "raft"
-MOST_SEEDS = 25
+MAX_SEEDS = 25
 DISKS = ("power", "blackout", "kill", "slow_disk")
 PATHS = ("unordered", "repeating", "lossy", "break", "kill", "isolate", "stop")
 
@@ -119,10 +119,10 @@ observed from outside.
 def test_simulation_checkers_detect_each_injected_bug(name: str, tmp_path: Path):
     kinds, rules = SEEN[name]
     first = FIRST_SEED.get(name, 0)
-    told = subprocess.run(
+    result = subprocess.run(
         [
             *(sys.executable, RUN, "--unsafe", name, "--jobs", "1", "--traces", tmp_path),
-            *("--first", str(first), "--seeds", str(MOST_SEEDS), "--until", *rules),
+            *("--first", str(first), "--seeds", str(MAX_SEEDS), "--until", *rules),
             *(("--only", *kinds) if kinds else ()),
             *(() if name in OF_TASKS_AND_WORKFLOWS else ("--basic",)),
             *(("--early-pauses",) if name == "times-before-the-creation" else ()),
@@ -131,8 +131,8 @@ def test_simulation_checkers_detect_each_injected_bug(name: str, tmp_path: Path)
         text=True,
         check=False,
     )
-    assert told.returncode == 1, f"{MOST_SEEDS} seeds and nobody has seen {name}: {told.stderr}"
-    (broken,) = re.findall(r"^broken: (.*)$", told.stdout, re.MULTILINE)
+    assert result.returncode == 1, f"{MAX_SEEDS} seeds and nobody has seen {name}: {result.stderr}"
+    (broken,) = re.findall(r"^broken: (.*)$", result.stdout, re.MULTILINE)
     assert {*broken.split()} & rules
 
 

@@ -69,7 +69,7 @@ class Day:
         self.rng = rng
         self.world = World()
         self.term = 1
-        self.told: list[str] = []
+        self.trace: list[str] = []
         self.asked: list[asyncio.Task[list[Lease]]] = []
         self.leases: list[Lease] = []
 
@@ -79,20 +79,20 @@ class Day:
             action = self.rng.choice(self.ACTIONS)
             await action(self)
             await self.world.settle()
-            self.tell(action.__name__)
+            self.record(action.__name__)
         self.recover()
         await self.world.pass_ms(5_000)
         self.world.dispatcher.stop()
         await self.world.settle()
-        self.tell("the end")
-        return [*self.told, self.world.state.digest()]
+        self.record("the end")
+        return [*self.trace, self.world.state.digest()]
 
-    def tell(self, what: str) -> None:
+    def record(self, what: str) -> None:
         world, dispatcher = self.world, self.world.dispatcher
         done = [task for task in self.asked if task.done()]
         self.asked = [task for task in self.asked if not task.done()]
         seen = world.seen
-        self.told.append(
+        self.trace.append(
             repr(
                 (
                     *(what, world.commit.entries, [self.answer(task) for task in done]),
@@ -199,7 +199,7 @@ class Day:
     async def heartbeat(self) -> None:
         for lease in self.rng.sample(self.leases, min(len(self.leases), 3)):
             progress = self.rng.choice([None, b"\x01", b"\x02"])
-            self.told.append(repr(self.world.dispatcher.heartbeat(*lease.name(), progress)))
+            self.trace.append(repr(self.world.dispatcher.heartbeat(*lease.name(), progress)))
 
     async def lose_an_answer(self) -> None:
         if self.leases:
@@ -231,7 +231,7 @@ class Day:
             commit.wake()
             self.world.timers.call_soon(self.recover)
 
-    async def lead_anew(self) -> None:
+    async def start_new_term(self) -> None:
         self.world.commit.error, self.world.commit.stalled = None, False
         await self.world.lose_leadership(applied_elsewhere=self.rng.random() < 0.5)
         self.term += 1
@@ -244,5 +244,5 @@ class Day:
         *[pass_time] * 6,
         *[report] * 5,
         *(cancel_claim, ask_and_go, ask_and_go, heartbeat, heartbeat, lose_an_answer, cancel_job),
-        *(configure, instruct, step_the_clock, disturb, disturb, lead_anew),
+        *(configure, instruct, step_the_clock, disturb, disturb, start_new_term),
     )

@@ -73,7 +73,7 @@ def do(work: Work) -> Came:
     return Came(
         are_compiled(work.modules),
         [halts for halts, _ in lives],
-        [told for _, told in lives],
+        [trace for _, trace in lives],
         [a_day(seed) for seed in work.days],
         [compute(random.Random(seed)) for seed in work.sums],
     )
@@ -85,10 +85,10 @@ def live(life: Life) -> tuple[int, list[str]]:
     if life.dump:
         machine.load(life.dump)
     halts = 0
-    told: list[str] = []
+    trace: list[str] = []
     for number, (index, entry) in enumerate(life.entries, 1):
         applied = machine.apply(index, entry)
-        told.append(tell(applied))
+        trace.append(describe(applied))
         if applied.halt is not None:
             # A halted machine applies nothing more, so continue on one that skipped this entry.
             halts += 1
@@ -96,11 +96,11 @@ def live(life: Life) -> tuple[int, list[str]]:
             machine = StateMachine()
             machine.load(chunks)
         if number % DIGEST_EVERY == 0 or number == len(life.entries) or applied.halt is not None:
-            told.append(tell_state(machine))
-    return halts, told
+            trace.append(describe_state(machine))
+    return halts, trace
 
 
-def tell(applied: ApplyResult) -> str:
+def describe(applied: ApplyResult) -> str:
     """Describe an entry's results with `repr`, which distinguishes enum members from ints."""
     touched = [
         f"{one.job.id}-{one.nominal_ms}:{one.state!r}" if isinstance(one, Execution) else one.id
@@ -122,7 +122,7 @@ def _plain(part: object) -> object:
     return int(part) if isinstance(part, int) else part
 
 
-def tell_state(machine: StateMachine) -> str:
+def describe_state(machine: StateMachine) -> str:
     """Describe a state: its snapshot, and the derived data that its read methods return."""
     chunks = list(machine.dump())
     other = StateMachine()
@@ -161,7 +161,7 @@ def _name(record: Execution | Job) -> object:
 
 def compute(rng: random.Random) -> list[str]:
     """Return the results of the arithmetic functions, wheels, buckets and ready queues."""
-    told: list[str] = []
+    trace: list[str] = []
     for _ in range(100):
         policy = RetryPolicy(
             initial_ms=rng.choice(NUMBERS),
@@ -173,7 +173,7 @@ def compute(rng: random.Random) -> list[str]:
         )
         one, other, attempt = (rng.choice(NUMBERS) for _ in range(3))
         partitions = rng.choice([1, 2, 16, 17])
-        told.append(
+        trace.append(
             repr(
                 (
                     backoff_ms(policy, one, -other, attempt),
@@ -184,7 +184,7 @@ def compute(rng: random.Random) -> list[str]:
                 )
             )
         )
-    return [*told, *_wheel(rng), *_buckets(rng), *_ready(rng)]
+    return [*trace, *_wheel(rng), *_buckets(rng), *_ready(rng)]
 
 
 def _wheel(rng: random.Random) -> Iterable[str]:

@@ -41,7 +41,7 @@ def obedient(context):
     return "nobody told it"
 
 
-def tell_and_wait(context):
+def report_and_wait(context):
     """Report progress many times, then wait until interrupted."""
     for number in range(2_000):
         context.progress(number)

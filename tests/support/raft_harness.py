@@ -106,11 +106,11 @@ class ListLoading:
 
     def finish(self) -> Iterator[None]:
         self._machine.load(self._chunks)
-        return self._let_go()
+        return self._release()
 
-    def _let_go(self) -> Iterator[None]:
+    def _release(self) -> Iterator[None]:
         yield
-        self._machine.let_go += 1
+        self._machine.released += 1
 
 
 class ListMachine:
@@ -121,8 +121,8 @@ class ListMachine:
         self.refuse: str | None = None
         self.explode = False
         self.calls: list[int] = []
-        self.under_way: Any = None
-        self.loads = self.let_go = 0
+        self.in_progress: Any = None
+        self.loads = self.released = 0
         """Number of loads started, and of states released after a load."""
 
     def apply(self, index: int, entry: bytes) -> Applied:
@@ -135,9 +135,9 @@ class ListMachine:
         return Applied([(index, position) for position in range(len(operations(entry)))])
 
     def dump(self) -> Generator[bytes, None, None]:
-        assert self.under_way is None or self.under_way.gi_frame is None, "one dump at a time"
-        self.under_way = self._dump(list(self.applied))
-        return self.under_way
+        assert self.in_progress is None or self.in_progress.gi_frame is None, "one dump at a time"
+        self.in_progress = self._dump(list(self.applied))
+        return self.in_progress
 
     def _dump(self, applied: list[tuple[int, bytes]]) -> Generator[bytes, None, None]:
         for start in range(0, len(applied), 3):
@@ -260,7 +260,7 @@ class SimWriter:
 
     def __init__(self) -> None:
         self.slow = False
-        self.under_way: Callable[[], None] | None = None
+        self.in_progress: Callable[[], None] | None = None
         self._ended: Callable[[Exception | None], None] | None = None
         self._error: Exception | None = None
         self._closed = False
@@ -268,12 +268,12 @@ class SimWriter:
     def begin(self, work: Callable[[], None], ended: Callable[[Exception | None], None]) -> None:
         if not self._closed:
             assert self._ended is None, "one piece at a time"
-            self.under_way, self._ended, self._error = work, ended, None
+            self.in_progress, self._ended, self._error = work, ended, None
             if not self.slow:
                 self.wait()
 
     def wait(self) -> Exception | None:
-        work, self.under_way = self.under_way, None
+        work, self.in_progress = self.in_progress, None
         if work is not None:
             try:
                 work()

@@ -201,8 +201,8 @@ def on_dates(days: set[datetime.date], shown: Clocks) -> set[int]:
 class Author:
     """Generates random cron expressions that use the whole syntax."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self._chance = chance
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
 
     def expression(self, *, seconds: bool = False, near: list[Wall] | None = None) -> str:
         """One that often matches near some wall times, which may be shown twice or never."""
@@ -212,49 +212,47 @@ class Author:
                   self._weekday()]  # fmt: skip
         if seconds:
             fields.insert(0, self._field(0, 59, [0, 30, 59]))
-        if self._chance.random() < 0.15:
+        if self._rng.random() < 0.15:
             fields[-2] = self._field(1, 12, [wall.month for wall in near] if near else [1])
         return " ".join(fields)
 
     def _field(self, low: int, high: int, likely: list[int]) -> str:
-        chance = self._chance
-        return ",".join(
-            self._item(low, high, likely) for _ in range(chance.choice((1, 1, 1, 2, 3)))
-        )
+        rng = self._rng
+        return ",".join(self._item(low, high, likely) for _ in range(rng.choice((1, 1, 1, 2, 3))))
 
     def _item(self, low: int, high: int, likely: list[int]) -> str:
-        chance = self._chance
-        first = chance.choice(likely) if chance.random() < 0.7 else chance.randint(low, high)
-        last = chance.randint(first, high)
-        match chance.randrange(8):
+        rng = self._rng
+        first = rng.choice(likely) if rng.random() < 0.7 else rng.randint(low, high)
+        last = rng.randint(first, high)
+        match rng.randrange(8):
             case 0:
                 return "*"
             case 1:
-                return f"*/{chance.randint(1, high - low)}"
+                return f"*/{rng.randint(1, high - low)}"
             case 2:
                 return f"{first}-{last}"
             case 3 if last > first:
-                return f"{first}-{last}/{chance.randint(1, last - first)}"
+                return f"{first}-{last}/{rng.randint(1, last - first)}"
             case 4 if first < high:
-                return f"{first}/{chance.randint(1, high - first)}"
+                return f"{first}/{rng.randint(1, high - first)}"
             case _:
                 return str(first)
 
     def _day(self, near: list[Wall] | None) -> str:
-        chance = self._chance
-        if chance.random() < 0.6:
-            return chance.choice("**?")
+        rng = self._rng
+        if rng.random() < 0.6:
+            return rng.choice("**?")
         likely = [wall.day for wall in near] if near else list(range(1, 29))
-        special = ["L", "LW", f"L-{chance.randint(1, 27)}", f"{chance.choice(likely)}W"]
-        return chance.choice([*special, self._field(1, 31, likely), self._field(1, 31, likely)])
+        special = ["L", "LW", f"L-{rng.randint(1, 27)}", f"{rng.choice(likely)}W"]
+        return rng.choice([*special, self._field(1, 31, likely), self._field(1, 31, likely)])
 
     def _weekday(self) -> str:
-        chance = self._chance
-        if chance.random() < 0.6:
-            return chance.choice("**?")
-        day = chance.choice([*WEEKDAYS, *"01234567"])
-        special = [day, f"{day}L", f"{day}#{chance.randint(1, 4)}", f"{day},{day}#2"]
-        return chance.choice([*special, self._field(0, 6, [0, 6]), "1-5", "5-7", "mon-fri"])
+        rng = self._rng
+        if rng.random() < 0.6:
+            return rng.choice("**?")
+        day = rng.choice([*WEEKDAYS, *"01234567"])
+        special = [day, f"{day}L", f"{day}#{rng.randint(1, 4)}", f"{day},{day}#2"]
+        return rng.choice([*special, self._field(0, 6, [0, 6]), "1-5", "5-7", "mon-fri"])
 
 
 def parts_near(zone: str, change: int) -> list[Wall]:

@@ -58,7 +58,7 @@ all_damages = pytest.mark.parametrize(
 )
 
 
-def rested(*snapshots_at: int) -> SimDisk:
+def idle_disk(*snapshots_at: int) -> SimDisk:
     """Return the disk of a node that has been idle or stopped, so its acked index is saved."""
     disk = SimDisk()
     storage, _ = filled(disk, *snapshots_at)
@@ -70,7 +70,7 @@ def rested(*snapshots_at: int) -> SimDisk:
 @all_damages
 @pytest.mark.parametrize("which", ["first", "middle", "last"])
 def test_corrupted_journal_segment_fails_startup_and_is_named(damage, which: str):
-    disk = rested()
+    disk = idle_disk()
     files = segments(disk)
     assert len(files) > 3
     path = files[{"first": 0, "middle": len(files) // 2, "last": -1}[which]]
@@ -81,7 +81,7 @@ def test_corrupted_journal_segment_fails_startup_and_is_named(damage, which: str
 
 @all_damages
 def test_corrupted_metadata_file_fails_startup_and_is_named(damage):
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     damage(disk, DIR / "metadata")
     with pytest.raises(Corrupted, match="metadata"):
         opened(disk)
@@ -89,14 +89,14 @@ def test_corrupted_metadata_file_fails_startup_and_is_named(damage):
 
 @all_damages
 def test_node_recovers_from_any_corruption_of_its_newest_snapshot(damage):
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     damage(disk, newest_snapshot(disk))
     assert everything(*opened(disk)) == [b"%d" % n for n in range(1, 31)]
 
 
 @all_damages
 def test_corrupted_snapshot_without_a_fallback_fails_startup(damage):
-    disk = rested(10, 20, 30)
+    disk = idle_disk(10, 20, 30)
     for path in [p for p in disk.files if p.name.startswith("snapshot-")]:
         damage(disk, path)
     with pytest.raises(Corrupted, match=r"(snapshot|journal)-"):
@@ -105,7 +105,7 @@ def test_corrupted_snapshot_without_a_fallback_fails_startup(damage):
 
 def test_node_with_a_wiped_data_directory_starts_as_a_blank_member():
     """A wiped disk has no history, and must not vote as if it had."""
-    disk = rested(10)
+    disk = idle_disk(10)
     disk.wipe()
     storage, machine = opened(disk)
     assert machine.applied == []
@@ -124,7 +124,7 @@ def test_missing_lock_file_does_not_prevent_startup(tmp_path: Path):
 @pytest.mark.parametrize("action", ["open", "read"])
 @pytest.mark.parametrize("name", ["journal-", "metadata"])
 def test_unreadable_file_is_named_in_the_startup_error(action: str, name: str):
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     path = next(str(path) for path in sorted(disk.files) if path.name.startswith(name))
     disk.fail[f"{action} {name}"] = OSError(errno.EIO, "Input/output error", path)
     with pytest.raises(OSError, match=name):
@@ -133,7 +133,7 @@ def test_unreadable_file_is_named_in_the_startup_error(action: str, name: str):
 
 @pytest.mark.parametrize("action", ["open", "read"])
 def test_unreadable_snapshot_falls_back_to_the_previous_one(action: str):
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     newest = newest_snapshot(disk).name
     disk.fail[f"{action} {newest}"] = OSError(errno.EIO, "Input/output error")
     storage, machine = opened(disk)
@@ -175,7 +175,7 @@ def test_missing_last_segment_is_detected_after_writes_under_load():
 
 
 def test_missing_journal_is_detected_even_when_a_snapshot_exists():
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     for path in segments(disk):
         del disk.files[path]
     with pytest.raises(Corrupted, match="the journal is missing"):
@@ -220,7 +220,7 @@ def test_acked_index_excludes_entries_that_are_not_yet_durable():
     assert storage.metadata.acked_index == 3
 
 
-def cut_and_go_on(storage: Storage, first: int) -> Callable[[], object]:
+def truncate_and_append(storage: Storage, first: int) -> Callable[[], object]:
     def run() -> None:
         storage.truncate_from(first)
         for index in (first, first + 1):
@@ -242,7 +242,7 @@ def test_crash_during_conflict_truncation_is_not_mistaken_for_corruption(first: 
         storage, _ = filled(disk, last=last)
         storage.mark()
         storage.save_vote(2, None)
-        return cut_and_go_on(storage, first)
+        return truncate_and_append(storage, first)
 
     def check(disk: SimDisk, done: bool) -> None:
         storage, machine = opened(disk)
@@ -451,7 +451,7 @@ def test_preallocation_that_fails_to_sync_is_rolled_back():
 
 
 def test_node_starts_on_a_full_disk():
-    disk = rested(10, 20)
+    disk = idle_disk(10, 20)
     disk.capacity = disk.used
     assert everything(*opened(disk)) == [b"%d" % n for n in range(1, 31)]
 

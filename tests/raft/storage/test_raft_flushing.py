@@ -16,7 +16,7 @@ from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import AppendReply
 
 
-async def amid_a_sync() -> Puppet:
+async def follower_mid_sync() -> Puppet:
     """A follower whose first entry is durable, and whose disk is busy with the second."""
     puppet = await Puppet.start()
     puppet.follow((1, b"one"))
@@ -39,7 +39,7 @@ def acknowledged(puppet: Puppet) -> list[int]:
 
 @virtual
 async def test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next_sync():
-    puppet = await amid_a_sync()
+    puppet = await follower_mid_sync()
     puppet.follow((1, b"three"), prev=(2, 1))
     puppet.follow((1, b"four"), prev=(3, 1))
     await puppet.settle()
@@ -52,7 +52,7 @@ async def test_entries_that_arrive_during_a_sync_are_acknowledged_after_the_next
 
 @virtual
 async def test_sync_of_a_truncated_entry_does_not_acknowledge_its_replacement():
-    puppet = await amid_a_sync()
+    puppet = await follower_mid_sync()
     puppet.follow((2, b"other"), prev=(1, 1))
     await puppet.settle()
     assert acknowledged(puppet) == []
@@ -93,7 +93,7 @@ async def test_nothing_is_acknowledged_until_the_writer_thread_finishes_its_sync
 
 @virtual
 async def test_committed_entries_are_applied_even_if_the_sync_finds_the_disk_full():
-    puppet = await amid_a_sync()
+    puppet = await follower_mid_sync()
     puppet.follow(prev=(2, 1), commit=1)
     puppet.node.disk.fail["append"] = OSError(errno.ENOSPC, "No space left on device")
     await end_sync(puppet)
@@ -133,15 +133,15 @@ USES: dict[str, Callable[[Storage], object]] = {
 @pytest.mark.parametrize("use", USES)
 @virtual
 async def test_file_access_waits_for_the_sync_in_progress(use: str):
-    storage = (await amid_a_sync()).node.engine.storage
-    assert storage.writer.under_way
+    storage = (await follower_mid_sync()).node.engine.storage
+    assert storage.writer.in_progress
     USES[use](storage)
-    assert not storage.writer.under_way
+    assert not storage.writer.in_progress
 
 
 @virtual
 async def test_failed_background_sync_is_not_retried_and_halts_the_node():
-    puppet = await amid_a_sync()
+    puppet = await follower_mid_sync()
     storage, disk = puppet.node.engine.storage, puppet.node.disk
     disk.fail["sync"] = OSError(errno.EIO, "the disk failed")
     storage.writer.wait()
@@ -155,7 +155,7 @@ async def test_failed_background_sync_is_not_retried_and_halts_the_node():
 
 @virtual
 async def test_node_blocks_on_a_sync_that_has_been_stalled_for_too_long():
-    engine = (await amid_a_sync()).node.engine
+    engine = (await follower_mid_sync()).node.engine
     await asyncio.sleep(0.9 * engine.settings.leader_fallback_s)
     assert engine.storage.durable_index == 1
     await asyncio.sleep(0.2 * engine.settings.leader_fallback_s)
@@ -177,27 +177,27 @@ async def test_leader_commits_through_its_followers_while_its_own_disk_is_slow()
 
 async def test_writer_thread_runs_beside_the_event_loop_and_reports_its_outcome():
     writer, free, failure = IoThread(), threading.Event(), OSError("the disk failed")
-    told: asyncio.Queue[Exception | None] = asyncio.Queue()
+    reported: asyncio.Queue[Exception | None] = asyncio.Queue()
 
     def fail() -> None:
         assert free.wait(30)
         raise failure
 
-    writer.begin(fail, told.put_nowait)
+    writer.begin(fail, reported.put_nowait)
     await asyncio.sleep(0)
     free.set()
     assert writer.wait() is failure
-    assert await told.get() is failure
-    writer.begin(free.clear, told.put_nowait)
-    assert await told.get() is None
+    assert await reported.get() is failure
+    writer.begin(free.clear, reported.put_nowait)
+    assert await reported.get() is None
     writer.close()
 
 
 async def test_closed_writer_finishes_its_work_and_calls_no_callback():
-    writer, done, told = IoThread(), [], []
-    writer.begin(lambda: done.append(threading.current_thread()), told.append)
+    writer, done, reported = IoThread(), [], []
+    writer.begin(lambda: done.append(threading.current_thread()), reported.append)
     writer.close()
-    writer.begin(done.clear, told.append)
+    writer.begin(done.clear, reported.append)
     await asyncio.sleep(0)
     assert writer.wait() is None
-    assert ([thread.is_alive() for thread in done], told) == ([False], [])
+    assert ([thread.is_alive() for thread in done], reported) == ([False], [])

@@ -223,11 +223,11 @@ def test_journal_that_lost_only_preallocated_zeros_opens_normally():
 @pytest.mark.parametrize("acked_index", [0, 1, 2, 3])
 def test_journal_that_ends_before_the_acked_index_fails_startup(acked_index: int):
     """The last batch is zeroed or corrupted. Only the acked index shows that it counted."""
-    for spoil in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
+    for corrupt in (lambda raw, at: bytes(len(raw) - at), lambda raw, at: b"\xff" + raw[at + 1 :]):
         disk, entries = written([[b"x"], [b"y"], [b"z"]])
         raw = disk.files[DIR / segment_name(1)].written
         at = data_end(entries[:2])
-        raw[at:] = spoil(raw, at)
+        raw[at:] = corrupt(raw, at)
         before = bytes(raw)
         if acked_index <= 2:
             assert read_again(disk, acked_index=acked_index).last_index == 2

@@ -179,7 +179,7 @@ def entry(index: int) -> Entry:
     return Entry(b"%100d" % index, index, 1)
 
 
-def spoil(disk: SimDisk, index: int) -> Path:
+def corrupt(disk: SimDisk, index: int) -> Path:
     """Flip a bit in the data of an entry of `filled` or `lagging`. Return the file."""
     marker = b"%100d" % index
     for path, data in disk.files.items():
@@ -248,7 +248,7 @@ def test_log_base_follows_the_first_journal_entry_after_compaction():
 def test_corrupted_record_is_never_returned_as_an_entry():
     disk = SimDisk()
     storage = filled(disk, 50)
-    path = spoil(disk, 10)
+    path = corrupt(disk, 10)
     assert storage.entries_from(7, 100, 10_000) == [entry(7), entry(8), entry(9)]
     assert not storage.journal.corrupted
     with pytest.raises(Corrupted, match="of entry 10") as caught:
@@ -307,7 +307,7 @@ def test_corrupted_segment_gets_no_more_entries_and_the_next_snapshot_removes_it
     for index in (20, 40):
         write_snapshot(storage.snapshots, SnapshotPosition(index, 1), ListMachine().dump())
         storage.remove_old(storage.adopt(SnapshotPosition(index, 1)))
-    path = spoil(disk, 45)
+    path = corrupt(disk, 45)
     with pytest.raises(Corrupted):
         storage.entries_from(45, 1, 1)
     storage.append(entry(51))
@@ -414,7 +414,7 @@ async def test_conflict_is_truncated_among_entries_no_longer_in_memory():
 @virtual
 async def test_corrupted_entry_is_not_sent_and_the_follower_gets_a_snapshot_instead():
     cluster, leader, follower = await lagging()
-    path = spoil(leader.disk, 50)
+    path = corrupt(leader.disk, 50)
     await cluster.start(follower.name)
     await cluster.settled()
     assert follower.consensus.stats.snapshots_installed == 1
@@ -435,7 +435,7 @@ async def test_corruption_behind_a_snapshot_triggers_a_new_one_that_deletes_the_
     cluster, leader, follower = await lagging(trailing_entries=1_000)
     await cluster.snapshot(leader.name)
     await cluster.propose(b"behind it")
-    path = spoil(leader.disk, 50)
+    path = corrupt(leader.disk, 50)
     await cluster.start(follower.name)
     await cluster.settled()
     assert follower.consensus.stats.snapshots_installed == 1
@@ -468,7 +468,7 @@ async def test_node_halts_on_a_corrupted_entry_that_it_must_apply():
     puppet = await Puppet.start(**SMALL)
     puppet.follow(*[(1, b"%100d" % index) for index in range(1, 41)])
     await puppet.settle()
-    path = spoil(puppet.node.disk, 20)
+    path = corrupt(puppet.node.disk, 20)
     puppet.follow((1, b"%100d" % 41), prev=(40, 1), commit=41)
     await puppet.settle()
     assert str(path) in puppet.consensus.halted
@@ -480,7 +480,7 @@ async def test_leader_halts_on_a_corrupted_entry_that_no_node_has_applied():
     puppet = await Puppet.start(**SMALL)
     puppet.follow(*[(1, b"%100d" % index) for index in range(1, 41)])
     await puppet.settle()
-    path = spoil(puppet.node.disk, 20)
+    path = corrupt(puppet.node.disk, 20)
     puppet.heard()
     term = await puppet.lead()
     puppet.say("b", AppendReply(term, False, 40, hint_index=20))

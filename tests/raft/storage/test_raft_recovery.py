@@ -20,7 +20,7 @@ from timeball.cluster.raft.storage.metadata import MetadataStore
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.raft.storage.storage import Storage
 
-FOLDERS = {"a": DIR, "b": Path("/of-b"), "c": Path("/of-c")}
+DIRECTORIES = {"a": DIR, "b": Path("/of-b"), "c": Path("/of-c")}
 ENTRIES = [b"%d" % n for n in range(1, 31)]
 
 
@@ -29,7 +29,7 @@ def recover(disk: SimDisk) -> int:
     disk.locked = False
     numbers = iter((100, 101, 102))
     return recover_from_survivor(
-        disk, "a", FOLDERS, CLUSTER, ListMachine(), SETTINGS, lambda: next(numbers)
+        disk, "a", DIRECTORIES, CLUSTER, ListMachine(), SETTINGS, lambda: next(numbers)
     )  # fmt: skip
 
 
@@ -40,9 +40,9 @@ def lost_power(disk: SimDisk) -> Callable[[], object]:
 
 
 def check_all_agree(disk: SimDisk) -> None:
-    for name, folder in FOLDERS.items():
+    for name, directory in DIRECTORIES.items():
         disk.locked = False
-        storage, machine = Storage(disk, folder, SETTINGS), ListMachine()
+        storage, machine = Storage(disk, directory, SETTINGS), ListMachine()
         storage.open(CLUSTER, name, machine)
         assert everything(storage, machine) == ENTRIES
         assert storage.metadata.founders == {"a": 100, "b": 101, "c": 102}

@@ -28,7 +28,7 @@ NEVER = 10**9
 WRITING = Path("/data/writing.tmp")
 
 
-def under_way(member: Member) -> bool:
+def in_progress(member: Member) -> bool:
     return member.consensus.stats.snapshot_under_way
 
 
@@ -55,7 +55,7 @@ async def test_members_take_their_snapshots_at_staggered_indexes():
 
     def look() -> None:
         nonlocal together
-        together = max(together, sum(map(under_way, cluster.members.values())))
+        together = max(together, sum(map(in_progress, cluster.members.values())))
         for name, member in cluster.members.items():
             seen[name].add(member.consensus.stats.last_snapshot_index)
 
@@ -78,7 +78,7 @@ async def test_snapshot_is_taken_when_the_log_exceeds_its_byte_limit():
     await cluster.propose(bytes(10))
     await cluster.wait(lambda: member.consensus.stats.last_snapshot_index == 4)
     for name in "abc":
-        await cluster.wait(lambda name=name: not under_way(cluster[name]))
+        await cluster.wait(lambda name=name: not in_progress(cluster[name]))
     await cluster.propose(bytes(990))
     await asyncio.sleep(1)
     taken = [cluster[name].consensus.stats.snapshots_taken for name in "abc"]
@@ -102,8 +102,8 @@ async def test_entries_applied_during_a_snapshot_are_not_included_in_it():
     member = await filled(cluster)
     index = await begun(cluster, member)
     await cluster.propose(*[b"later"] * 5)
-    assert under_way(member)
-    await cluster.wait(lambda: not under_way(member))
+    assert in_progress(member)
+    await cluster.wait(lambda: not in_progress(member))
     newest = member.engine.storage.snapshots.newest()
     assert newest.position == member.engine.storage.position == SnapshotPosition(index, 1)
     loaded = ListMachine()
@@ -124,9 +124,9 @@ async def test_snapshots_never_overlap_or_repeat_the_same_position():
     index = await begun(cluster, member)
     with pytest.raises(SnapshotInProgress, match=str(index)):
         member.consensus.take_snapshot()
-    await cluster.wait(lambda: not under_way(member))
+    await cluster.wait(lambda: not in_progress(member))
     assert member.consensus.take_snapshot() == index
-    assert not under_way(member)
+    assert not in_progress(member)
     member.consensus.halt("a test")
     with pytest.raises(Halted):
         member.consensus.take_snapshot()
@@ -161,7 +161,7 @@ async def test_snapshot_that_cannot_be_written_is_abandoned(method: str, calls: 
 
     member.disk.create = full
     index = member.consensus.take_snapshot()
-    await cluster.wait(lambda: not under_way(member))
+    await cluster.wait(lambda: not in_progress(member))
     stats = member.consensus.stats
     assert (stats.snapshot_failures, stats.last_snapshot_index) == (1, before)
     assert member.consensus.halted is None
@@ -272,7 +272,7 @@ async def test_node_keeps_responding_while_it_installs_a_snapshot():
     assert len(puppet.node.machine.applied) == 300
     assert puppet.node.recorder.installed == [chunk.index]
     await puppet.settle()
-    assert (puppet.node.machine.loads, puppet.node.machine.let_go) == (1, 1)
+    assert (puppet.node.machine.loads, puppet.node.machine.released) == (1, 1)
 
 
 @virtual
@@ -355,7 +355,7 @@ async def test_received_snapshot_cancels_the_local_snapshot_in_progress():
     await begun(puppet.cluster, puppet.node)
     puppet.say("b", SnapshotChunk(9, at.index, at.term, len(raw), 0, raw))
     await puppet.installed()
-    await puppet.cluster.wait(lambda: not under_way(puppet.node))
+    await puppet.cluster.wait(lambda: not in_progress(puppet.node))
     assert puppet.consensus.halted is None
     stats = puppet.consensus.stats
     assert (stats.snapshots_taken, stats.snapshot_failures, stats.snapshots_installed) == (0, 0, 1)
@@ -388,7 +388,7 @@ async def test_no_snapshot_is_installed_during_background_file_cleanup():
     await puppet.settle()
     assert puppet.heard(SnapshotReply) == []
     slow.set()
-    await puppet.cluster.wait(lambda: not under_way(puppet.node))
+    await puppet.cluster.wait(lambda: not in_progress(puppet.node))
     puppet.say("b", chunk)
     await puppet.installed()
     assert puppet.heard(SnapshotReply) == [SnapshotReply(9, at.index, len(raw), installed=True)]
@@ -400,7 +400,7 @@ async def test_stopping_a_node_cancels_the_snapshot_in_progress():
     member = await filled(cluster)
     await begun(cluster, member)
     await member.consensus.stop()
-    assert not under_way(member)
+    assert not in_progress(member)
     assert sorted(member.disk.names(Path("/data")))[-1] == "metadata"
 
 
@@ -413,7 +413,7 @@ async def test_halted_node_stops_writing_its_snapshot():
     before = {path: bytes(data.written) for path, data in member.disk.files.items()}
     await asyncio.sleep(1)
     assert {path: bytes(data.written) for path, data in member.disk.files.items()} == before
-    assert not under_way(member)
+    assert not in_progress(member)
     cluster.kill("a")
     await cluster.start()
     assert WRITING not in member.disk.files
@@ -425,14 +425,14 @@ class SlowMachine(ListMachine):
     def __init__(self, chunk_s: float) -> None:
         super().__init__()
         self.chunk_s = chunk_s
-        self.told = [0]
+        self.steps = [0]
         """Chunks produced per loop iteration."""
 
     def dump(self) -> Generator[bytes, None, None]:
         loop: Any = asyncio.get_running_loop()
         for number in range(400):
             loop.virtual.now += self.chunk_s
-            self.told[-1] += 1
+            self.steps[-1] += 1
             yield msgspec.msgpack.encode([(number, b"")])
 
 
@@ -465,7 +465,7 @@ async def test_long_snapshot_under_load_causes_no_election_and_serves_a_lagging_
     leader.machine.dump = slowly  # type: ignore[method-assign]
     index = leader.consensus.take_snapshot()
     began, proposed = loop.time(), 0
-    while under_way(leader):
+    while in_progress(leader):
         proposed += 1
         leader.consensus.append(b"meanwhile %d" % proposed)
         await asyncio.sleep(0.01)
@@ -482,10 +482,10 @@ async def test_long_snapshot_under_load_causes_no_election_and_serves_a_lagging_
 
 def test_node_source_never_forks_a_process():
     """So no child process hangs on a lock, outlives its node, or doubles its memory."""
-    folder = Path(__file__).resolve().parents[3] / "cluster"
-    parts = [folder / part for part in ("raft", "state", "dispatch", "schedule", "http", "api")]
+    directory = Path(__file__).resolve().parents[3] / "cluster"
+    parts = [directory / part for part in ("raft", "state", "dispatch", "schedule", "http", "api")]
     names: set[str] = set()
-    for path in [folder / "node.py", *(path for part in parts for path in part.rglob("*.py"))]:
+    for path in [directory / "node.py", *(path for part in parts for path in part.rglob("*.py"))]:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             if isinstance(node, ast.Import):
                 names |= {alias.name for alias in node.names}
@@ -509,12 +509,12 @@ async def test_snapshot_time_slice_stays_short_however_long_other_tasks_take():
         while True:
             await asyncio.sleep(0.001)
             loop.virtual.now += 0.01
-            machine.told.append(0)
+            machine.steps.append(0)
 
     busy = loop.create_task(others())
     await cluster.snapshot("a")
     busy.cancel()
-    assert max(machine.told) == 3
+    assert max(machine.steps) == 3
 
 
 @virtual
@@ -543,29 +543,29 @@ async def test_snapshot_data_is_synced_in_small_portions():
 
 def test_background_disk_work_finishes_before_its_cancelled_caller_resumes():
     async def run() -> list[str]:
-        told: list[str] = []
+        steps: list[str] = []
         begins, may_end = threading.Event(), threading.Event()
 
         def work() -> None:
             begins.set()
             may_end.wait()
-            told.append("work")
+            steps.append("work")
 
         async def caller() -> None:
             try:
                 await RealDisk().run_in_thread(work)
             finally:
-                told.append("caller")
+                steps.append("caller")
 
         task = asyncio.create_task(caller())
         await asyncio.to_thread(begins.wait)
         task.cancel()
         for _ in range(5):
             await asyncio.sleep(0)
-        assert told == []
+        assert steps == []
         may_end.set()
         await asyncio.wait([task])
         assert task.cancelled()
-        return told
+        return steps
 
     assert asyncio.run(run()) == ["work", "caller"]

@@ -14,8 +14,15 @@ from typing import Any
 
 import msgspec
 
-from support.sim.checks.options import OFFERS, TASK_LISTS, TASKS, Demands, draw_from, with_options
-from support.sim.checks.timetable_events import QUEUE, Handed
+from support.sim.checks.options import (
+    OFFERS,
+    TASK_LISTS,
+    TASKS,
+    OptionsChecker,
+    draw_from,
+    with_options,
+)
+from support.sim.checks.timetable_events import QUEUE, PayloadDelivered
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.http import Answer, Lost, Refused, Web, render_request
 from support.sim.loop import Process, SimLoop
@@ -39,7 +46,7 @@ SEPARATE = (ADMINISTERED, *STEP_QUEUES)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
 """From this long after the end, workers use short polls, so none waits at an empty queue."""
-_ASK_AGAIN = (429, 503, 507)
+_RETRY_STATUSES = (429, 503, 507)
 """Statuses after which a request is retried."""
 
 
@@ -65,7 +72,7 @@ class Environment(msgspec.Struct, eq=False):
     """Whether workers have stopped misbehaving."""
     skewed: bool = False
     tasks: bool = False
-    demands: Demands = msgspec.field(default_factory=Demands)
+    demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
 
 
 class Client:
@@ -117,7 +124,7 @@ class Client:
                 self.doubts += isinstance(error, Lost)
             else:
                 around.log("answer", self.name, node, path, answer.status)
-                if answer.status not in _ASK_AGAIN:
+                if answer.status not in _RETRY_STATUSES:
                     return self._decoded(path, answer, kind)
                 self.doubts += _problem(answer).outcome == "unknown"
             self._node = self.rng.choice(around.nodes)
@@ -157,14 +164,14 @@ class Submitter(Client):
             await asyncio.sleep(rng.expovariate(1 / self._pause_s))
             if around.true_ms() >= around.ends_ms:
                 break
-            chance = rng.random()
-            if chance < 0.72 or not self._jobs:
+            roll = rng.random()
+            if roll < 0.72 or not self._jobs:
                 await self._create([self._new_job()])
-            elif chance < 0.82:
+            elif roll < 0.82:
                 await self._create([self._new_job() for _ in range(rng.randint(2, 6))])
-            elif chance < 0.87 and self._keyed:
+            elif roll < 0.87 and self._keyed:
                 await self._create([rng.choice(self._keyed)])
-            elif chance < 0.95:
+            elif roll < 0.95:
                 await self._cancel(rng.choice(self._jobs))
             elif not around.skewed:
                 await self._replay()
@@ -173,12 +180,12 @@ class Submitter(Client):
     def _new_job(self) -> messages.NewJob:
         rng, around = self.rng, self.around
         schedule: messages.Schedule | None
-        chance = rng.random()
-        if chance < 0.25:
+        roll = rng.random()
+        if roll < 0.25:
             schedule = None
-        elif chance < 0.6:
+        elif roll < 0.6:
             schedule = messages.After(rng.choice([0, 1, 50, 500, 3_000, 8_000]))
-        elif chance < 0.85:
+        elif roll < 0.85:
             schedule = messages.At(around.true_ms() + rng.randint(-1_000, 8_000))
         else:
             schedule = messages.Every(
@@ -186,7 +193,7 @@ class Submitter(Client):
                 until=around.true_ms() + rng.randint(2_000, 6_000),
                 catch_up=rng.choice(["none", "one", "all"]),
             )
-            if chance > 0.97:
+            if roll > 0.97:
                 schedule = messages.Cron("*/2 * * * * *", until=schedule.until)
         job = messages.NewJob(
             queue=rng.choice(["even", "even", "odd"]),
@@ -346,7 +353,9 @@ class Worker(Client):
                 claim = msgspec.structs.replace(claim, tasks=tasks)
             sent_us = around.judge_us()
             patience_s = rng.choice([0.0, 2.0, 8.0])
-            timeout_s = wait_ms / 1000 + (0.02 if rng.random() < self._spite() / 4 else 1.0)
+            timeout_s = wait_ms / 1000 + (
+                0.02 if rng.random() < self._misbehaviour_rate() / 4 else 1.0
+            )
             answer = await self.ask(
                 "POST",
                 "/v1/claims",
@@ -374,7 +383,7 @@ class Worker(Client):
                 )
                 if delivery.queue == QUEUE:
                     around.record(
-                        Handed(
+                        PayloadDelivered(
                             at_us=around.judge_us(),
                             source=self.name,
                             execution_id=delivery.execution_id,
@@ -388,29 +397,29 @@ class Worker(Client):
             if not wait_ms:
                 await asyncio.sleep(rng.uniform(0.3, 1.5))
 
-    def _spite(self) -> float:
+    def _misbehaviour_rate(self) -> float:
         return 0.0 if self.around.honest else self._mischief
 
     async def _work(self, delivery: messages.Delivery) -> None:
         rng = self.rng
         lease_s = delivery.lease_ms / 1000
-        chance = rng.random() if rng.random() < self._spite() else 1.0
+        roll = rng.random() if rng.random() < self._misbehaviour_rate() else 1.0
         await asyncio.sleep(rng.choice([0.0, 0.002, 0.05, 0.2]))
-        if chance < 0.15:
+        if roll < 0.15:
             return  # abandons the execution
-        if chance < 0.4:
+        if roll < 0.4:
             await asyncio.sleep(lease_s * rng.uniform(0.8, 3.0))  # a zombie
             await self._report("complete", delivery)
-        elif chance < 0.6:
+        elif roll < 0.6:
             for _ in range(rng.randint(1, 6)):
                 await self._beat(delivery)
                 await asyncio.sleep(lease_s / 3)
             await self._report("complete", delivery)
-        elif chance < 0.85:
+        elif roll < 0.85:
             await self._report("fail", delivery)
             if rng.random() < 0.2:
                 await self._report("complete", delivery)
-        elif chance < 0.95:
+        elif roll < 0.95:
             await self._report("release", delivery)
         else:
             await self._report("complete", delivery)

@@ -79,7 +79,7 @@ class FaultyDisk(SimDisk):
         self._loop = loop
         self._rng = rng
         self.sync_s = TYPICAL_SYNC_S
-        self._under_way: list[tuple[float, Callable[[], None]]] = []
+        self._in_progress: list[tuple[float, Callable[[], None]]] = []
         self._later: list[tuple[float, Callable[[], None]]] = []
 
     def may_fail(self, action: str, path: Path) -> None:
@@ -92,7 +92,7 @@ class FaultyDisk(SimDisk):
 
     def once_done(self, effect: Callable[[], None]) -> None:
         """Apply an effect when the sync in progress ends."""
-        self._under_way.append((self._loop.time(), effect))
+        self._in_progress.append((self._loop.time(), effect))
 
     def may_undo(self, undo: Callable[[], None]) -> None:
         """Register an undo for an action that follows a sync in the same loop iteration."""
@@ -105,13 +105,13 @@ class FaultyDisk(SimDisk):
     def _end_syncs(self) -> None:
         """Apply the effects of the syncs that have ended."""
         now = self._loop.present
-        while self._under_way and self._under_way[0][0] <= now:
-            self._under_way.pop(0)[1]()
+        while self._in_progress and self._in_progress[0][0] <= now:
+            self._in_progress.pop(0)[1]()
 
     def interrupt(self) -> None:
         """Abort the syncs in progress, because the process has died."""
         self._end_syncs()
-        self._under_way.clear()
+        self._in_progress.clear()
         while self._later and self._later[-1][0] > self._loop.present:
             self._later.pop()[1]()
         self._later.clear()
@@ -170,7 +170,7 @@ class FaultyDisk(SimDisk):
     def break_syncs(self) -> None:
         self.fail["sync"] = OSError(errno.EIO, "the simulated disk failed")
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         self.fail.clear()
         self.capacity = None
 

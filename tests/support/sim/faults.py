@@ -43,7 +43,7 @@ WIDE_FAULTS = {
 VICTIM_FAULTS = {"rot": 2, "wipe": 1}
 """Faults that destroy acknowledged data. They hit only one node, so a majority survives."""
 
-MOST_SKEW_MS = 8_000
+MAX_SKEW_MS = 8_000
 """No clock is further from the true time, except during a `clock_jump`."""
 
 CLOCK_JUMP = "clock_jump"

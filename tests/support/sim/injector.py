@@ -36,7 +36,7 @@ class Injector:
             undo()
         self._undo.clear()
         for place in self._run.places.values():
-            place.disk.mend()
+            place.disk.repair()
             place.disk.sync_s = TYPICAL_SYNC_S
             self._run.set_skew(place, 0)
             place.start()
@@ -108,11 +108,11 @@ class Injector:
 
     def _full_disk(self, fault: Fault, place: Place) -> Undo:
         place.disk.fill()
-        return place.disk.mend
+        return place.disk.repair
 
     def _failing_disk(self, fault: Fault, place: Place) -> Undo:
         place.disk.break_syncs()
-        return place.disk.mend
+        return place.disk.repair
 
     def _rot(self, fault: Fault, place: Place) -> Undo | None:
         if not self._run.others_hold_everything(place):

@@ -127,9 +127,9 @@ class Network:
             if self._epochs.get(pair, 0) % 2:
                 self._epochs[pair] += 1
                 low, high = VANISHED_AFTER_S if vanished else (0.0005, 0.002)
-                self._tell_later(name, endpoint.name, self.rng.uniform(low, high))
+                self._notify_later(name, endpoint.name, self.rng.uniform(low, high))
 
-    def _tell_later(self, name: str, gone: str, delay_s: float) -> None:
+    def _notify_later(self, name: str, gone: str, delay_s: float) -> None:
         """Notify a node of a disconnect later, unless it has reconnected by then."""
         epoch = self._epochs[_pair(name, gone)]
         endpoint = self._endpoints[name]
@@ -151,7 +151,7 @@ class Network:
             self._epochs[pair] += 1
             for name, gone in ((one, other), (other, one)):
                 if name in self._endpoints:
-                    self._tell_later(name, gone, 0.0)
+                    self._notify_later(name, gone, 0.0)
             self._dial_soon(one, other)
 
     def _doubt(self, one: str, other: str) -> None:

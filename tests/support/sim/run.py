@@ -16,16 +16,16 @@ from unittest import mock
 import msgspec
 
 from support.sim.administrator import Administrator
-from support.sim.checks.queues import LimitsJudge, Operator
-from support.sim.checks.run import JudgesClock, Ledger, judge
+from support.sim.checks.queues import LimitsChecker, Operator
+from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.sizes import sizes_add_up
-from support.sim.checks.states import complaints
+from support.sim.checks.states import find_violations
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
-from support.sim.checks.workflows import WorkflowJudge
+from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients import SEPARATE, Client, Environment, Submitter, Worker
-from support.sim.faults import CLOCK_JUMP, MOST_SKEW_MS, Plan, node_names
+from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
@@ -88,28 +88,28 @@ class Simulation:
         """What clients and workers recorded."""
         self.final: FinalState | None = None
         """The cluster's final state."""
-        self._ledger = Ledger()
-        self._workflows = WorkflowJudge(self._ledger.violated)
-        self._clock = JudgesClock()
-        self.network = Network(self.loop, self._chance(), self._ledger.violated)
+        self._consensus_checker = ConsensusChecker()
+        self._workflows = WorkflowChecker(self._consensus_checker.violated)
+        self._clock = CheckerClock()
+        self.network = Network(self.loop, self._new_rng(), self._consensus_checker.violated)
         self.web = Web(self.network)
         self.places = self._make_places()
         for link in permutations(self.places, 2):
             self.network.between(*link).bytes_per_s = plan.bytes_per_s
         self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
         jumps = any(fault.kind == CLOCK_JUMP for fault in plan.faults)
-        self._most_skew_ms = MOST_SKEW_MS if self._skewed else 0
+        self._max_skew_ms = MAX_SKEW_MS if self._skewed else 0
         self._around = Environment(
             loop=self.loop,
             web=self.web,
             nodes=list(self.places),
             judge_us=self._clock.read_us if self._skewed else self._true_us,
             true_ms=self._true_ms,
-            earliest_lead_ms=-self._most_skew_ms - (BORROWED_TIME_LAG_MS if jumps else 0),
+            earliest_lead_ms=-self._max_skew_ms - (BORROWED_TIME_LAG_MS if jumps else 0),
             record=self._record,
             log=self.log,
             broken=self._broken,
-            violated=self._ledger.violated,
+            violated=self._consensus_checker.violated,
             ends_ms=EPOCH_MS + plan.length_ms,
             skewed=self._skewed,
             tasks=plan.tasks,
@@ -121,10 +121,10 @@ class Simulation:
         ] = []
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
-        self._injector = Injector(self, self._chance())
+        self._injector = Injector(self, self._new_rng())
         self._auditor: Client
 
-    def _chance(self) -> random.Random:
+    def _new_rng(self) -> random.Random:
         """Return a separate random generator for each part, so that none affects another."""
         return random.Random(self._rng.random())
 
@@ -154,7 +154,7 @@ class Simulation:
                 name,
                 settings,
                 raft,
-                self._chance(),
+                self._new_rng(),
                 lambda place: _Witness(self, place),
                 self.log,
             )
@@ -174,17 +174,17 @@ class Simulation:
         for number in range(plan.submitters):
             pause_s = self._rng.choice([0.6, 1.5, 4.0])
             self._submitters.append(
-                Submitter(self._around, f"c{number + 1}", self._chance(), pause_s)
+                Submitter(self._around, f"c{number + 1}", self._new_rng(), pause_s)
             )
-        self._auditor = Client(self._around, "auditor", self._chance())
+        self._auditor = Client(self._around, "auditor", self._new_rng())
         if plan.timekeepers or plan.early_pauses:
             self._start_worker((QUEUE,))
         for number in range(plan.timekeepers):
-            keeper = Timekeeper(self._around, f"t{number + 1}", self._chance(), number + 1)
+            keeper = Timekeeper(self._around, f"t{number + 1}", self._new_rng(), number + 1)
             self._submitters.append(keeper)
         if plan.early_pauses:
             place = plan.timekeepers + 1
-            self._submitters.append(EarlyPauser(self._around, f"t{place}", self._chance(), place))
+            self._submitters.append(EarlyPauser(self._around, f"t{place}", self._new_rng(), place))
         if plan.seed % OPERATED_EVERY == 0 and plan.submitters:
             rng = random.Random(f"{plan.seed}/operator")
             self._submitters.append(Operator(self._around, "operator", rng))
@@ -198,13 +198,13 @@ class Simulation:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
             self.loop.run(lambda: self.done or self.loop.time() > ends_s)
         except Spinning as error:
-            self._ledger.violated(f"spinning: {error}")
+            self._consensus_checker.violated(f"spinning: {error}")
         if not self.done and not self.loop.failures:
-            self._ledger.violated("stuck: the cluster gives no final answers")
+            self._consensus_checker.violated("stuck: the cluster gives no final answers")
         for failure in self.loop.failures:
-            self._ledger.violated(f"failure: {failure}")
+            self._consensus_checker.violated(f"failure: {failure}")
         self.log("messages", self.network.messages, f"{self.network.checksum:08x}")
-        for violation in self._ledger.violations:
+        for violation in self._consensus_checker.violations:
             self.log("VIOLATION", violation)
         self.loop.end()
         return self._outcome()
@@ -212,7 +212,7 @@ class Simulation:
     def _start_workflows(self) -> None:
         plan = self.plan
 
-        def parts(name: str) -> tuple[Environment, str, random.Random, WorkflowJudge]:
+        def parts(name: str) -> tuple[Environment, str, random.Random, WorkflowChecker]:
             return self._around, name, random.Random(f"{plan.seed}/{name}"), self._workflows
 
         for queue in STEP_QUEUES:
@@ -226,13 +226,13 @@ class Simulation:
         trace = "\n".join([*self._trace, ""])
         return Outcome(
             plan=self.plan,
-            violations=self._ledger.violations,
+            violations=self._consensus_checker.violations,
             trace=trace,
             trace_hash=hashlib.sha256(trace.encode()).hexdigest(),
             simulated_s=self.loop.time(),
             deliveries=sum(1 for event in self.events if type(event).__name__ == "Delivered"),
-            applied_entries=self._ledger.applied_entries,
-            leaderships=self._ledger.leaderships,
+            applied_entries=self._consensus_checker.applied_entries,
+            leaderships=self._consensus_checker.leaderships,
             callbacks=self.loop.callbacks,
             demands=self._around.demands.examined,
             expired=self._around.demands.skipped,
@@ -251,17 +251,19 @@ class Simulation:
             self._start_worker()
         await self._all_ended()
         if self.plan.timekeepers or self.plan.early_pauses:
-            self._ledger.violations += await Closing(self._auditor).close()
+            self._consensus_checker.violations += await Closing(self._auditor).close()
         at_rest = await self._rest()
-        self.final = final = await self._final_answers() if at_rest else None
+        self.final = final = await self._read_final_state() if at_rest else None
         if final is None:
-            self._ledger.violated(f"stuck: {self._standing()}")
+            self._consensus_checker.violated(f"stuck: {self._standing()}")
         else:
-            self._ledger.violations += judge(self.events, final)
-            self._ledger.violations += self._around.demands.judge(final)
-            self._ledger.violations += judge_timetables(self.events, final, skewed=self._skewed)
+            self._consensus_checker.violations += judge(self.events, final)
+            self._consensus_checker.violations += self._around.demands.judge(final)
+            self._consensus_checker.violations += judge_timetables(
+                self.events, final, skewed=self._skewed
+            )
             if self.plan.composers:
-                auditor = WorkflowClient(self._around, "auditor", self._chance(), self._workflows)
+                auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
                 await check_at_rest(auditor, self.plan.short_retention)
         self.done = True
@@ -289,19 +291,19 @@ class Simulation:
         return False
 
     def _standing(self) -> str:
-        told = []
+        lines = []
         for place in self.places.values():
             node = place.joined
             if node is None:
-                told.append(f"{place.name} down")
+                lines.append(f"{place.name} down")
                 continue
             c, q = node.group.consensus, node.group.state.queues
             depth = {name: (counts.scheduled, counts.leased) for name, counts in q.items()}
-            told.append(
+            lines.append(
                 f"{place.name} {c.role} term {c.term} leader {c.leader} serving {place.leads}"
                 f" last {c.last_index} commit {c.commit_index} applied {c.applied_index} {depth}"
             )
-        return "; ".join(told)
+        return "; ".join(lines)
 
     async def _view(self, name: str, *, digest: bool = False) -> messages.ClusterView | None:
         auditor = self._auditor
@@ -310,7 +312,7 @@ class Simulation:
         view = await auditor.ask("GET", path, kind=messages.ClusterView, patience_s=0.0)
         return view if isinstance(view, messages.ClusterView) else None
 
-    async def _final_answers(self) -> FinalState | None:
+    async def _read_final_state(self) -> FinalState | None:
         asked_us = self._true_ms() * 1000
         nodes = []
         for name in self.places:
@@ -387,7 +389,7 @@ class Simulation:
 
     def set_skew(self, place: Place, skew_ms: int) -> None:
         self._clock.read_us()
-        place.skew_ms = max(-MOST_SKEW_MS, min(MOST_SKEW_MS, skew_ms))
+        place.skew_ms = max(-MAX_SKEW_MS, min(MAX_SKEW_MS, skew_ms))
 
     def set_jump(self, place: Place, jump_ms: int) -> None:
         self._clock.read_us()
@@ -400,7 +402,7 @@ class Simulation:
         self._worker_number += 1
         name = f"w{self._worker_number}"
         mischief = self._rng.choice([0.0, 0.2, 0.6])
-        self._workers[name] = Worker(self._around, name, self._chance(), mischief, queues)
+        self._workers[name] = Worker(self._around, name, self._new_rng(), mischief, queues)
 
     def crash_worker(self) -> None:
         """One worker is killed, and another takes its place."""
@@ -422,15 +424,15 @@ class Simulation:
 
     def log(self, what: str, *details: object) -> None:
         """One line of the trace."""
-        told = " ".join(str(detail) for detail in details)
-        self._trace.append(f"{self.loop.time():.6f} {what} {told}")
+        lines = " ".join(str(detail) for detail in details)
+        self._trace.append(f"{self.loop.time():.6f} {what} {lines}")
 
     def _record(self, event: AnyEvent) -> None:
         self.events.append(event)
         self.log("saw", msgspec.json.encode(event).decode())
 
     def _broken(self, what: str) -> None:
-        self._ledger.violated(f"answer: {what}")
+        self._consensus_checker.violated(f"answer: {what}")
 
 
 class _Witness(Observer):
@@ -440,40 +442,40 @@ class _Witness(Observer):
         self._run = run
         self._place = place
         self._life = place.lives
-        self._limits = LimitsJudge()
+        self._limits = LimitsChecker()
         self._follows_time = False
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
         self._run._workflows.applied(index, state.log_time_ms, applied)
-        told = list(complaints(state, index, applied.touched))
+        lines = list(find_violations(state, index, applied.touched))
         if digest is not None and not sizes_add_up(state):
-            told.append("sizes: the size of the state differs from a recount")
+            lines.append("sizes: the size of the state differs from a recount")
         ahead_ms = state.log_time_ms - self._run._true_ms()
-        if ahead_ms > self._run._most_skew_ms:
-            told.append(f"log time: it is {ahead_ms} ms ahead of the true time")
+        if ahead_ms > self._run._max_skew_ms:
+            lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
         examined = judge.examined
-        told += judge.complaints(state, index, applied)
+        lines += judge.find_violations(state, index, applied)
         self._run.limited += judge.examined - examined
-        self._place.process.call_now(self._applied, index, term, entry, digest, told)
+        self._place.process.call_now(self._applied, index, term, entry, digest, lines)
 
     def _applied(
         self, index: int, term: int, entry: bytes, digest: str | None, told: list[str]
     ) -> None:
         run, name = self._run, self._place.name
         for complaint in told:
-            run._ledger.violated(f"{complaint}, at {index} on {name}")
-        run._ledger.applied(name, self._life, index, term, entry)
+            run._consensus_checker.violated(f"{complaint}, at {index} on {name}")
+        run._consensus_checker.applied(name, self._life, index, term, entry)
         run.log("applied", name, index, term, len(entry))
         if digest is not None:
-            run._ledger.digest(name, index, digest)
+            run._consensus_checker.digest(name, index, digest)
 
     def on_installed(self, index: int) -> None:
         self._place.process.call_now(self._installed, index)
 
     def _installed(self, index: int) -> None:
-        self._run._ledger.installed(self._place.name, self._life, index)
+        self._run._consensus_checker.installed(self._place.name, self._life, index)
         self._run.log("installed", self._place.name, index)
 
     def on_leadership(self, term: int | None) -> None:
@@ -485,7 +487,7 @@ class _Witness(Observer):
         if term is None:
             run._clock.ends(place.name)
         else:
-            run._ledger.leads(place.name, term)
+            run._consensus_checker.leads(place.name, term)
             run._clock.begins(place.name, self._time_of(place.node))
 
     def _time_of(self, node: SimNode) -> Callable[[], int]:

@@ -22,7 +22,7 @@ from timeball.client.messages import (
 )
 
 OVERLAPS = ("allow", "skip", "skip", "buffer_one", "buffer_one", "cancel_running", "cancel_running")
-MOST_JITTER_MS = 3_000
+MAX_JITTER_MS = 3_000
 STEPS_S = (1, 2, 5)
 
 
@@ -32,7 +32,7 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         "start": now_ms + 3_000 if rng.random() < 0.1 else None,
         "until": now_ms + rng.randint(10_000, 30_000) if rng.random() < 0.1 else None,
         "max_runs": rng.randint(1, 12) if rng.random() < 0.25 else None,
-        "jitter_ms": rng.choice([0, 0, 0, 400, MOST_JITTER_MS]),
+        "jitter_ms": rng.choice([0, 0, 0, 400, MAX_JITTER_MS]),
         "exclude": [_window(rng)] if rng.random() < 0.25 else [],
         "catch_up": rng.choice(["none", "one", "all"]),
         "catch_up_window_ms": rng.choice([None, None, 12_000]),
@@ -40,10 +40,10 @@ def new_schedule(rng: random.Random, now_ms: int) -> Timetable:
         "overlap": rng.choice(OVERLAPS),
         "pause_on_failure": rng.random() < 0.15,
     }
-    chance = rng.random()
-    if chance < 0.45:
+    roll = rng.random()
+    if roll < 0.45:
         return Every(_interval(rng), anchor=_anchor(rng, now_ms), **common)
-    if chance < 0.7:
+    if roll < 0.7:
         return Cron(_cron(rng), **common)
     rules: list[EveryRule | CronRule | AtRule] = [
         EveryRule(_interval(rng), anchor=_anchor(rng, now_ms)),

@@ -11,15 +11,15 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def shrink(items: Sequence[T], fails: Callable[[list[T]], bool], most_tries: int = 400) -> list[T]:
+def shrink(items: Sequence[T], fails: Callable[[list[T]], bool], max_tries: int = 400) -> list[T]:
     """Return a subsequence of `items` that still fails, and from which no item can be removed.
 
-    `fails` must hold for the whole list. After `most_tries` runs, return the best result so far.
+    `fails` must hold for the whole list. After `max_tries` runs, return the best result so far.
     """
     kept = list(items)
     pieces = 2
     tries = 0
-    while kept and tries < most_tries:
+    while kept and tries < max_tries:
         size = max(1, -(-len(kept) // pieces))
         for start in range(0, len(kept), size):
             tries += 1
@@ -28,7 +28,7 @@ def shrink(items: Sequence[T], fails: Callable[[list[T]], bool], most_tries: int
                 kept = rest
                 pieces = max(pieces - 1, 2)
                 break
-            if tries >= most_tries:
+            if tries >= max_tries:
                 break
         else:
             if size == 1:

@@ -11,7 +11,7 @@ import asyncio
 import random
 from typing import Any
 
-from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Told
+from support.sim.checks.timetable_events import QUEUE, Explained, Requested, Responded
 from support.sim.clients import Client, Environment
 from support.sim.schedules import new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
@@ -22,7 +22,7 @@ LATE_MS = 2_000
 """How late a timetable may be in a healthy cluster."""
 LOOKS_S = 6.0
 """Time between two checks of a timetable. One that is stuck is late by then."""
-MOST_S = 45.0
+CATCH_UP_S = 45.0
 """How long timetables have to catch up after the faults."""
 WIDE_JITTER_MS = 30_000
 """Well beyond the clock skew that the checkers have to allow for."""
@@ -40,10 +40,10 @@ class Timekeeper(Client):
         self._lines = 0
         self._named = rng.random() < 0.75
         self._pause_s = rng.choice([0.5, 1.5, 4.0])
-        self._begin_anew()
+        self._start_over()
         self.process.start(self._keep())
 
-    def _begin_anew(self) -> None:
+    def _start_over(self) -> None:
         """Start over with another job."""
         self._lines += 1
         self._job_id = ""
@@ -66,18 +66,18 @@ class Timekeeper(Client):
         if not self._job_id:
             await self._make()
             return
-        chance = rng.random()
-        if self._paused and chance < 0.4:
+        roll = rng.random()
+        if self._paused and roll < 0.4:
             await self._resume()
-        elif chance < 0.2:
+        elif roll < 0.2:
             await self._trigger()
-        elif chance < 0.28:
+        elif roll < 0.28:
             await self._backfill()
-        elif chance < 0.34:
+        elif roll < 0.34:
             await self._cancel()
-        elif chance < 0.5 and self._style != "left alone":
+        elif roll < 0.5 and self._style != "left alone":
             await self._pause()
-        elif chance < 0.95 and self._style == "edited":
+        elif roll < 0.95 and self._style == "edited":
             await (self._make() if self._named and rng.random() < 0.4 else self._update())
 
     # --- requests ----------------------------------------------------------------------------
@@ -98,7 +98,7 @@ class Timekeeper(Client):
         self._numbers += 1
         number = self._numbers
         around.record(
-            Asked(
+            Requested(
                 at_us=(around.true_ms() + around.earliest_lead_ms) * 1000,
                 source=self.name,
                 number=number,
@@ -115,7 +115,7 @@ class Timekeeper(Client):
         answer = await self.ask(method, path, body, kind=kind, headers=headers)
         if answer is not None:
             around.record(
-                Told(
+                Responded(
                     at_us=around.judge_us(),
                     source=self.name,
                     number=number,
@@ -124,7 +124,7 @@ class Timekeeper(Client):
                 )
             )
         if isinstance(answer, messages.Problem) and answer.status in (404, 409):
-            self._begin_anew()
+            self._start_over()
         return answer
 
     def _new_schedule(self) -> messages.Timetable:
@@ -173,12 +173,12 @@ class Timekeeper(Client):
     async def _update(self) -> None:
         rng = self.rng
         payload, schedule, parts = None, None, {}
-        chance = rng.random()
-        if chance < 0.6:
+        roll = rng.random()
+        if roll < 0.6:
             payload = parts["payload"] = self._new_payload()
-        if chance < 0.1 or 0.6 < chance < 0.85:
+        if roll < 0.1 or 0.6 < roll < 0.85:
             schedule = parts["schedule"] = self._new_schedule()
-        if chance > 0.8:
+        if roll > 0.8:
             parts["priority"] = rng.choice([1, 5, 9])
         version = None
         if rng.random() < 0.5:
@@ -282,7 +282,7 @@ class Timekeeper(Client):
                     sent_us=sent_us,
                 )
             )
-        self._begin_anew()
+        self._start_over()
 
     def _expect(self, answer: Any, *statuses: int) -> None:
         if isinstance(answer, messages.Problem) and answer.status not in statuses:
@@ -336,7 +336,7 @@ class Closing:
     async def close(self) -> list[str]:
         """Return the violations. Never raises: an unresponsive cluster is reported as stuck."""
         around, loop = self._around, self._around.loop
-        ends = loop.time() + MOST_S
+        ends = loop.time() + CATCH_UP_S
         calm = 0
         late = ["stuck: nobody has looked at the timetables"]
         while calm < 2 and loop.time() < ends:
@@ -366,7 +366,7 @@ class Closing:
         jobs = await self._jobs()
         if jobs is None:
             return ["stuck: the timetables are not listed"]
-        return [told for job in jobs for told in self._lateness(job)]
+        return [found for job in jobs for found in self._lateness(job)]
 
     def _lateness(self, job: messages.JobView) -> list[str]:
         timetable = job.timetable

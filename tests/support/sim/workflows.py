@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from support.sim.checks.workflows import QUEUES, SCHEDULED, Run, WorkflowJudge
+from support.sim.checks.workflows import QUEUES, SCHEDULED, Run, WorkflowChecker
 from support.sim.clients import Client, Environment
 from timeball.client import messages
 
@@ -44,7 +44,7 @@ class WorkflowClient(Client):
     """Repeats each request until it has a response."""
 
     def __init__(
-        self, around: Environment, name: str, rng: random.Random, judge: WorkflowJudge
+        self, around: Environment, name: str, rng: random.Random, judge: WorkflowChecker
     ) -> None:
         super().__init__(around, name, rng)
         self.judge = judge
@@ -68,7 +68,7 @@ class Composer(WorkflowClient):
         around: Environment,
         name: str,
         rng: random.Random,
-        judge: WorkflowJudge,
+        judge: WorkflowChecker,
         short_retention: bool,
     ) -> None:
         super().__init__(around, name, rng, judge)
@@ -121,16 +121,16 @@ class Composer(WorkflowClient):
         run.checked = True
 
     async def _interfere(self, run: Run, path: str, view: messages.WorkflowView) -> None:
-        chance = 1.0 if self.around.honest else self.rng.random()
+        roll = 1.0 if self.around.honest else self.rng.random()
         jobs = [step.job_id for step in view.steps.values() if step.job_id]
-        if chance < 0.06:
+        if roll < 0.06:
             run.may_be_cancelled = True
             body = messages.WorkflowCancel(force=self.rng.random() < 0.5)
             await self.send("POST", f"{path}/cancel", messages.WorkflowChanged, body)
-        elif chance < 0.12 and jobs:
+        elif roll < 0.12 and jobs:
             target = f"/v1/jobs/{self.rng.choice(jobs)}/cancel"
             await self.send("POST", target, messages.JobCancelled)
-        elif chance < 0.18:
+        elif roll < 0.18:
             await self._purge()
 
     async def _purge(self) -> None:
@@ -142,7 +142,7 @@ class Scheduler(WorkflowClient):
     """Keeps one scheduled workflow until the end of the run."""
 
     def __init__(
-        self, around: Environment, name: str, rng: random.Random, judge: WorkflowJudge
+        self, around: Environment, name: str, rng: random.Random, judge: WorkflowChecker
     ) -> None:
         super().__init__(around, name, rng, judge)
         self.ended = asyncio.Event()
@@ -164,7 +164,7 @@ class StepWorker(WorkflowClient):
     """Runs the jobs of one queue: fails, vanishes, completes late or twice, and adds work."""
 
     def __init__(
-        self, around: Environment, name: str, rng: random.Random, judge: WorkflowJudge, queue: str
+        self, around: Environment, name: str, rng: random.Random, judge: WorkflowChecker, queue: str
     ) -> None:
         super().__init__(around, name, rng, judge)
         self._queue = queue
@@ -188,16 +188,16 @@ class StepWorker(WorkflowClient):
         rng = self.rng
         if delivery.step is not None:
             await self._check_inputs(delivery, delivery.step)
-        chance = 1.0 if self.around.honest else rng.random()
+        roll = 1.0 if self.around.honest else rng.random()
         await asyncio.sleep(rng.choice([0.0, 0.01, 0.2]))
-        if chance < 0.04:
+        if roll < 0.04:
             return
-        if chance < 0.2:
+        if roll < 0.2:
             failure = messages.Failure(delivery.execution_id, delivery.token, output="it failed")
             await self._report("fail", messages.Failures([failure]))
-            if chance > 0.08:
+            if roll > 0.08:
                 return
-        elif chance < 0.35:
+        elif roll < 0.35:
             await asyncio.sleep(delivery.lease_ms / 1_000 * rng.uniform(0.8, 3.0))  # a zombie
         success = self.judge.reports[delivery.token] = self._completion(delivery)
         for _ in range(rng.choice([1, 1, 1, 2])):

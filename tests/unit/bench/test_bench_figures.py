@@ -26,10 +26,10 @@ from timeball.bench.load.wheel_benchmark import compare_wheels
 
 def test_percentiles_match_a_known_distribution() -> None:
     lags = Lags(range(1, 100_001))
-    told = lags.summary("p50", "p90", "p99", "p999", "max")
+    figures = lags.summary("p50", "p90", "p99", "p999", "max")
     for name, exact in (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p999", 99.9)):
-        assert exact <= told[name] <= exact * (1 + 10**-DIGITS)
-    assert told["max"] == 100.0
+        assert exact <= figures[name] <= exact * (1 + 10**-DIGITS)
+    assert figures["max"] == 100.0
     assert lags.count == 100_000
 
 
@@ -120,23 +120,23 @@ def test_loop_stalls_are_reported_per_node_for_the_measured_window() -> None:
         "b": stalls(200, 5, 0.03),
         "c": stalls(200, 4, 0.045),
     }
-    told = stall_figures(Seen("a", before, after))
-    assert told["by_node"] == {"a": 10.0, "b": 30.0, "c": 45.0}
-    assert (told["max"], told["node"], told["role"], told["over_20_ms"]) == (
+    figures = stall_figures(Seen("a", before, after))
+    assert figures["by_node"] == {"a": 10.0, "b": 30.0, "c": 45.0}
+    assert (figures["max"], figures["node"], figures["role"], figures["over_20_ms"]) == (
         *(45.0, "c", "follower"),
         3,
     )
-    told = stall_figures(Seen("c", before, after))
-    assert told["role"] == "leader"
-    told = stall_figures(Seen(None, before, after))
-    assert (told["node"], told["role"]) == ("c", None)
+    figures = stall_figures(Seen("c", before, after))
+    assert figures["role"] == "leader"
+    figures = stall_figures(Seen(None, before, after))
+    assert (figures["node"], figures["role"]) == ("c", None)
 
 
 def test_restarted_or_unreachable_node_reports_no_stalls() -> None:
     before = {"a": stalls(9, 9, 0.045), "b": stalls(5, 0, 0.0), "c": {}}
     after = {"a": stalls(1, 0, 0.0), "b": stalls(9, 0, 0.004), "c": stalls(1, 1, 0.05)}
-    told = stall_figures(Seen("b", before, after, [Kill("a", 0, 1.0)]))
-    assert told["by_node"] == {"b": 4.0}
+    figures = stall_figures(Seen("b", before, after, [Kill("a", 0, 1.0)]))
+    assert figures["by_node"] == {"b": 4.0}
     nothing = stall_figures(Seen(None, {"a": {}}, {"a": {}}))
     assert (nothing["max"], nothing["over_20_ms"]) == (None, None)
 
@@ -155,10 +155,10 @@ def test_snapshots_of_all_nodes_are_counted() -> None:
 
 def test_failover_gap_is_the_longest_delivery_pause_around_a_kill() -> None:
     arrivals = array("Q", [0, 10_000, 20_000, 720_000, 730_000, 20_000_000, 40_000_000])
-    told = failover_figures([Kill("a", 15_000, 1.5)], arrivals)
-    assert told["gaps_ms"] == [19_270.0]  # it began within ten seconds of the kill
-    told = failover_figures([Kill("a", 15_000, 1.5)], arrivals[:5])
-    assert told["gap_ms"] == {"min": 700.0, "median": 700.0, "max": 700.0}
+    figures = failover_figures([Kill("a", 15_000, 1.5)], arrivals)
+    assert figures["gaps_ms"] == [19_270.0]  # it began within ten seconds of the kill
+    figures = failover_figures([Kill("a", 15_000, 1.5)], arrivals[:5])
+    assert figures["gap_ms"] == {"min": 700.0, "median": 700.0, "max": 700.0}
     assert failover_figures([Kill("a", 50_000_000, 1.5)], arrivals)["gap_ms"] is None
 
 
@@ -174,9 +174,9 @@ def test_exited_process_reports_no_resource_usage() -> None:
 
 
 def test_wheel_heap_and_list_fire_the_same_timers_in_the_same_order() -> None:
-    told = compare_wheels([1_000, 3_000], lambda _text, _share: None)
-    assert told["agree"] is True
-    assert set(told["ns_per_operation"]["3000"]) == {"wheel", "heapq", "sorted_list"}
+    figures = compare_wheels([1_000, 3_000], lambda _text, _share: None)
+    assert figures["agree"] is True
+    assert set(figures["ns_per_operation"]["3000"]) == {"wheel", "heapq", "sorted_list"}
 
 
 def test_machine_speed_probe_returns_a_result_and_leaves_no_files(tmp_path: Path) -> None:

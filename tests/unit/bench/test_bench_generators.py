@@ -70,7 +70,7 @@ class Later:
     def __call__(self, delay_s: float, callback: Callable[[], None]) -> None:
         self.waiting.append((delay_s, callback))
 
-    def ring(self) -> None:
+    def fire(self) -> None:
         waiting, self.waiting = self.waiting, []
         for _, callback in waiting:
             callback()
@@ -198,7 +198,7 @@ async def test_preloaded_jobs_are_resent_when_the_node_is_overloaded() -> None:
     await asyncio.sleep(0)
     line.answer(503, OVERLOADED)
     assert len(line.requests) == 1
-    later.ring()
+    later.fire()
     assert line.requests == [line.requests[0]] * 2  # under the same request id
     line.answer(200, created(["created", "created"]))
     await sending
@@ -281,7 +281,7 @@ async def test_load_generator_requests_create_no_reference_cycles() -> None:
     try:
         await submitter.submit_all()
         bench.deliver(0)
-        bench.later.ring()
+        bench.later.fire()
         bench.accept(bench.reporters[0])
         assert gc.collect() == 0
     finally:
@@ -292,7 +292,7 @@ def test_claim_rejected_for_overload_is_retried_later() -> None:
     bench = Bench()
     bench.pollers[0].answer(429, OVERLOADED)
     assert len(bench.pollers[0].requests) == 1
-    bench.later.ring()
+    bench.later.fire()
     assert len(bench.pollers[0].requests) == 2
 
 
@@ -301,7 +301,7 @@ def test_completions_are_batched_and_recorded_when_acknowledged() -> None:
     bench.deliver(0, 1)
     bench.deliver(2)
     assert bench.reports == []
-    bench.later.ring()
+    bench.later.fire()
     assert bench.reports == [[1_000, 1_001, 1_002]]
     assert bench.worker.log.settled == 0
     bench.accept(bench.reporters[1], "accepted", "stale", "accepted")
@@ -316,24 +316,24 @@ def test_completions_are_batched_and_recorded_when_acknowledged() -> None:
 def test_full_completion_batches_use_idle_connections_and_the_rest_wait_for_one() -> None:
     bench = Bench(reporters=1, completions_per_post=2)
     bench.deliver(0, 1, 2)
-    bench.later.ring()
+    bench.later.fire()
     assert bench.reports == [[1_000, 1_001]]
     bench.deliver(3)
     bench.accept(bench.reporters[0], "accepted", "accepted")
     assert bench.reports == [[1_000, 1_001], [1_002, 1_003]]
     bench.deliver(4)
-    bench.later.ring()
+    bench.later.fire()
     bench.accept(bench.reporters[0], "accepted", "accepted")
-    bench.later.ring()
+    bench.later.fire()
     assert bench.reports[-1] == [1_004]
 
 
 def test_completions_rejected_for_overload_are_retried_unchanged() -> None:
     bench = Bench(reporters=1)
     bench.deliver(0, 1)
-    bench.later.ring()
+    bench.later.fire()
     bench.reporters[0].answer(503, OVERLOADED)
-    bench.later.ring()
+    bench.later.fire()
     assert bench.reports == [[1_000, 1_001]] * 2
     bench.accept(bench.reporters[0], "accepted", "accepted")
     assert bench.worker.log.settled == 2
@@ -345,7 +345,7 @@ async def test_raw_worker_finishes_once_every_delivery_is_reported() -> None:
     bench.deliver(0)
     finishing = asyncio.create_task(bench.worker.finish())
     await asyncio.sleep(0)
-    bench.later.ring()
+    bench.later.fire()
     bench.deliver()
     assert bench.pollers[0].then is None  # claims no more
     await asyncio.sleep(0)
@@ -368,7 +368,7 @@ async def test_interrupted_raw_worker_has_recorded_every_delivery() -> None:
 async def test_raw_worker_waits_for_outstanding_responses_before_finishing() -> None:
     bench = Bench()
     bench.deliver(0)
-    bench.later.ring()
+    bench.later.fire()
     finishing = asyncio.create_task(bench.worker.finish())
     await asyncio.sleep(0)
     assert not finishing.done()
@@ -380,7 +380,7 @@ async def test_raw_worker_waits_for_outstanding_responses_before_finishing() -> 
 def test_unexpected_response_status_raises_an_assertion_in_the_raw_worker(path: str) -> None:
     bench = Bench(reporters=1)
     bench.deliver(0)
-    bench.later.ring()
+    bench.later.fire()
     line = bench.pollers[0] if path == "claim" else bench.reporters[0]
     with pytest.raises(AssertionError, match=f"{path}: 422"):
         line.answer(422, b"")

@@ -176,11 +176,11 @@ class Notes:
     def faults(self) -> list[tuple[str, int]]:
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         run = Run(self.events, final)
-        told = {FaultInjected: "struck", FaultHealed: "healed", FaultRecovered: "overcome"}
+        kinds = {FaultInjected: "struck", FaultHealed: "healed", FaultRecovered: "overcome"}
         return [
-            (told[type(event)], cast("FaultInjected", event).number)
+            (kinds[type(event)], cast("FaultInjected", event).number)
             for event in run.events
-            if type(event) in told
+            if type(event) in kinds
         ]
 
 
@@ -202,7 +202,7 @@ async def test_next_fault_does_not_wait_for_a_pause_to_end_and_both_recover() ->
 
 
 async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
-    cluster, notes, told = Cluster(), Notes(), list[str]()
+    cluster, notes, lines = Cluster(), Notes(), list[str]()
     cluster.ready.clear()
 
     def faults() -> Iterator[tuple[int, Fault]]:
@@ -210,17 +210,17 @@ async def test_fault_is_skipped_while_the_cluster_has_not_recovered() -> None:
         yield fault(2, "freeze_leader", 0.0)  # the leader is reported only once fault 1 is healed
         cluster.ready.set()
 
-    await nemesis(cluster, Leaders(cluster.asked), notes, told.append).inject_at(faults())
+    await nemesis(cluster, Leaders(cluster.asked), notes, lines.append).inject_at(faults())
     assert notes.faults() == [("struck", 1), ("healed", 1), ("overcome", 1)]
-    assert told[-1] == "skipping freeze_leader: the cluster has not recovered yet"
+    assert lines[-1] == "skipping freeze_leader: the cluster has not recovered yet"
 
 
 async def test_fault_whose_time_has_passed_is_skipped() -> None:
-    notes, told = Notes(), list[str]()
+    notes, lines = Notes(), list[str]()
     early = (T0 - 21, fault(1, "isolate_leader", 0.0)[1])
-    await nemesis(Cluster(), Leaders(), notes, told.append).inject_at([early])
+    await nemesis(Cluster(), Leaders(), notes, lines.append).inject_at([early])
     assert notes.faults() == []
-    assert "skipping" in told[-1]
+    assert "skipping" in lines[-1]
 
 
 async def test_fault_injection_stops_when_the_cluster_does_not_recover(

@@ -226,7 +226,7 @@ def broken(story: Story) -> set[str]:
     return {rule for rule, finding in findings.items() if finding.violations} - {"tokens"}
 
 
-def told(story: Story, rule: str) -> str:
+def evidence(story: Story, rule: str) -> str:
     return "\n".join(v.detail for v in RULES[rule](story.run()).violations)
 
 
@@ -245,7 +245,7 @@ class TestDoubled:
     def test_nominal_time_that_ran_as_two_executions_is_a_violation(self, story: Story) -> None:
         story.fires("1", 7_000, late=40, name="twin")
         assert broken(story) == {"duplicate_occurrences", "once"}
-        assert "ran as 2 executions" in told(story, "once")
+        assert "ran as 2 executions" in evidence(story, "once")
 
     @pytest.mark.parametrize("verdict", ["accepted", "duplicate"])
     def test_completions_accepted_for_two_tokens_are_a_violation(
@@ -253,7 +253,7 @@ class TestDoubled:
     ) -> None:
         story.completed("1-7000", 999, 7_500, verdict)
         assert "once" in broken(story)
-        assert "accepted for several tokens" in told(story, "once")
+        assert "accepted for several tokens" in evidence(story, "once")
 
     def test_duplicate_execution_seen_only_by_a_worker_is_a_violation(self, story: Story) -> None:
         story.delivered("1", 7_000, "twin", 7_040)
@@ -264,7 +264,7 @@ class TestDoubled:
     ) -> None:
         story.fires("3", 60_100, name="twin")
         assert broken(story) == {"duplicate_occurrences", "accounted"}
-        assert "not in its schedule" in told(story, "accounted")
+        assert "not in its schedule" in evidence(story, "accounted")
 
     def test_retried_completion_with_the_same_token_is_not_a_violation(self, story: Story) -> None:
         (view,) = story.executions["1", 7_000]
@@ -276,7 +276,7 @@ class TestMissing:
     def test_nominal_time_neither_run_nor_counted_is_a_violation(self, story: Story) -> None:
         story.forget("1", 7_000)
         assert broken(story) == {"accounted", "missed_occurrences", "folded"}
-        assert f"missing: {T0 + 7_000}" in told(story, "accounted")
+        assert f"missing: {T0 + 7_000}" in evidence(story, "accounted")
 
     def test_missing_run_of_a_minutely_timetable_is_a_violation(self, story: Story) -> None:
         story.forget("3", 60_000)
@@ -312,7 +312,7 @@ class TestMissing:
         story.forget("1", 63_000, 64_000, 65_000)
         story.change_job("1", state="active", next_fires=[rfc(63_000)])
         assert "accounted" in broken(story)
-        assert "its schedule has ended" in told(story, "accounted")
+        assert "its schedule has ended" in evidence(story, "accounted")
 
     def test_nominal_time_during_the_create_request_may_run_or_not(self, story: Story) -> None:
         """The create may reach the leader before or after the nominal time. Both are valid."""
@@ -333,7 +333,7 @@ class TestMissing:
         story.forget("1", 1_000)
         story.change_job("1", created_at=rfc(1_100))
         assert "accounted" in broken(story)
-        assert "reports creation at" in told(story, "accounted")
+        assert "reports creation at" in evidence(story, "accounted")
 
 
 class TestEarly:
@@ -347,7 +347,7 @@ class TestEarly:
     ) -> None:
         story.delivered("1", 6_000, "1-7000", 6_500)
         assert {"once", "duplicate_occurrences"} <= broken(story)
-        assert "nominal time delivered" in told(story, "once")
+        assert "nominal time delivered" in evidence(story, "once")
 
 
 class TestFolded:
@@ -364,7 +364,7 @@ class TestFolded:
         story.forget("1", 21_000)
         story.change_timetable("1", coalesced=1)
         assert broken(story) == {"folded"}
-        assert "within the grace" in told(story, "folded")
+        assert "within the grace" in evidence(story, "folded")
 
     def test_coalescing_while_another_timetable_ran_is_a_violation(self, story: Story) -> None:
         story.silent(20_500, 33_100)
@@ -380,7 +380,7 @@ class TestFolded:
         for job in ("1", "2"):
             story.change_timetable(job, coalesced=12)
         assert broken(story) == {"folded"}
-        assert "no catch-up run followed" in told(story, "folded")
+        assert "no catch-up run followed" in evidence(story, "folded")
 
     def test_coalesced_count_below_the_missing_runs_is_a_violation(self, story: Story) -> None:
         story.silent(20_500, 33_100)

@@ -29,13 +29,13 @@ def draw_from(rng: random.Random) -> random.Random:
 
 def with_options(job: messages.NewJob, rng: random.Random) -> messages.NewJob:
     """Return the job, sometimes with added options."""
-    chance = rng.random()
+    roll = rng.random()
     asked: dict[str, Any] = {}
-    if chance < 0.2:
+    if roll < 0.2:
         asked["requires"] = rng.choice([("gpu",), ("eu", "gpu"), ("ssd",)])
-    if 0.3 < chance < 0.7:
-        asked["concurrency_key"] = "ab"[int(chance * 1_000) % 2]
-    if 0.1 < chance < 0.35:
+    if 0.3 < roll < 0.7:
+        asked["concurrency_key"] = "ab"[int(roll * 1_000) % 2]
+    if 0.1 < roll < 0.35:
         asked["expires_after_ms"] = rng.choice([1, 100, 400, 1_500, 4_000])
     if isinstance(job.schedule, messages.At) and rng.random() < 0.1:
         assert isinstance(job.schedule.time, int)
@@ -43,7 +43,7 @@ def with_options(job: messages.NewJob, rng: random.Random) -> messages.NewJob:
     return msgspec.structs.replace(job, **asked)
 
 
-class Demands:
+class OptionsChecker:
     """Records the options of each job, and checks that they were honoured."""
 
     def __init__(self) -> None:

@@ -61,7 +61,7 @@ class Operator(Client):
         return True
 
 
-class LimitsJudge:
+class LimitsChecker:
     """Checks the leases in one node's state after each entry that it applies."""
 
     def __init__(self) -> None:
@@ -70,7 +70,9 @@ class LimitsJudge:
         self._granted: defaultdict[str, list[int]] = defaultdict(list)
         """Log times of the leases since each queue's settings last changed."""
 
-    def complaints(self, state: StateMachine, index: int, applied: ApplyResult) -> Iterator[str]:
+    def find_violations(
+        self, state: StateMachine, index: int, applied: ApplyResult
+    ) -> Iterator[str]:
         """Return the violations after the entry at `index`.
 
         A queue whose settings this entry changed is skipped, because existing leases continue.

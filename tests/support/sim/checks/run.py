@@ -24,7 +24,7 @@ from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.bench.verify.run import Run
 
 
-class Ledger:
+class ConsensusChecker:
     """Records what the nodes did, across restarts, and adds to `violations` at once."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class Ledger:
             self.violated(f"digests: the states of {other} and {node} differ at {index}")
 
 
-class JudgesClock:
+class CheckerClock:
     """The highest time that any leader has used, in microseconds."""
 
     def __init__(self) -> None:

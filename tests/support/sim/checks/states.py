@@ -14,7 +14,7 @@ MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 """How many occurrences of a job may wait for one that is active, by its overlap rule."""
 
 
-def complaints(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
+def find_violations(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`."""
     yield from _leased_at_a_time(state, index, touched)
     for record in touched:

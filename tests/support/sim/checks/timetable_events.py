@@ -9,7 +9,7 @@ QUEUE = "kept"
 """The queue that is reserved for the timekeepers' jobs."""
 
 
-class Asked(Event, frozen=True, kw_only=True, tag="timetable_asked"):
+class Requested(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     """A timekeeper is about to send a request. The time is that of the slowest clock."""
 
     number: int
@@ -35,7 +35,7 @@ class Asked(Event, frozen=True, kw_only=True, tag="timetable_asked"):
     """The range of a backfill."""
 
 
-class Told(Event, frozen=True, kw_only=True, tag="timetable_told"):
+class Responded(Event, frozen=True, kw_only=True, tag="timetable_told"):
     """The response to a timekeeper's request, timed by the checkers' clock."""
 
     number: int
@@ -49,7 +49,7 @@ class Told(Event, frozen=True, kw_only=True, tag="timetable_told"):
     """The executions that a trigger or a backfill created."""
 
 
-class Handed(Event, frozen=True, kw_only=True, tag="handed"):
+class PayloadDelivered(Event, frozen=True, kw_only=True, tag="handed"):
     """A worker received the payload of a timekeeper's job with a lease."""
 
     execution_id: str

@@ -10,7 +10,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 
-from support.sim.checks.timetable_events import QUEUE, Asked, Explained, Handed, Told
+from support.sim.checks.timetable_events import (
+    QUEUE,
+    Explained,
+    PayloadDelivered,
+    Requested,
+    Responded,
+)
 from support.sim.schedules import beats
 from timeball.bench.verify.history import AnyEvent, Delivered, FinalState
 from timeball.bench.verify.run import Run, instant_ms
@@ -31,15 +37,17 @@ class Timetables:
     def __init__(self, events: list[AnyEvent], final: FinalState, *, skewed: bool) -> None:
         self.run = Run(events, final)
         self.skewed = skewed
-        self.asked = self.run.of(Asked)
-        self.told = {(told.source, told.number): told for told in self.run.of(Told)}
+        self.asked = self.run.of(Requested)
+        self.responses = {
+            (response.source, response.number): response for response in self.run.of(Responded)
+        }
         self.explained = {one.answer.job_id: one for one in self.run.of(Explained)}
         self._by_payload = {one.payload: one for one in self.asked if one.payload is not None}
 
-    def answer(self, asked: Asked) -> Told | None:
-        return self.told.get((asked.source, asked.number))
+    def answer(self, asked: Requested) -> Responded | None:
+        return self.responses.get((asked.source, asked.number))
 
-    def maker(self, explained: Explained) -> Asked:
+    def maker(self, explained: Explained) -> Requested:
         """The request that gave a job the payload that it has."""
         return self._by_payload[explained.payload]
 
@@ -102,14 +110,14 @@ class Timetables:
         )
 
 
-def _is_doubtful(told: Told | None) -> bool:
-    return told is None or told.doubtful
+def _is_doubtful(response: Responded | None) -> bool:
+    return response is None or response.doubtful
 
 
 def judge_timetables(events: list[AnyEvent], final: FinalState, *, skewed: bool) -> list[str]:
     """Return all violations, each as `rule: subject: detail`."""
     seen = Timetables(events, final, skewed=skewed)
-    return [f"{rule}: {told}" for rule, judge in RULES.items() for told in judge(seen)]
+    return [f"{rule}: {line}" for rule, judge in RULES.items() for line in judge(seen)]
 
 
 def judge_named(seen: Timetables) -> Iterator[str]:
@@ -218,17 +226,17 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
     Leased executions continue, and a lease may be granted just before its due time. `checks.states`
     verifies exactly that an occurrence without a lease is withdrawn at once.
     """
-    paused: dict[str, Told] = {}
+    paused: dict[str, Responded] = {}
     doubtful: set[str] = set()
     for event in seen.run.events:
         match event:
-            case Asked(action="resume"):
+            case Requested(action="resume"):
                 before = paused.pop(event.job_id, None)
                 if _is_doubtful(seen.answer(event)):
                     doubtful.add(event.job_id)
                 elif before is not None and not event.catch_up and not seen.skewed:
                     yield from _ran_though_skipped(seen, before, event)
-            case Told(status="changed" | "unchanged"):
+            case Responded(status="changed" | "unchanged"):
                 asked = next(
                     one
                     for one in seen.asked
@@ -243,7 +251,7 @@ def judge_pauses(seen: Timetables) -> Iterator[str]:
                     yield f"{event.execution_id}: delivered in a pause since {paused[job_id].at_us}"
 
 
-def _in_force_us(pause: Told) -> int:
+def _in_force_us(pause: Responded) -> int:
     """What is leased goes on in a pause, and a lease may be granted just before its due time.
 
     That an occurrence without a lease is withdrawn at once is checked exactly in `sim_states`.
@@ -251,7 +259,7 @@ def _in_force_us(pause: Told) -> int:
     return pause.at_us + MAX_LOOKAHEAD_MS * 1000
 
 
-def _ran_though_skipped(seen: Timetables, pause: Told, resume: Asked) -> Iterator[str]:
+def _ran_though_skipped(seen: Timetables, pause: Responded, resume: Requested) -> Iterator[str]:
     """After a resume that skips, no occurrence from the pause runs."""
     explained = seen.explained.get(resume.job_id)
     if explained is None:
@@ -265,19 +273,19 @@ def _ran_though_skipped(seen: Timetables, pause: Told, resume: Asked) -> Iterato
 
 def judge_triggers(seen: Timetables) -> Iterator[str]:
     """A trigger that was acknowledged makes one execution, which runs or is skipped."""
-    by_request: dict[tuple[str, str], list[Told]] = defaultdict(list)
+    by_request: dict[tuple[str, str], list[Responded]] = defaultdict(list)
     requests: dict[str, set[tuple[str, str]]] = defaultdict(set)
     for asked in seen.asked:
         if asked.action == "trigger":
             requests[asked.job_id].add((asked.source, asked.request_id))
-            told = seen.answer(asked)
-            if told is not None and told.executions:
-                by_request[asked.source, asked.request_id].append(told)
+            response = seen.answer(asked)
+            if response is not None and response.executions:
+                by_request[asked.source, asked.request_id].append(response)
     for request, answers in by_request.items():
-        made = {execution for told in answers for execution in told.executions}
+        made = {execution for response in answers for execution in response.executions}
         repeated = "skipped" if answers[0].status == "skipped" else "duplicate"
-        if len(made) > 1 or any(told.status != repeated for told in answers[1:]):
-            yield f"{request}: made {sorted(made)}: {[told.status for told in answers]}"
+        if len(made) > 1 or any(response.status != repeated for response in answers[1:]):
+            yield f"{request}: made {sorted(made)}: {[response.status for response in answers]}"
         yield from _trigger_ran(seen, answers[0], made)
     for job_id, asked_for in requests.items():
         triggered = seen.of_origin(job_id, "trigger")
@@ -285,7 +293,7 @@ def judge_triggers(seen: Timetables) -> Iterator[str]:
             yield f"{job_id}: triggered {len(triggered)} times, asked for {len(asked_for)} times"
 
 
-def _trigger_ran(seen: Timetables, first: Told, made: Iterable[str]) -> Iterator[str]:
+def _trigger_ran(seen: Timetables, first: Responded, made: Iterable[str]) -> Iterator[str]:
     explained = seen.explained.get(first.job_id)
     if explained is None:
         yield f"{first.job_id}: triggered, and now unknown"
@@ -311,10 +319,10 @@ def _trigger_ran(seen: Timetables, first: Told, made: Iterable[str]) -> Iterator
 def judge_backfills(seen: Timetables) -> Iterator[str]:
     """Every execution that a backfill reported exists."""
     for asked in seen.asked:
-        told = seen.answer(asked)
-        if asked.action != "backfill" or told is None:
+        response = seen.answer(asked)
+        if asked.action != "backfill" or response is None:
             continue
-        for execution_id in told.executions:
+        for execution_id in response.executions:
             view = seen.run.executions.get(execution_id)
             if view is None or not asked.start_ms <= instant_ms(view.nominal_at) <= asked.until_ms:
                 yield f"{execution_id}: a backfill was acknowledged, now {view}"
@@ -340,8 +348,8 @@ def judge_failures(seen: Timetables) -> Iterator[str]:
 
 def judge_payloads(seen: Timetables) -> Iterator[str]:
     """All attempts of an execution are of one definition, which was current when it began."""
-    handed: dict[str, list[Handed]] = defaultdict(list)
-    for one in seen.run.of(Handed):
+    handed: dict[str, list[PayloadDelivered]] = defaultdict(list)
+    for one in seen.run.of(PayloadDelivered):
         handed[one.execution_id].append(one)
     for execution_id, deliveries in handed.items():
         payloads = {one.payload for one in deliveries}
@@ -365,13 +373,13 @@ def _newest_before(seen: Timetables, job_id: str, instant_us: int) -> int:
     """The payload of the latest change that was acknowledged before a time."""
     newest = 0
     for asked in seen.asked:
-        told = seen.answer(asked)
+        response = seen.answer(asked)
         if (
             asked.payload is not None
-            and told is not None
-            and told.job_id == job_id
-            and told.status == "changed"
-            and told.at_us < instant_us
+            and response is not None
+            and response.job_id == job_id
+            and response.status == "changed"
+            and response.at_us < instant_us
         ):
             newest = max(newest, asked.payload)
     return newest
@@ -381,21 +389,22 @@ def judge_versions(seen: Timetables) -> Iterator[str]:
     """Each change has its own version. A conditional change follows the version it names."""
     latest: dict[str, int] = {}
     for asked in seen.asked:
-        told = seen.answer(asked)
-        if asked.action not in ADVANCES or told is None:
+        response = seen.answer(asked)
+        if asked.action not in ADVANCES or response is None:
             continue
         certain = asked.source not in seen.uncertain
-        before = latest.get(told.job_id or asked.job_id, 1)
-        if told.status == "412" and certain and asked.if_version == before:
+        before = latest.get(response.job_id or asked.job_id, 1)
+        if response.status == "412" and certain and asked.if_version == before:
             yield f"{asked.job_id}: {asked.if_version} is refused as not the version"
-        if told.status != "changed":
+        if response.status != "changed":
             continue
-        expected = before + 1 if certain else max(before + 1, told.version)
-        if asked.if_version is not None and not told.doubtful:
+        expected = before + 1 if certain else max(before + 1, response.version)
+        if asked.if_version is not None and not response.doubtful:
             expected = asked.if_version + 1
-        if told.version != expected or told.version <= before:
-            yield f"{told.job_id}: version {told.version} after {before}, upon {asked.if_version}"
-        latest[told.job_id] = told.version
+        if response.version != expected or response.version <= before:
+            found = f"version {response.version} after {before}"
+            yield f"{response.job_id}: {found}, upon {asked.if_version}"
+        latest[response.job_id] = response.version
 
 
 def judge_jitter(seen: Timetables) -> Iterator[str]:
@@ -419,11 +428,11 @@ def judge_jitter(seen: Timetables) -> Iterator[str]:
 def judge_cancels(seen: Timetables) -> Iterator[str]:
     """A job whose cancel was acknowledged is cancelled. At the end no timetable is active."""
     for asked in seen.asked:
-        told = seen.answer(asked)
-        if asked.action == "cancel" and told is not None and told.status != "404":
-            state = seen.run.jobs[told.job_id].state
-            if state == "active" or (told.status != "finished" and state != "cancelled"):
-                yield f"{told.job_id}: cancel acknowledged ({told.status}), now {state}"
+        response = seen.answer(asked)
+        if asked.action == "cancel" and response is not None and response.status != "404":
+            state = seen.run.jobs[response.job_id].state
+            if state == "active" or (response.status != "finished" and state != "cancelled"):
+                yield f"{response.job_id}: cancel acknowledged ({response.status}), now {state}"
     for job in seen.run.final.jobs:
         if job.queue == QUEUE and job.state == "active":
             yield f"{job.job_id}: was cancelled in the end, and is active"

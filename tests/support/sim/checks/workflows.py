@@ -87,7 +87,7 @@ class Run:
         return [step.name for step in self.steps.values() if step.state == "live"]
 
 
-class WorkflowJudge:
+class WorkflowChecker:
     """Follows the log, and reports each violation as soon as it is seen."""
 
     def __init__(self, violated: Callable[[str], None]) -> None:

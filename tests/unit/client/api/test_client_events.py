@@ -20,7 +20,7 @@ def event(event_id: str, kind: str = "execution.created") -> bytes:
     return b"id: " + event_id.encode() + b"\ndata: " + msgspec.json.encode(data) + b"\n\n"
 
 
-def told(kit, *frames: bytes):
+def stream_of(kit, *frames: bytes):
     return kit.Answer(200, b"".join(frames), content_type=STREAM)
 
 
@@ -55,10 +55,10 @@ def test_malformed_event_frame_is_rejected() -> None:
 def test_broken_event_stream_resumes_on_another_node(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as (one, two), Client([one.url, two.url]) as client:
-            one.then("/v1/events", told(kit, event("5-0"), event("5-1")))
+            one.then("/v1/events", stream_of(kit, event("5-0"), event("5-1")))
             two.then("/v1/events", behind(kit))
-            one.then("/v1/events", told(kit, event("6-0"), b"id: 9\n\n"))
-            two.then("/v1/events", told(kit, event("10-0")))
+            one.then("/v1/events", stream_of(kit, event("6-0"), b"id: 9\n\n"))
+            two.then("/v1/events", stream_of(kit, event("10-0")))
             async with aclosing(client.events(after=4, queue="q", types=["job"])) as events:
                 ids = [(await anext(events)).id for _ in range(4)]
             assert ids == ["5-0", "5-1", "6-0", "10-0"]
@@ -76,8 +76,8 @@ def test_event_stream_reconnects_with_backoff_when_every_stream_breaks(kit) -> N
 
             async def answered():
                 if len(one.seen) > 12:
-                    return told(kit, event("5-0"))
-                return told(kit, b"id: 4\n\n")
+                    return stream_of(kit, event("5-0"))
+                return stream_of(kit, b"id: 4\n\n")
 
             async with aclosing(client.events()) as events:
                 assert (await anext(events)).id == "5-0"
@@ -91,7 +91,7 @@ def test_events_gone_is_raised_when_no_node_retains_them(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(2) as (one, two), Client([one.url, two.url]) as client:
             one.then("/v1/events", gone(kit, 90), gone(kit, 90))
-            two.then("/v1/events", told(kit, event("8-0")), gone(kit, 80))
+            two.then("/v1/events", stream_of(kit, event("8-0")), gone(kit, 80))
             events = client.events(after=7)
             assert (await anext(events)).id == "8-0"
             with pytest.raises(EventsGone) as raised:
@@ -104,7 +104,7 @@ def test_events_gone_is_raised_when_no_node_retains_them(kit) -> None:
 def test_event_stream_without_follow_ends_only_after_the_last_event(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as (one,), Client([one.url]) as client:
-            one.then("/v1/events", None, told(kit, event("5-0"), b"id: 6\n\n"))
+            one.then("/v1/events", None, stream_of(kit, event("5-0"), b"id: 6\n\n"))
             ids = [e.id async for e in client.events(after="oldest", follow=False)]
             assert ids == ["5-0"]
             assert [s.query for s in one.seen] == [{"after": "oldest", "follow": "false"}] * 2
@@ -137,7 +137,7 @@ def test_event_stream_abandons_a_silent_node(kit) -> None:
                 await asyncio.Event().wait()
 
             one.then("/v1/events", silent)
-            two.then("/v1/events", told(kit, event("5-0")))
+            two.then("/v1/events", stream_of(kit, event("5-0")))
             assert (await anext(client.events())).id == "5-0"
 
     kit.run(scenario())
@@ -145,7 +145,9 @@ def test_event_stream_abandons_a_silent_node(kit) -> None:
 
 def test_sync_client_follows_and_resumes_the_event_stream(kit) -> None:
     with kit.serving() as peer, SyncClient(peer.url) as client:
-        peer.then("/v1/events", told(kit, event("5-0"), event("5-1")), told(kit, event("6-0")))
+        peer.then(
+            "/v1/events", stream_of(kit, event("5-0"), event("5-1")), stream_of(kit, event("6-0"))
+        )
         ids = []
         for each in client.events(after=4):
             ids.append(each.id)

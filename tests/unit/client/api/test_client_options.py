@@ -144,9 +144,9 @@ def test_contradictory_job_options_are_named_in_the_error(words: str, named: str
 
 
 def test_cli_shows_job_options_and_lists_by_tag(kit) -> None:
-    _, told = call(kit, "job get 7", "/v1/jobs/7", kit.Answer(200, JOB))
+    _, result = call(kit, "job get 7", "/v1/jobs/7", kit.Answer(200, JOB))
     for words in ("concurrency key  ann", "eu", "gpu", "2026-01-02T00:00:00Z", "90s"):
-        assert words in told
+        assert words in result
     page = {"cursor": None, "applied_index": 1}
     for noun, path in (("job", "/v1/jobs"), ("execution", "/v1/executions")):
         answer = kit.Answer(200, {f"{noun}s": [], **page})

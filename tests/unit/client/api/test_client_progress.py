@@ -8,7 +8,7 @@ import itertools
 import msgspec
 import pytest
 
-from support.handler_kinds import tell_and_wait
+from support.handler_kinds import report_and_wait
 from timeball.client import Client, Worker
 from timeball.client.handlers.progress import pack_progress
 
@@ -24,7 +24,7 @@ def extending(kit, lease_ms):
     return answer
 
 
-def told(peer):
+def progress_sent(peer):
     return [item.get("progress") for seen in peer.to(BEAT) for item in seen.body["items"]]
 
 
@@ -66,14 +66,14 @@ def test_progress_is_sent_at_most_once_a_second_and_with_every_later_heartbeat(k
             async with Worker(client, "default", handler, concurrency=1) as worker:
                 # With a 60 s lease, the first regular heartbeat would come after 20 s.
                 await peer.until(lambda: len(peer.to(BEAT)) == 5)
-                assert told(peer)[0] == 0
-                assert told(peer)[1:4] == sorted(told(peer)[1:4])
-                assert told(peer)[4] == 39
+                assert progress_sent(peer)[0] == 0
+                assert progress_sent(peer)[1:4] == sorted(progress_sent(peer)[1:4])
+                assert progress_sent(peer)[4] == 39
                 times = [seen.at for seen in peer.to(BEAT)]
                 gaps = [after - before for before, after in itertools.pairwise(times)]
                 assert all(gap >= 0.99 for gap in gaps)
                 await peer.until(lambda: len(peer.to(BEAT)) == 6)
-                assert told(peer)[5] == 39
+                assert progress_sent(peer)[5] == 39
                 assert peer.to(BEAT)[5].at - peer.to(BEAT)[4].at > 10
                 await worker.stop(0)
 
@@ -95,7 +95,7 @@ def test_progress_of_a_failed_heartbeat_is_resent(kit) -> None:
             peer.then(BEAT, silent)
             async with Worker(client, "default", handler, concurrency=1) as worker:
                 await peer.until(lambda: len(peer.to(BEAT)) >= 3)
-                assert told(peer)[:3] == [{"done": 7}] * 3
+                assert progress_sent(peer)[:3] == [{"done": 7}] * 3
                 await worker.stop(0)
 
     kit.run(scenario())
@@ -106,8 +106,8 @@ async def test_thread_and_process_handlers_can_report_progress(kit, run_in) -> N
     async with kit.peers(1) as [peer], Client(peer.url) as client:
         peer.then(CLAIMS, kit.granted(kit.delivery(1, lease_ms=60_000)))
         peer.usual[BEAT] = extending(kit, 60_000)
-        worker = Worker(client, "default", tell_and_wait, concurrency=1, run_in=run_in)
+        worker = Worker(client, "default", report_and_wait, concurrency=1, run_in=run_in)
         async with worker:
-            await peer.until(lambda: "last" in told(peer))
+            await peer.until(lambda: "last" in progress_sent(peer))
             await worker.stop(0)
         assert not peer.to(COMPLETE)

@@ -176,5 +176,5 @@ def test_an_execution_is_shown_with_the_backtrace_of_its_last_error(kit) -> None
     with kit.serving() as peer:
         peer.then("/v1/executions/7-2", kit.Answer(200, LETTER))
         result = call("execution", "get", "7-2", url=peer.url)
-    told = result.stdout.splitlines()
-    assert told[-3:] == ["backtrace of attempt 1", "  line 1", "  line \\x1b[31m2"]
+    lines = result.stdout.splitlines()
+    assert lines[-3:] == ["backtrace of attempt 1", "  line 1", "  line \\x1b[31m2"]

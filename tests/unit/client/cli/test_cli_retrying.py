@@ -71,7 +71,7 @@ def test_several_retry_delays_with_a_non_list_backoff_are_a_usage_error() -> Non
 
 
 @pytest.mark.parametrize(
-    ("retry", "told"),
+    ("retry", "text"),
     [
         (Retry(), "1s, multiplied by 2 each time; at most 1h"),
         (Retry(multiplier_pct=150), "1s, multiplied by 1.5 each time; at most 1h"),
@@ -80,9 +80,9 @@ def test_several_retry_delays_with_a_non_list_backoff_are_a_usage_error() -> Non
         (Retry(backoff="list", delays_ms=(0, 60_000)), "0s, 1m; at most 1h"),
     ],
 )
-def test_retry_policy_is_described_in_words(retry, told) -> None:
+def test_retry_policy_is_described_in_words(retry, text) -> None:
     key_values = dict(describe_retry(retry))
-    assert key_values["retry after"] == told
+    assert key_values["retry after"] == text
     assert key_values["attempts"] == "at most 5"
     assert "retry after" not in dict(describe_retry(Retry(1)))
 

@@ -208,12 +208,12 @@ def test_pause_and_resume_commands_send_their_options(kit, words, body) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "told"), [("created", "7-5"), ("duplicate", "already"), ("skipped", "overlap rule")]
+    ("status", "text"), [("created", "7-5"), ("duplicate", "already"), ("skipped", "overlap rule")]
 )
-def test_trigger_command_prints_its_outcome(kit, status, told) -> None:
+def test_trigger_command_prints_its_outcome(kit, status, text) -> None:
     answer = {"status": status, "job_id": "7", "execution_id": "7-5"}
     result, [seen] = answered(kit, "/v1/jobs/7/trigger", answer, "job", "trigger", "7")
-    assert told in result.stdout
+    assert text in result.stdout
     assert len(seen.headers["timeball-request-id"]) == 32
 
 

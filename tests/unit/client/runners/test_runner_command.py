@@ -40,12 +40,12 @@ def system(request, monkeypatch) -> None:
 
 
 def context(payload=None, **fields) -> ExecutionContext:
-    told = {
+    values = {
         "execution_id": "7-1764480000000", "job_id": "7", "queue": "mail", "token": 4_097,
         "attempt": 2, "max_attempts": 5, "nominal_ms": 1, "due_ms": 3, "lease_ms": 10_000,
         "timeout_ms": 0, "idempotency_key": "night-7", "payload": payload, **fields,
     }  # fmt: skip
-    return ExecutionContext(Delivery(**told))
+    return ExecutionContext(Delivery(**values))
 
 
 async def until(true: Callable[[], bool]) -> None:
@@ -103,8 +103,8 @@ async def test_command_environment_has_the_execution_details_and_the_workers_var
     monkeypatch,
 ) -> None:
     monkeypatch.setenv("OF_THE_WORKER", "kept")
-    told = 'echo "$TIMEBALL_TOKEN $TIMEBALL_ATTEMPT $TIMEBALL_IDEMPOTENCY_KEY $OF_THE_WORKER"'
-    assert await CommandRunner(told)(context()) == "4097 2 night-7 kept"
+    values = 'echo "$TIMEBALL_TOKEN $TIMEBALL_ATTEMPT $TIMEBALL_IDEMPOTENCY_KEY $OF_THE_WORKER"'
+    assert await CommandRunner(values)(context()) == "4097 2 night-7 kept"
 
 
 async def test_payload_is_never_interpolated_into_the_command(tmp_path: Path) -> None:

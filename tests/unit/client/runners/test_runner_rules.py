@@ -16,12 +16,12 @@ from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
 
 
 def delivery(**fields) -> Delivery:
-    told = {
+    values = {
         "execution_id": "7-1764480000000", "job_id": "7", "queue": "mail", "token": 4_097,
         "attempt": 2, "max_attempts": 5, "nominal_ms": 1, "due_ms": 3, "lease_ms": 10_000,
         "timeout_ms": 0, "idempotency_key": "7-1764480000000", "payload": None, **fields,
     }  # fmt: skip
-    return Delivery(**told)
+    return Delivery(**values)
 
 
 # --- facts -----------------------------------------------------------------------------------
@@ -57,11 +57,11 @@ def test_a_step_gets_its_workflow_and_the_time_of_a_scheduled_run() -> None:
 
 
 def test_webhook_headers_include_every_execution_detail() -> None:
-    told = execution_env.headers(delivery(idempotency_key="night 7"))
-    assert told["Idempotency-Key"] == "night%207"
-    assert told["Timeball-Execution-Id"] == "7-1764480000000"
-    assert told["Timeball-Token"] == "4097"
-    assert len(told) == len(execution_env.FIELDS)
+    values = execution_env.headers(delivery(idempotency_key="night 7"))
+    assert values["Idempotency-Key"] == "night%207"
+    assert values["Timeball-Execution-Id"] == "7-1764480000000"
+    assert values["Timeball-Token"] == "4097"
+    assert len(values) == len(execution_env.FIELDS)
 
 
 def test_value_invalid_in_an_environment_variable_is_named_in_the_error() -> None:
@@ -71,9 +71,9 @@ def test_value_invalid_in_an_environment_variable_is_named_in_the_error() -> Non
 
 def test_header_encoding_of_idempotency_keys_is_collision_free() -> None:
     keys = ["é", "%C3%A9", "a b", "a%20b", "a+b", "a\r\nb", "a", "A", "a\0"]
-    told = [execution_env.encode_header_value(key) for key in keys]
-    assert len(set(told)) == len(keys)
-    assert all(text.isascii() and text.isprintable() and " " not in text for text in told)
+    values = [execution_env.encode_header_value(key) for key in keys]
+    assert len(set(values)) == len(keys)
+    assert all(text.isascii() and text.isprintable() and " " not in text for text in values)
 
 
 def test_payload_without_a_json_form_fails_permanently() -> None:

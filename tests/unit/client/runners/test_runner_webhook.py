@@ -22,12 +22,12 @@ LOOPBACK = Path(__file__).parents[3] / "support" / "loopback.pem"
 
 
 def context(payload=None, **fields) -> ExecutionContext:
-    told = {
+    values = {
         "execution_id": "7-1764480000000", "job_id": "7", "queue": "mail", "token": 4_097,
         "attempt": 2, "max_attempts": 5, "nominal_ms": 1, "due_ms": 3, "lease_ms": 10_000,
         "timeout_ms": 0, "idempotency_key": "night 7", "payload": payload, **fields,
     }  # fmt: skip
-    return ExecutionContext(Delivery(**told))
+    return ExecutionContext(Delivery(**values))
 
 
 @asynccontextmanager

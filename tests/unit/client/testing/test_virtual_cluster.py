@@ -315,7 +315,7 @@ async def test_cancelling_a_job_stops_its_handler(cluster, client) -> None:
 async def test_tasks_run_with_their_context_and_middleware(cluster, client) -> None:
     around: list[str] = []
 
-    async def told(context, call_next):
+    async def observed(context, call_next):
         around.append(context.execution_id)
         return await call_next(context)
 
@@ -326,7 +326,7 @@ async def test_tasks_run_with_their_context_and_middleware(cluster, client) -> N
         return f"sent to {to}"
 
     job = await send.submit(client, to="ann")
-    async with Worker(client, tasks=[send], middleware=[told]):
+    async with Worker(client, tasks=[send], middleware=[observed]):
         await cluster.run_until_idle()
     assert (await client.execution(job.execution_id)).result == "sent to ann"
     assert around == [job.execution_id] * 3
@@ -356,9 +356,9 @@ async def test_not_idle_error_lists_the_unfinished_executions(cluster, client) -
     held, due = await client.create(), await client.create(queue="nobody")
     far = await client.create(schedule=After(delay_ms=30 * 86_400_000))
     async with Worker(client, "default", endless):
-        with pytest.raises(NotIdle) as told:
+        with pytest.raises(NotIdle) as observed:
             await cluster.run_until_idle(within=timedelta(minutes=1))
-        assert str(told.value).splitlines() == [
+        assert str(observed.value).splitlines() == [
             "after 0:01:00, 3 executions are unfinished:",
             f"  {held.execution_id} of queue 'default', 1 attempts, is leased by a worker",
             f"  {due.execution_id} of queue 'nobody', 0 attempts, is due but unclaimed",
@@ -423,23 +423,23 @@ async def test_two_runs_of_one_test_are_the_same_to_the_millisecond() -> None:
 
 async def test_event_stream_resumes_after_a_network_cut(cluster, client) -> None:
     """Events during the cut are delivered afterwards, exactly once."""
-    told: list[str] = []
+    observed: list[str] = []
 
     async def follow() -> None:
         async for event in client.events(after="oldest"):
-            told.append(event.type)  # noqa: PERF401 — it has no end
+            observed.append(event.type)  # noqa: PERF401 — it has no end
 
     following = asyncio.create_task(follow())
     job = await client.create()
     await cluster.advance(seconds=1)
-    assert told == ["execution.created"]
+    assert observed == ["execution.created"]
     with cluster.unreachable():
         async with Worker(cluster.client(), "default", succeed):
             await cluster.advance(seconds=10)
     async with Worker(client, "default", succeed):
         await cluster.run_until_idle()
     await cluster.advance(seconds=10)
-    assert told == ["execution.created", "execution.leased", "execution.succeeded"]
+    assert observed == ["execution.created", "execution.leased", "execution.succeeded"]
     view = await client.execution(job.execution_id)
     assert view.state == "succeeded"
     following.cancel()

@@ -159,5 +159,5 @@ def test_cli_sends_worker_instructions_and_shows_them(kit, verb) -> None:
         shown = CliRunner().invoke(main, ["workers", verb, "w 1"], env=env)
         assert shown.exit_code == 0, shown.output
         assert "quiet" in shown.output
-        told = CliRunner().invoke(main, ["workers", verb, "w 1", "--json"], env=env)
-        assert json.loads(told.output) == {**TOLD, "warnings": []}
+        result = CliRunner().invoke(main, ["workers", verb, "w 1", "--json"], env=env)
+        assert json.loads(result.output) == {**TOLD, "warnings": []}

@@ -90,11 +90,11 @@ async def test_exceptions_control_the_next_attempt_from_threads_and_processes(ki
 
     few = {"concurrency": 1, "prefetch": 5}
     peer, _ = await work(kit, misbehave, grant, then=then, run_in=run_in, **few)
-    told = {item["token"] - 1_000: item for item in items(peer, FAIL)}
-    assert (told[0]["error_type"], told[0]["retry_after_ms"]) == ("RetryLater", 250)
-    assert (told[1]["non_retryable"], told[1]["message"]) == (True, "never")
-    assert "SystemExit" in told[2]["error_type"] + told[2]["message"]
-    assert "result" in told[3]["message"]
+    reported = {item["token"] - 1_000: item for item in items(peer, FAIL)}
+    assert (reported[0]["error_type"], reported[0]["retry_after_ms"]) == ("RetryLater", 250)
+    assert (reported[1]["non_retryable"], reported[1]["message"]) == (True, "never")
+    assert "SystemExit" in reported[2]["error_type"] + reported[2]["message"]
+    assert "result" in reported[3]["message"]
     assert items(peer, COMPLETE)[0]["result"][1] == "fine"
 
 
@@ -193,13 +193,13 @@ async def test_hanging_thread_is_abandoned_and_its_lease_is_not_released(kit) ->
 
 async def test_slot_is_freed_only_when_its_thread_returns(kit) -> None:
     """A lost lease does not end a thread: another handler must not run beyond the bound."""
-    go, told = threading.Event(), asyncio.Event()
+    go, reported = threading.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
 
     def handler(context):
         if context.token == 1_001:
             assert context.lost.wait_in_thread(20_000)
-            loop.call_soon_threadsafe(told.set)
+            loop.call_soon_threadsafe(reported.set)
             go.wait(20)
 
     async def lost(seen):
@@ -207,7 +207,7 @@ async def test_slot_is_freed_only_when_its_thread_returns(kit) -> None:
 
     async def then(peer, worker):
         peer.then(BEAT, lost)
-        await told.wait()
+        await reported.wait()
         for _ in range(20):
             await asyncio.sleep(0)
         assert (len(peer.to(CLAIMS)), worker.counts["lost"]) == (1, 0)
