@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 
 from timeball.bench.demo.expectations import Expectation, judge
-from timeball.bench.demo.report import PROMISES, render
+from timeball.bench.demo.report import GUARANTEES, render
 from timeball.bench.demo.run import Outcome
 from timeball.bench.verify.checkers import CHECKERS, Finding, Violation, check
 from timeball.bench.verify.history import (
@@ -207,7 +207,7 @@ def test_too_few_executions_or_too_slow_a_failover_fails_the_demo(
 def test_demo_table_shows_every_guarantee_and_the_reasons_for_failure() -> None:
     text = io.StringIO()
     render(outcome(), Console(file=text, width=120))
-    assert all(promise in text.getvalue() for promise, _ in PROMISES.values())
+    assert all(promise in text.getvalue() for promise, _ in GUARANTEES.values())
     assert "PASSED" in text.getvalue()
     render(outcome(findings=check(run_of())), Console(file=text, width=120))
     assert "FAILED" in text.getvalue()

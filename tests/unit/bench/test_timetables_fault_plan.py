@@ -184,8 +184,8 @@ class Notes:
         ]
 
 
-def nemesis(cluster: Cluster, leaders: Leaders, notes: Notes, tell: Any) -> Nemesis:
-    return Nemesis(cast("Any", cluster), cast("Any", leaders), cast("Recorder", notes), tell)
+def nemesis(cluster: Cluster, leaders: Leaders, notes: Notes, show: Any) -> Nemesis:
+    return Nemesis(cast("Any", cluster), cast("Any", leaders), cast("Recorder", notes), show)
 
 
 def fault(number: int, kind: str, hold_s: float) -> tuple[int, Fault]:
