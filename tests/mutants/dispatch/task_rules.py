@@ -85,7 +85,7 @@ RULES = (
         "cluster/api/parsing/tasks.py::TaskNamer.accepts",
         "self._state.level >= feature_levels.TASKS and ",
         "",
-        ["test_below_level_4_tasks_run_and_keys_survive_the_raise"],
+        ["test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrade"],
     ),
     Mutant(
         "task-fails-after-a-server-upgrade",
@@ -125,7 +125,7 @@ RULES = (
         "cluster/api/endpoints/reports.py::_pack_output",
         "call.services.state.level < feature_levels.ATTEMPT_OUTPUT",
         "False",
-        ["test_below_level_4_a_report_counts_without_its_output"],
+        ["test_report_is_accepted_without_its_output_below_feature_level_4"],
     ),
     Mutant(
         "output-loses-the-report",

@@ -97,7 +97,7 @@ async def test_a_task_that_contradicts_the_payload_is_rejected(cluster):
         await cluster.client().create(payload=old.envelope(), task="new")
 
 
-async def test_the_task_follows_a_changed_payload(cluster):
+async def test_task_name_follows_a_changed_payload(cluster):
     client = cluster.client()
     called, named = await old.submit(client), await client.create(task="resize")
     for job, payload, name in (
@@ -112,7 +112,7 @@ async def test_the_task_follows_a_changed_payload(cluster):
         assert (await client.job_by_name("nightly")).task == each.name
 
 
-async def test_the_tasks_of_a_queue_are_limited_without_rejecting_a_payload(cluster):
+async def test_task_names_per_queue_are_limited_without_rejecting_a_payload(cluster):
     client = cluster.client()
     names = [f"id-{number}" for number in range(MAX_TASKS_PER_QUEUE + 1)]
     *_, fits, beyond = await client.create_many([NewJob(payload={"task": one}) for one in names])
@@ -124,7 +124,7 @@ async def test_the_tasks_of_a_queue_are_limited_without_rejecting_a_payload(clus
     await client.create(queue="other", task="another")
 
 
-async def test_below_level_4_tasks_run_and_keys_survive_the_raise(cluster):
+async def test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrade(cluster):
     client, store = cluster.client(), cluster._node.group.state._store
     store.level = feature_levels.TASKS - 1
     keyed = old.with_options(idempotency_key="k")

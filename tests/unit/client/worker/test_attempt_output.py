@@ -49,7 +49,7 @@ def logged(name, ending):
 
 
 @pytest.mark.parametrize("run_in", ["loop", "thread"])
-async def test_concurrent_handlers_keep_only_their_own_records(cluster, run_in):
+async def test_concurrent_handlers_capture_only_their_own_log_records(cluster, run_in):
     threads, tasks = threading.Barrier(3), asyncio.Barrier(3)
 
     def in_thread(context):
@@ -70,14 +70,14 @@ async def test_concurrent_handlers_keep_only_their_own_records(cluster, run_in):
     ]
 
 
-async def test_a_process_keeps_its_records_even_if_it_crashes(cluster):
+async def test_process_handler_logs_are_kept_even_if_it_crashes(cluster):
     payloads = [("a", "fail"), ("b", "succeed"), ("c", "crash")]
     attempts = await run(cluster.client(), log_and_end, payloads, run_in="process", concurrency=1)
     assert list(map(records, attempts)) == [logged("a", "fail"), [], logged("c", "crash")]
 
 
 @pytest.mark.parametrize(("keep_logs", "kept"), [("failed", "a"), ("all", "ab"), ("none", "")])
-async def test_keep_logs_selects_the_attempts(cluster, keep_logs, kept):
+async def test_keep_logs_option_selects_which_attempts_store_logs(cluster, keep_logs, kept):
     payloads = [("a", "fail"), ("b", "succeed")]
     attempts = await run(cluster.client(), log_and_end, payloads, keep_logs=keep_logs)
     assert list(map(records, attempts)) == [logged(*one) * (one[0] in kept) for one in payloads]
@@ -85,7 +85,7 @@ async def test_keep_logs_selects_the_attempts(cluster, keep_logs, kept):
         Worker(cluster.client(), keep_logs="always")
 
 
-async def test_records_are_bounded_and_cannot_break_the_report(cluster, monkeypatch):
+async def test_captured_logs_are_bounded_and_cannot_break_the_report(cluster, monkeypatch):
     monkeypatch.setattr(log, "propagate", False)
     monkeypatch.setattr(log, "handlers", [logging.StreamHandler(io.StringIO())])
 
@@ -190,7 +190,7 @@ async def test_an_old_server_gets_the_reports_without_output(cluster):
     assert [(one.outcome, one.output) for one in attempts] == [("failed", ""), ("succeeded", "")]
 
 
-async def test_below_level_4_a_report_counts_without_its_output(cluster):
+async def test_report_is_accepted_without_its_output_below_feature_level_4(cluster):
     cluster._node.group.state._store.level = feature_levels.ATTEMPT_OUTPUT - 1
     payloads = [("a", "fail"), ("b", "succeed")]
     attempts = await run(cluster.client(), log_and_end, payloads, keep_logs="all")

@@ -124,7 +124,9 @@ async def test_a_last_attempt_does_not_time_out_while_its_start_is_in_flight(clu
 
 
 @pytest.mark.parametrize("why", ["level 4", "old server", "option"])
-async def test_a_retry_waits_in_its_worker_if_the_cluster_ends_the_lease(cluster, hanging, why):
+async def test_retry_waits_for_the_timed_out_thread_if_the_cluster_ends_its_lease(
+    cluster, hanging, why
+):
     client = cluster.client()
     heartbeat = client.heartbeat
 
@@ -149,7 +151,7 @@ async def test_a_retry_waits_in_its_worker_if_the_cluster_ends_the_lease(cluster
     assert hanging.started[1] == ("hang", 2)
 
 
-async def test_a_stuck_attempt_whose_worker_dies_has_timed_out(cluster, hanging):
+async def test_stuck_attempt_whose_worker_dies_is_recorded_as_timed_out(cluster, hanging):
     client = cluster.client()
     running = asyncio.create_task(Worker(client, "default", hanging).run())
     hung = await hanging.submit(client)
@@ -163,7 +165,9 @@ async def test_a_stuck_attempt_whose_worker_dies_has_timed_out(cluster, hanging)
 @pytest.mark.parametrize(
     ("max_attempts", "place", "prefetch"), [(2, 0, None), (2, 3, 0), (3, 6, None), (5, 0, None)]
 )
-async def test_only_the_job_that_kills_its_workers_dies(cluster, max_attempts, place, prefetch):
+async def test_only_the_job_that_kills_its_workers_is_dead_lettered(
+    cluster, max_attempts, place, prefetch
+):
     client, crashed = cluster.client(), asyncio.Event()
 
     async def handler(context):
