@@ -45,7 +45,7 @@ class _Entry:
 
 
 # Due time, sequence, push number, entry. The first three determine the order.
-_Place: TypeAlias = tuple[int, int, int, _Entry]
+_HeapItem: TypeAlias = tuple[int, int, int, _Entry]
 
 
 def partition_of(key: str | bytes | int, partitions: int) -> int:
@@ -79,45 +79,45 @@ class _Lane(Generic[T]):
     adding and removing are O(1). Only out-of-order entries go into the heap.
     """
 
-    __slots__ = ("heap", "row")
+    __slots__ = ("fifo", "heap")
 
     def __init__(self) -> None:
-        self.row: deque[_Entry] = deque()
-        self.heap: list[_Place] = []
+        self.fifo: deque[_Entry] = deque()
+        self.heap: list[_HeapItem] = []
 
     def __len__(self) -> int:
-        return len(self.row) + len(self.heap)
+        return len(self.fifo) + len(self.heap)
 
     def add(self, entry: _Entry) -> None:
         """Add an entry that was pushed after all others."""
-        row = self.row
-        if row:
-            last, due_ms = row[-1], entry.due_ms
+        fifo = self.fifo
+        if fifo:
+            last, due_ms = fifo[-1], entry.due_ms
             if due_ms < last.due_ms or (due_ms == last.due_ms and entry.sequence < last.sequence):
-                heappush(self.heap, _place(entry))
+                heappush(self.heap, _heap_item(entry))
                 return
-        row.append(entry)
+        fifo.append(entry)
 
     def first(self) -> _Entry | None:
         if self._heap_goes_first():
             return self.heap[0][3]
-        return self.row[0] if self.row else None
+        return self.fifo[0] if self.fifo else None
 
     def pop(self) -> _Entry:
-        return heappop(self.heap)[3] if self._heap_goes_first() else self.row.popleft()
+        return heappop(self.heap)[3] if self._heap_goes_first() else self.fifo.popleft()
 
     def _heap_goes_first(self) -> bool:
-        row, heap = self.row, self.heap
-        return bool(heap) and (not row or heap[0] < _place(row[0]))
+        fifo, heap = self.fifo, self.heap
+        return bool(heap) and (not fifo or heap[0] < _heap_item(fifo[0]))
 
 
 def next_partition(occupied: int, turn: int) -> int:
     """Return the next occupied partition in round-robin order, wrapping around."""
-    ahead = occupied >> turn << turn or occupied
-    return (ahead & -ahead).bit_length() - 1
+    remaining = occupied >> turn << turn or occupied
+    return (remaining & -remaining).bit_length() - 1
 
 
-def _place(entry: _Entry) -> _Place:
+def _heap_item(entry: _Entry) -> _HeapItem:
     return (entry.due_ms, entry.sequence, entry.push, entry)
 
 
@@ -189,7 +189,7 @@ class ReadyQueue(Generic[T]):
         taken: list[T] = []
         for priority in range(PRIORITIES - 1, -1, -1):
             if self._occupied[priority]:
-                self._take_of(priority, limit, taken)
+                self._take_from_priority(priority, limit, taken)
                 if len(taken) == limit:
                     break
         return taken
@@ -197,19 +197,10 @@ class ReadyQueue(Generic[T]):
     def head(self) -> tuple[int, int, int] | None:
         """Return (negated priority, due time, sequence) of the next item, or None if empty."""
         for priority in range(PRIORITIES - 1, -1, -1):
-            lanes = self._lanes[priority]
             while occupied := self._occupied[priority]:
-                partition = next_partition(occupied, self._turns[priority])
-                lane = lanes[partition]
-                assert lane is not None, "an occupied partition has a lane"
-                entry = lane.first()
-                assert entry is not None, "an occupied partition has an entry"
-                if not self._is_stale(entry):
-                    return -priority, entry.due_ms, entry.sequence
-                lane.pop()
-                self._entries -= 1
-                if not lane:
-                    self._occupied[priority] &= ~(1 << partition)
+                head = self.lane_head(priority, next_partition(occupied, self._turns[priority]))
+                if head is not None:
+                    return -priority, head[0], head[1]
         return None
 
     def occupied(self, priority: int) -> int:
@@ -236,7 +227,7 @@ class ReadyQueue(Generic[T]):
         assert lane is not None, "the lane has an item"
         item: T = lane.pop().item
         self._entries -= 1
-        if not lane.row and not lane.heap:
+        if not lane.fifo and not lane.heap:
             self._occupied[priority] &= ~(1 << partition)
         del self._waiting[item]
         return item
@@ -254,19 +245,13 @@ class ReadyQueue(Generic[T]):
         """Return the earliest due time in the queue, or None if it is empty."""
         oldest: int | None = None
         for priority, lanes in enumerate(self._lanes):
-            for partition, lane in enumerate(lanes):
-                if lane is None:
-                    continue
-                while (entry := lane.first()) is not None and self._is_stale(entry):
-                    lane.pop()
-                    self._entries -= 1
-                if entry is None:
-                    self._occupied[priority] &= ~(1 << partition)
-                elif oldest is None or entry.due_ms < oldest:
-                    oldest = entry.due_ms
+            for partition in range(len(lanes)):
+                head = self.lane_head(priority, partition)
+                if head is not None and (oldest is None or head[0] < oldest):
+                    oldest = head[0]
         return oldest
 
-    def _take_of(self, priority: int, limit: int, taken: list[T]) -> None:
+    def _take_from_priority(self, priority: int, limit: int, taken: list[T]) -> None:
         """Take round-robin from one priority's partitions until `taken` has `limit` items."""
         lanes, waiting = self._lanes[priority], self._waiting
         occupied, turn = self._occupied[priority], self._turns[priority]
@@ -275,10 +260,10 @@ class ReadyQueue(Generic[T]):
             partition = next_partition(occupied, turn)
             lane = lanes[partition]
             assert lane is not None, "an occupied partition has a lane"
-            row, heap = lane.row, lane.heap
-            entry = lane.pop() if heap else row.popleft()
+            fifo, heap = lane.fifo, lane.heap
+            entry = lane.pop() if heap else fifo.popleft()
             entries -= 1
-            if not row and not heap:
+            if not fifo and not heap:
                 occupied &= ~(1 << partition)
             item = entry.item
             if waiting.get(item) is entry:
@@ -297,8 +282,8 @@ class ReadyQueue(Generic[T]):
             for partition, lane in enumerate(lanes):
                 if lane is None:
                     continue
-                lane.row = deque([entry for entry in lane.row if not self._is_stale(entry)])
-                lane.heap = [place for place in lane.heap if not self._is_stale(place[3])]
+                lane.fifo = deque([entry for entry in lane.fifo if not self._is_stale(entry)])
+                lane.heap = [each for each in lane.heap if not self._is_stale(each[3])]
                 heapify(lane.heap)
                 if not lane:
                     self._occupied[priority] &= ~(1 << partition)

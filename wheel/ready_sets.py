@@ -15,7 +15,7 @@ T = TypeVar("T", bound=Hashable)
 
 NOTHING: Final[frozenset[str]] = frozenset()
 
-_IDLE_SETS_KEPT: Final = 64
+_MAX_IDLE_SETS: Final = 64
 
 _Tags: TypeAlias = tuple[str, ...]
 
@@ -34,9 +34,9 @@ class _Merge(Generic[T]):
         self.count = 0
         self.heads: list[tuple[int, int, int, int]] = []
         for number, (_, queue) in enumerate(queues):
-            place = queue.head(tasks)
-            if place is not None:
-                self.heads.append((*place, number))
+            head = queue.head(tasks)
+            if head is not None:
+                self.heads.append((*head, number))
                 self.count += queue.count(tasks)
         heapify(self.heads)
 
@@ -105,12 +105,12 @@ class ReadySets(Generic[T]):
         return ready
 
     def holds(self, requires: _Tags, tasks: Tasks = None) -> bool:
-        """Whether an item waits for a claim with these tasks, and requires exactly these tags."""
+        """Whether a claim with these tasks can take an item that requires exactly these tags."""
         queue = self._sets.get(requires) if requires else self._plain
         return queue is not None and queue.has(tasks)
 
     def take_arrivals(self) -> list[_Tags]:
-        """The sets of requirements that got a task's first item since the last call."""
+        """Return the tag sets in which a task got its first item since the last call."""
         arrivals = list(self._arrivals)
         self._arrivals.clear()
         return arrivals
@@ -145,13 +145,13 @@ class ReadySets(Generic[T]):
             number = heads[0][-1]
             requires, queue = merge.queues[number]
             taken += queue.take(1 if len(heads) > 1 else limit - len(taken), tasks)
-            place = queue.head(tasks)
-            if place is None:
+            head = queue.head(tasks)
+            if head is None:
                 heappop(heads)
                 if not queue.has(None):
                     self._retire(requires)
             else:
-                heapreplace(heads, (*place, number))
+                heapreplace(heads, (*head, number))
         merge.count -= len(taken)
         return taken
 
@@ -191,7 +191,7 @@ class ReadySets(Generic[T]):
             self._idle[requires] = self._sets.pop(requires)
             self._arrivals.pop(requires, None)
             self._count_prefixes(requires, -1)
-            if len(self._idle) > _IDLE_SETS_KEPT:
+            if len(self._idle) > _MAX_IDLE_SETS:
                 del self._idle[next(iter(self._idle))]
 
     def _count_prefixes(self, requires: _Tags, change: int) -> None:

@@ -15,7 +15,7 @@ T = TypeVar("T", bound=Hashable)
 Tasks: TypeAlias = frozenset[str] | None
 """The tasks that a claim names; None if it takes any."""
 
-_TURNS_KEPT: Final = 256
+_MAX_ROUND_ROBINS: Final = 256
 
 
 class _Selection(Generic[T]):
@@ -56,9 +56,9 @@ class _Selection(Generic[T]):
                 task, queue = self._queues[number]
                 taken.append(queue.pop_lane(priority, partition))
                 self._turns[priority] = partition + 1
-                place = queue.lane_head(priority, partition)
-                if place is not None:
-                    heapreplace(heads, (place[0], place[1], number))
+                head = queue.lane_head(priority, partition)
+                if head is not None:
+                    heapreplace(heads, (head[0], head[1], number))
                 else:
                     heappop(heads)
                     if task and len(queue) == 0:
@@ -81,9 +81,9 @@ class _Selection(Generic[T]):
         if heads is None:
             heads = self._heads[key] = []
             for number, (_, queue) in enumerate(self._queues):
-                place = queue.lane_head(priority, partition)
-                if place is not None:
-                    heads.append((place[0], place[1], number))
+                head = queue.lane_head(priority, partition)
+                if head is not None:
+                    heads.append((head[0], head[1], number))
             heapify(heads)
         return heads
 
@@ -208,7 +208,7 @@ class TaskQueues(Generic[T]):
                     queues.append((task, queue))
             turns = self._turns.get(tasks)
             if turns is None:
-                if len(self._turns) >= _TURNS_KEPT:
+                if len(self._turns) >= _MAX_ROUND_ROBINS:
                     del self._turns[next(iter(self._turns))]
                 turns = self._turns[tasks] = [0] * PRIORITIES
             selection = self._selection = _Selection(tasks, queues, turns)

@@ -16,19 +16,21 @@ _SPAN_BITS: Final = 10
 
 
 class _Span(Generic[T]):
-    """The buckets of 1024 successive numbers, in two maps that share no number."""
+    """The buckets with 1024 consecutive numbers. Each is in one of two maps."""
 
-    __slots__ = ("crowds", "lone")
+    __slots__ = ("groups", "singles")
 
     def __init__(self) -> None:
-        self.lone: dict[int, T] = {}  # buckets that hold one item
-        self.crowds: dict[int, dict[T, None]] = {}  # buckets that hold more, or once did
+        self.singles: dict[int, T] = {}  # buckets that hold one item
+        self.groups: dict[int, dict[T, None]] = {}  # buckets that hold more, or once did
 
     def numbers(self) -> list[int]:
-        return [*self.lone, *self.crowds]
+        return [*self.singles, *self.groups]
 
     def items(self, number: int) -> list[T]:
-        return [self.lone[number]] if number in self.lone else list(self.crowds.get(number, ()))
+        if number in self.singles:
+            return [self.singles[number]]
+        return list(self.groups.get(number, ()))
 
 
 class TimeBuckets(Generic[T]):
@@ -46,7 +48,7 @@ class TimeBuckets(Generic[T]):
     about 90 alone in its bucket.
     """
 
-    __slots__ = ("_count", "_latest", "_latest_crowd", "_span_numbers", "_spans", "_width_ms")
+    __slots__ = ("_count", "_latest", "_latest_group", "_span_numbers", "_spans", "_width_ms")
 
     def __init__(self, width_ms: int = 1000) -> None:
         """Create an empty set whose buckets are `width_ms` milliseconds wide."""
@@ -56,7 +58,7 @@ class TimeBuckets(Generic[T]):
         # The most recently used multi-item bucket (empty if it was removed). The next item usually
         # belongs to it too.
         self._latest = 0
-        self._latest_crowd: dict[T, None] = {}
+        self._latest_group: dict[T, None] = {}
         self._spans: dict[int, _Span[T]] = {}
         # A heap. It may contain duplicates, and numbers of spans that were removed.
         self._span_numbers: list[int] = []
@@ -67,7 +69,7 @@ class TimeBuckets(Generic[T]):
         return self._width_ms
 
     def __len__(self) -> int:
-        """Items in all buckets."""
+        """Return the number of items in all buckets."""
         return self._count
 
     def start_of(self, due_ms: int) -> int:
@@ -77,66 +79,66 @@ class TimeBuckets(Generic[T]):
     def add(self, due_ms: int, item: T) -> None:
         """Add `item` to the bucket of `due_ms`. Does nothing if it is already there."""
         number = due_ms // self._width_ms
-        if self._use(number):
-            crowd = self._latest_crowd
-            held = len(crowd)
-            crowd[item] = None
-            if len(crowd) == held:  # one uncached map lookup instead of two
+        if self._cache_group(number):
+            group = self._latest_group
+            size = len(group)
+            group[item] = None
+            if len(group) == size:  # one uncached map lookup instead of two
                 return
-        elif not self._add_alone(number, item):
+        elif not self._add_single(number, item):
             return
         self._count += 1
 
-    def _use(self, number: int) -> bool:
-        """Cache the bucket if it has its own container, and return whether it has."""
-        if number == self._latest and self._latest_crowd:
+    def _cache_group(self, number: int) -> bool:
+        """Cache the bucket if it is in `groups`, and return whether it is."""
+        if number == self._latest and self._latest_group:
             return True
         span = self._spans.get(number >> _SPAN_BITS)
-        crowd = None if span is None else span.crowds.get(number)
-        if crowd is None:
+        group = None if span is None else span.groups.get(number)
+        if group is None:
             return False
-        self._latest, self._latest_crowd = number, crowd
+        self._latest, self._latest_group = number, group
         return True
 
-    def _add_alone(self, number: int, item: T) -> bool:
+    def _add_single(self, number: int, item: T) -> bool:
         """Add to a bucket with at most one item. Return False if the item is already there."""
         span = self._spans.get(number >> _SPAN_BITS)
         if span is None:
             span = self._spans[number >> _SPAN_BITS] = _Span()
             heappush(self._span_numbers, number >> _SPAN_BITS)
-        if number not in span.lone:
-            span.lone[number] = item
-        elif span.lone[number] == item:
+        if number not in span.singles:
+            span.singles[number] = item
+        elif span.singles[number] == item:
             return False
         else:
-            span.crowds[number] = {span.lone.pop(number): None, item: None}
+            span.groups[number] = {span.singles.pop(number): None, item: None}
         return True
 
     def discard(self, due_ms: int, item: T) -> bool:
         """Remove `item` from the bucket of `due_ms`. Return False if it is not there."""
         number = due_ms // self._width_ms
-        if self._use(number):
-            crowd = self._latest_crowd
-            if item not in crowd:
+        if self._cache_group(number):
+            group = self._latest_group
+            if item not in group:
                 return False
-            del crowd[item]
-            if not crowd:
-                self._close(number)
+            del group[item]
+            if not group:
+                self._remove_bucket(number)
         else:
             span = self._spans.get(number >> _SPAN_BITS)
-            if span is None or number not in span.lone or span.lone[number] != item:
+            if span is None or number not in span.singles or span.singles[number] != item:
                 return False
-            self._close(number)
+            self._remove_bucket(number)
         self._count -= 1
         return True
 
-    def _close(self, number: int) -> None:
-        """Forget a bucket that has emptied, or is about to."""
+    def _remove_bucket(self, number: int) -> None:
+        """Remove a bucket that is empty, or whose only item is being discarded."""
         span = self._spans[number >> _SPAN_BITS]
-        span.crowds.pop(number, None)
-        span.lone.pop(number, None)
-        if not span.lone and not span.crowds:
-            self._close_span(number >> _SPAN_BITS)
+        span.groups.pop(number, None)
+        span.singles.pop(number, None)
+        if not span.singles and not span.groups:
+            self._remove_span(number >> _SPAN_BITS)
 
     def first(self) -> int | None:
         """The start of the earliest bucket; None when there is no item."""
@@ -188,7 +190,7 @@ class TimeBuckets(Generic[T]):
                 nodes += (2 * node + 1, 2 * node + 2)
         return found & self._spans.keys()
 
-    def _close_span(self, span_number: int) -> None:
+    def _remove_span(self, span_number: int) -> None:
         """Remove an empty span. Drop stale numbers once they are the majority."""
         del self._spans[span_number]
         if len(self._span_numbers) > 2 * len(self._spans) + _STALE_ENTRIES_ALLOWED:

@@ -60,7 +60,7 @@ class TimingWheel(Generic[T]):
     1           64 256 ms             16.384 s         8-13
     2           64 16.384 s           17 min 28.576 s  14-19
     3           64 17 min 28.576 s    18 h 38 min 29 s 20-25
-    overflow   any 18 h 38 min 29 s   without end      26 and up
+    overflow   any 18 h 38 min 29 s   unbounded        26 and up
     ======== ===== ================== ================ =====================
 
     Worked example, wheel time 1000 = 3·256 + 232 (level 1 is at slot 3):
@@ -77,32 +77,31 @@ class TimingWheel(Generic[T]):
     999        due before the wheel's time      late heap
     ========== ================================ ==============================
 
-    All items due at one instant are kept together, in order of insertion, and
-    the slots store instants, not items: a slot of level 0 is one instant. When
-    the wheel's time enters a slot of an upper level, the slot's instants
-    cascade: each goes to the lower level at which it first differs from the
-    slot's start. Three facts follow, and the code relies on them:
+    All items with one due time form a *group*, in order of insertion. Slots
+    store due times, not items: a slot of level 0 is one due time. When the
+    wheel's time enters a slot of an upper level, the slot's groups cascade: each
+    moves to the lower level at which its due time first differs from the slot's
+    start. Three facts follow, and the code relies on them:
 
-    - However many items an instant holds, it moves as one, and they keep their
-      order.
-    - An instant's place is a function of it and the wheel's time, so it is
+    - A group of any size moves as one, and its items keep their order.
+    - A group's slot is a function of its due time and the wheel's time, so it is
       found without a pointer.
     - Slots numbered through all levels from level 0 up are in order of time,
       so the lowest set bit of one occupancy bitmap is the earliest slot. Empty
       time is skipped, never walked.
 
-    The wheel's time only rises. Instants before it, of items that were past due
-    when they came or since the clock had stepped back, wait in the late heap,
-    which compares them with the `now_ms` that the caller gives: so they fire
-    neither early nor twice, and a clock that steps back stalls nothing. A clock
-    that jumps forward fires everything in between in order.
+    The wheel's time never goes back. An earlier due time (the item was overdue
+    when it was inserted, or the clock has stepped back) waits in the late heap,
+    which is compared with the caller's `now_ms`. So such items fire neither early
+    nor twice, and a clock that steps back stalls nothing. A clock that jumps
+    forward fires everything in between, in order.
 
-    The overflow is a mapping of blocks with a heap of their numbers: its cost
-    is O(1) an instant, and it is looked at when the levels below are empty.
+    The overflow is a mapping of blocks with a heap of their numbers. It costs
+    O(1) per group, and is read only when the levels below are empty.
 
-    Costs: insert and cancel O(1) (O(log n) for an instant before the wheel's
-    time); a cancelled item is released at once; an instant moves at most once a
-    level, in steps of at most `moves_limit` instants a call.
+    Insert and cancel cost O(1), or O(log n) for a due time before the wheel's
+    time. A cancelled item is released at once. A group moves at most once per
+    level, and one call moves at most `moves_limit` groups.
     """
 
     __slots__ = (
@@ -110,14 +109,14 @@ class TimingWheel(Generic[T]):
         "_blocks",
         "_cascading",
         "_count",
-        "_instants",
+        "_draining",
+        "_draining_ms",
+        "_groups",
         "_late",
         "_latest",
         "_latest_ms",
         "_moves_limit",
         "_occupied",
-        "_run",
-        "_run_due_ms",
         "_slots",
         "_time",
     )
@@ -128,27 +127,27 @@ class TimingWheel(Generic[T]):
         Args:
             now_ms: The current time in epoch milliseconds; not negative.
             moves_limit: The most due times that one `advance` cascades to lower levels. This bounds
-                how long a crowded slot can block the caller.
+                how long a full slot can block the caller.
         """
         assert now_ms >= 0
         assert moves_limit >= 1
         self._moves_limit = moves_limit
         self._count = 0
-        self._instants: dict[int, dict[Timer, T]] = {}  # none of them empty
-        # The most recently used instant (empty if it was removed).
+        self._groups: dict[int, dict[Timer, T]] = {}  # by due time; none is empty
+        # The most recently used group (empty if it was removed).
         self._latest: dict[Timer, T] = {}
         self._latest_ms = 0
-        # Instants before _time are in the late heap, those in slots and blocks at or after it.
+        # Due times before _time are in the late heap; all others are in slots and blocks.
         self._time = now_ms
         self._occupied = 0
         self._slots: dict[int, set[int]] = {}  # of the upper levels, by number; none is empty
         self._blocks: dict[int, set[int]] = {}
         self._block_numbers: list[int] = []
-        self._cascading: set[int] = set()  # instants of the current slot yet to cascade
+        self._cascading: set[int] = set()  # due times of the current slot yet to cascade
         self._late: list[int] = []
-        # The timers of the instant that is being fired in steps, those of the next steps.
-        self._run: Iterator[Timer] = iter(())
-        self._run_due_ms: int | None = None
+        # The remaining timers of the group that is being fired in steps.
+        self._draining: Iterator[Timer] = iter(())
+        self._draining_ms: int | None = None
 
     def __len__(self) -> int:
         """Return the number of items that have neither fired nor been cancelled."""
@@ -156,15 +155,15 @@ class TimingWheel(Generic[T]):
 
     def __contains__(self, timer: Timer) -> bool:
         """Whether the timer is still to fire."""
-        return timer in self._instants.get(timer.due_ms, ())
+        return timer in self._groups.get(timer.due_ms, ())
 
     def at(self, due_ms: int) -> Iterable[T]:
         """Return the items due at exactly `due_ms`, in insertion order, without removing them.
 
         The result is a view: read it before changing the wheel.
         """
-        instant = self._instants.get(due_ms)
-        return () if instant is None else instant.values()
+        group = self._groups.get(due_ms)
+        return () if group is None else group.values()
 
     def insert(self, due_ms: int, item: T) -> Timer:
         """Schedule `item` for the first `advance` at or after `due_ms`, and return its handle.
@@ -172,25 +171,25 @@ class TimingWheel(Generic[T]):
         Any integer is a valid due time: past, negative, or far beyond the levels.
         """
         timer: Timer = Timer(due_ms)
-        instant = self._instant(due_ms)
-        if instant is None:
-            instant = self._instants[due_ms] = {}
-            self._enter(due_ms)
-        instant[timer] = item
+        group = self._find_group(due_ms)
+        if group is None:
+            group = self._groups[due_ms] = {}
+            self._place(due_ms)
+        group[timer] = item
         self._count += 1
         return timer
 
     def cancel(self, timer: Timer) -> bool:
         """Remove the timer's item. Return False if it has already fired or been cancelled."""
         due_ms = timer.due_ms
-        instant = self._instant(due_ms)
-        if instant is None or timer not in instant:
+        group = self._find_group(due_ms)
+        if group is None or timer not in group:
             return False
-        del instant[timer]
+        del group[timer]
         self._count -= 1
-        if not instant:
-            del self._instants[due_ms]
-            self._leave(due_ms)
+        if not group:
+            del self._groups[due_ms]
+            self._unplace(due_ms)
         return True
 
     def advance(self, now_ms: int, limit: int = 2000) -> list[T]:
@@ -218,9 +217,9 @@ class TimingWheel(Generic[T]):
                 break
             self._time = start
             if level > 0:
-                self._open(level, start)
+                self._start_cascade(level, start)
             elif self._fire(start, limit, fired):
-                self._occupied &= self._occupied - 1  # the lowest bit was this instant's
+                self._occupied &= self._occupied - 1  # the lowest bit was this group's
         self._count -= len(fired)
         return fired
 
@@ -233,21 +232,21 @@ class TimingWheel(Generic[T]):
         """
         late = self._late
         while late:
-            if late[0] in self._instants:
+            if late[0] in self._groups:
                 return late[0]
             heappop(late)
         return self._time if self._cascading else self._earliest()[1]
 
-    def _instant(self, due_ms: int) -> dict[Timer, T] | None:
+    def _find_group(self, due_ms: int) -> dict[Timer, T] | None:
         """Return the items due at `due_ms`. Consecutive calls usually ask for the same time."""
         if due_ms == self._latest_ms and self._latest:
             return self._latest
-        instant = self._instants.get(due_ms)
-        if instant is not None:
-            self._latest, self._latest_ms = instant, due_ms
-        return instant
+        group = self._groups.get(due_ms)
+        if group is not None:
+            self._latest, self._latest_ms = group, due_ms
+        return group
 
-    def _enter(self, due_ms: int) -> None:
+    def _place(self, due_ms: int) -> None:
         """Put a due time into its slot, its overflow block or the late heap."""
         bits = (due_ms ^ self._time).bit_length()
         if due_ms < self._time:
@@ -266,7 +265,7 @@ class TimingWheel(Generic[T]):
             if first:
                 self._slots.setdefault(number, set()).add(due_ms)
 
-    def _leave(self, due_ms: int) -> None:
+    def _unplace(self, due_ms: int) -> None:
         """Remove a due time that has no items left."""
         bits = (due_ms ^ self._time).bit_length()
         if due_ms < self._time:
@@ -290,7 +289,7 @@ class TimingWheel(Generic[T]):
             self._occupied &= ~(1 << number)
 
     def _earliest(self) -> tuple[int, int | None]:
-        """Level and start of the first slot that holds instants."""
+        """Return the level and start of the first occupied slot."""
         if self._occupied:
             number = (self._occupied & -self._occupied).bit_length() - 1
             level = _LEVEL_OF_SLOT[number]
@@ -302,7 +301,7 @@ class TimingWheel(Generic[T]):
             heappop(numbers)
         return _OVERFLOW, numbers[0] << _WHEEL_BITS if numbers else None
 
-    def _open(self, level: int, start: int) -> None:
+    def _start_cascade(self, level: int, start: int) -> None:
         """Start cascading the slot or block at `start`, which the wheel's time has entered."""
         if level == _OVERFLOW:
             self._cascading = self._blocks.pop(start >> _WHEEL_BITS)
@@ -312,49 +311,49 @@ class TimingWheel(Generic[T]):
             self._occupied &= ~(1 << number)
 
     def _cascade(self, limit: int) -> int:
-        """Move up to `limit` instants of the current slot to lower levels. Return how many."""
+        """Move up to `limit` groups of the current slot to lower levels. Return how many."""
         cascading, moved = self._cascading, 0
         while cascading and moved < limit:
-            self._enter(cascading.pop())
+            self._place(cascading.pop())
             moved += 1
         return moved
 
     def _fire_late(self, now_ms: int, limit: int, fired: list[T]) -> None:
         late = self._late
         while late and late[0] <= now_ms and len(fired) < limit:
-            if late[0] not in self._instants or self._fire(late[0], limit, fired):
+            if late[0] not in self._groups or self._fire(late[0], limit, fired):
                 heappop(late)
 
     def _fire(self, due_ms: int, limit: int, fired: list[T]) -> bool:
-        """Fire an instant's items until `fired` has `limit`. Return True if none remain."""
-        instant = self._instants[due_ms]
-        room = limit - len(fired)
-        if len(instant) > room:
-            fired += self._first_of(due_ms, instant, room)
+        """Fire a group's items until `fired` has `limit`. Return True if none remain."""
+        group = self._groups[due_ms]
+        count = limit - len(fired)
+        if len(group) > count:
+            fired += self._pop_first(due_ms, group, count)
             return False
-        fired += instant.values()
-        instant.clear()
-        del self._instants[due_ms]
-        if due_ms == self._run_due_ms:
-            self._run, self._run_due_ms = iter(()), None
+        fired += group.values()
+        group.clear()
+        del self._groups[due_ms]
+        if due_ms == self._draining_ms:
+            self._draining, self._draining_ms = iter(()), None
         return True
 
-    def _first_of(self, due_ms: int, instant: dict[Timer, T], room: int) -> list[T]:
-        """Remove the first `room` items of a due time, in time independent of earlier calls."""
+    def _pop_first(self, due_ms: int, group: dict[Timer, T], count: int) -> list[T]:
+        """Remove the first `count` items of a due time, in time independent of earlier calls."""
         first: list[T] = []
-        while len(first) < room:
+        while len(first) < count:
             timers: list[Timer] = []
-            if due_ms == self._run_due_ms:
-                timers = list(islice(self._run, room - len(first)))
+            if due_ms == self._draining_ms:
+                timers = list(islice(self._draining, count - len(first)))
             if not timers:
-                self._run, self._run_due_ms = iter(list(instant)), due_ms
-            first += [instant.pop(timer) for timer in timers if timer in instant]
+                self._draining, self._draining_ms = iter(list(group)), due_ms
+            first += [group.pop(timer) for timer in timers if timer in group]
         return first
 
     def _sweep_late(self) -> None:
         """Drop stale numbers from the late heap once they are the majority."""
-        if len(self._late) > 2 * len(self._instants) + _STALE_ENTRIES_ALLOWED:
-            self._late = sorted({due_ms for due_ms in self._late if due_ms in self._instants})
+        if len(self._late) > 2 * len(self._groups) + _STALE_ENTRIES_ALLOWED:
+            self._late = sorted({due_ms for due_ms in self._late if due_ms in self._groups})
 
     def _sweep_blocks(self) -> None:
         """Drop stale block numbers once they are the majority."""

@@ -300,7 +300,7 @@ def test_many_timers_with_one_due_time_fire_in_bounded_steps_in_fifo_order() -> 
         fired += step
         steps += 1
     assert fired == list(range(count))
-    assert list(wheel._run) == [], "nothing is kept of what was drained"
+    assert list(wheel._draining) == [], "nothing is kept of what was drained"
     # One pass through each of the four levels below the overflow, and to fire.
     assert steps <= 5 * (count // limit + 2)
 

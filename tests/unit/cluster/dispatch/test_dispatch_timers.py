@@ -337,7 +337,7 @@ def sizes(world):
         "finished": len(state._store.finished),
         "places": len(scheduler._places),
         "timers": len(wheel),
-        "instants": len(wheel._instants) + len(wheel._slots) + len(wheel._blocks),
+        "due times": len(wheel._groups) + len(wheel._slots) + len(wheel._blocks),
         "late": len(wheel._late),
         "blocks": len(wheel._block_numbers),
         "ready": 0 if ready is None else len(ready) + ready._plain.plain._entries,
