@@ -16,7 +16,7 @@ Interface = dict[str, list[str]]
 
 RELEASES = Path(__file__).parent / "releases"
 REQUIRES = "requires "
-DEMANDS = (REQUIRES, "returns ")
+CALLER_OBLIGATIONS = (REQUIRES, "returns ")
 
 
 def releases() -> list[Path]:
@@ -40,7 +40,7 @@ def breaking_changes(released: Interface, current: Interface) -> list[str]:
         changes += [
             f"{subject}: now {fact}"
             for fact in now
-            if fact.startswith(DEMANDS) and fact not in facts
+            if fact.startswith(CALLER_OBLIGATIONS) and fact not in facts
         ]
     return changes
 

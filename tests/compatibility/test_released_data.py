@@ -39,7 +39,7 @@ async def running(config, stopped_ms):
             wall_clock_ms=lambda: time.time_ns() // 1_000_000 + offset_ms,
             clock=time.monotonic,
             rng=random.Random(member.name),
-            # A leader keeps its office on a busy machine, so no request needs to be repeated.
+            # The leader must survive a busy machine, so that no request needs to be repeated.
             raft=RaftSettings(
                 cluster=settings.name,
                 leader_fallback_s=60.0,
@@ -77,7 +77,7 @@ def restricted(value, recorded):
 
 
 async def finish_open_work(api, work):
-    """Keys, request ids and leases of the release still count."""
+    """Check that keys, request ids and leases of the release are still valid."""
     for job_id, request in work["keyed"].items():
         repeated = await api.post("/v1/jobs", **request)
         assert (repeated["status"], repeated["job_id"]) == ("duplicate", job_id)

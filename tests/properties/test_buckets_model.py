@@ -21,7 +21,7 @@ Change = tuple[bool, int, int]
 
 
 class BucketsAgainstMapping(RuleBasedStateMachine):
-    """The model finds a bucket's start by counting and sorts all starts at each reading."""
+    """The model finds a bucket's start by counting, and sorts all starts on each read."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,4 +94,4 @@ class BucketsAgainstMapping(RuleBasedStateMachine):
 BucketsAgainstMapping.TestCase.settings = settings(
     max_examples=100, stateful_step_count=40, deadline=None
 )
-TestBucketsAgainstMapping = BucketsAgainstMapping.TestCase
+TestTimeBucketsMatchMappingModel = BucketsAgainstMapping.TestCase

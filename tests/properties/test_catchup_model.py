@@ -32,7 +32,7 @@ GRACE = 10_000
 
 
 def nominal_times(timetable, to_ms):
-    """Every nominal time from START on, found by looking at each."""
+    """Every nominal time from START on, found by brute force."""
     times = set()
     for rule in timetable.rules:
         if isinstance(rule, Every):
@@ -49,7 +49,7 @@ def nominal_times(timetable, to_ms):
 
 @dataclass
 class Log:
-    """A state machine, and what the steps of its timetable said."""
+    """A state machine, and the outcomes that its schedule's advances reported."""
 
     now_ms: int = START
     index: int = 0
@@ -69,14 +69,14 @@ class Log:
         self.job = self.state.job(self.write(CreateJobs("", [new])).jobs[0].job)
         self.made.append(first_ms)
 
-    def step(self, limit=100, room=None):
-        """One step, if there is one now."""
-        if room is None:
-            room = self.state.catch_up_budget(self.now_ms)
-        step = catchup.plan(self.job, self.now_ms, grace_ms=GRACE, limit=limit, room=room)
+    def step(self, limit=100, budget=None):
+        """Advance the schedule once, if it is due."""
+        if budget is None:
+            budget = self.state.catch_up_budget(self.now_ms)
+        step = catchup.plan(self.job, self.now_ms, grace_ms=GRACE, limit=limit, room=budget)
         if step is None:
             return False
-        assert step.caught_up <= room
+        assert step.caught_up <= budget
         before_ms = self.job.planned_ms
         assert self.write(AdvanceTimetables([step])) == [AdvanceResult.MOVED]
         assert self.job.planned_ms > before_ms or self.job.timetable_ended
@@ -91,21 +91,21 @@ class Log:
         steps = 0
         while self.step(**bounds):
             steps += 1
-            assert steps < 3_000, "it never comes to an end"
+            assert steps < 3_000, "catch-up does not terminate"
 
     def check(self):
-        """Each nominal time up to where it stands has one fate."""
+        """Check that each nominal time up to the planned one has exactly one outcome."""
         recurrence = self.job.recurrence
         times = nominal_times(recurrence.timetable, self.job.planned_ms)
         outcomes = dict.fromkeys(self.made, "fired")
         assert len(outcomes) == len(self.made), "made twice"
-        for fate in self.outcomes:
-            covered = [at for at in times if fate.first_ms <= at <= fate.last_ms]
-            assert len(covered) == fate.count
-            assert (covered[0], covered[-1]) == (fate.first_ms, fate.last_ms)
+        for outcome in self.outcomes:
+            covered = [at for at in times if outcome.first_ms <= at <= outcome.last_ms]
+            assert len(covered) == outcome.count
+            assert (covered[0], covered[-1]) == (outcome.first_ms, outcome.last_ms)
             for at in covered:
                 assert at not in outcomes, "two fates"
-                outcomes[at] = OutcomeKind(fate.kind).name
+                outcomes[at] = OutcomeKind(outcome.kind).name
         assert sorted(outcomes) == times
         by_kind = [list(outcomes.values()).count(kind.name) for kind in list(OutcomeKind)[:3]]
         assert [recurrence.coalesced, recurrence.skipped, recurrence.missed] == by_kind
@@ -144,19 +144,19 @@ def timetables(draw, simple=None):
 
 
 def gap(timetable):
-    """How long an outage may be for the model to be quick."""
+    """The longest outage for which the model is still fast."""
     shortest = min(rule.interval_ms for rule in timetable.rules if isinstance(rule, Every))
     return min(3_000 * shortest, 20 * DAY)
 
 
 def ahead(timetable):
-    """Within how long there is a next time, wherever it stands."""
+    """An upper bound on the time to the next nominal time."""
     longest = max(rule.interval_ms for rule in timetable.rules if isinstance(rule, Every))
     return 2 * longest + (8 * DAY if timetable.exclusions else 0)
 
 
 def expected_runs(timetable, present_ms, pending_ms, planned_ms):
-    """Which times run after an outage, by the words of the rule; where it is in force."""
+    """The times that the catch-up policy runs after an outage, as it is documented."""
     late = [at for at in nominal_times(timetable, present_ms) if at > planned_ms]
     if pending_ms is not None:
         late.insert(0, pending_ms)
@@ -169,12 +169,12 @@ def expected_runs(timetable, present_ms, pending_ms, planned_ms):
     return recent[-1:] if timetable.catch_up == "one" else recent[-timetable.catch_up_limit :]
 
 
-ON_THE_INSTANT = Timetable((Every(100, START),), catch_up="one", catch_up_limit=1)
+LIMIT_OF_ONE = Timetable((Every(100, START),), catch_up="one", catch_up_limit=1)
 
 
 @settings(max_examples=150, deadline=None)
 @given(timetables(), st.floats(0, 1), st.booleans(), st.sampled_from([1, 7, 100]))
-@example(ON_THE_INSTANT, 1.0, False, 1)
+@example(LIMIT_OF_ONE, 1.0, False, 1)
 def test_catch_up_after_an_outage_follows_the_catch_up_policy(timetable, share, leased, limit):
     log = Log()
     log.write(Lead("n", ClusterSettings(catch_up_per_s=0)))
@@ -195,7 +195,7 @@ def test_catch_up_after_an_outage_follows_the_catch_up_policy(timetable, share, 
     coming = nominal_times(timetable, present_ms + ahead(timetable))
     following_ms = next(at for at in coming if at > present_ms)
     if log.job.planned_ms == present_ms + 1 < following_ms:
-        # The last that a step may make was of this very moment: the next one goes on behind it.
+        # The step reached its limit at the current time: the next step continues after it.
         assert len(log.made) >= limit
         log.now_ms += 1
         log.catch_up(limit=limit)
@@ -203,7 +203,7 @@ def test_catch_up_after_an_outage_follows_the_catch_up_policy(timetable, share, 
     assert log.job.planned_ms == following_ms
 
 
-class Doings:
+class Actions:
     """What may happen to a recurring job between two steps."""
 
     every = st.one_of(
@@ -218,22 +218,22 @@ class Doings:
 
 
 @settings(max_examples=200, deadline=None)
-@given(timetables(), st.lists(Doings.every, max_size=20), st.sampled_from([0, 5]))
-def test_every_nominal_time_gets_exactly_one_outcome_under_random_events(timetable, doings, rate):
+@given(timetables(), st.lists(Actions.every, max_size=20), st.sampled_from([0, 5]))
+def test_every_nominal_time_gets_exactly_one_outcome_under_random_events(timetable, actions, rate):
     log = Log()
     log.write(Lead("n", ClusterSettings(catch_up_per_s=rate)))
     log.create(timetable)
     walked = 0.0
-    for kind, how in doings:
-        if kind == "wait" and walked + how <= 1:
-            walked += how
-            log.now_ms += int(how * gap(timetable))
+    for kind, amount in actions:
+        if kind == "wait" and walked + amount <= 1:
+            walked += amount
+            log.now_ms += int(amount * gap(timetable))
         elif kind == "tick":
-            log.now_ms += how
+            log.now_ms += amount
         elif kind == "step":
-            log.step(limit=how)
+            log.step(limit=amount)
         elif kind == "room":
-            log.step(room=min(how, log.state.catch_up_budget(log.now_ms)))
+            log.step(budget=min(amount, log.state.catch_up_budget(log.now_ms)))
         elif kind == "lease":
             log.lease(log.job.planned_ms)
         elif kind == "pause":
@@ -245,10 +245,10 @@ def test_every_nominal_time_gets_exactly_one_outcome_under_random_events(timetab
             if was_waiting and log.state.execution(log.job.id, pending_ms) is None:
                 log.made.remove(pending_ms)
         elif kind == "resume":
-            log.write(ResumeJob(log.job.id, how))
+            log.write(ResumeJob(log.job.id, amount))
         log.check()
     log.write(ResumeJob(log.job.id))
-    if rate:  # a timetable that names more than the budget allows is never done with its past
+    if rate:  # a schedule that fires faster than the budget refills never catches up
         log.write(Lead("n", ClusterSettings(catch_up_per_s=1_000)))
     for _ in range(200):
         log.catch_up()

@@ -1,14 +1,11 @@
-"""The compiled core and the interpreted one are one state machine, and one dispatch.
+"""The compiled and the interpreted core behave identically.
 
-Nodes of one cluster may run either: where there is no C compiler the same sources are interpreted.
-So the same entries must come to the same state, the same dump, the same verdicts and the same
-happenings in both, and stop both with the same words; and a leader must propose and answer the
-same.
+Nodes of one cluster may run either. So the same entries must produce the same state, snapshot,
+results, events and halt messages in both, and a leader must propose and respond the same. One side
+is this process, the other a process that imports a copy of the sources.
 
-One of them is this process, the other a process that imports a copy of the sources. With a build
-that was made with TIMEBALL_COMPILE=0 (or without a C compiler) nothing lies compiled beside the
-sources: then both are interpreted, and what is compared is two processes whose strings hash
-differently. That must not show either.
+In a build made with TIMEBALL_COMPILE=0, or without a C compiler, both sides are interpreted. The
+tests then compare two processes whose strings hash differently, which must not matter either.
 """
 
 from __future__ import annotations
@@ -52,8 +49,8 @@ DAYS = 15
 HOSTILE, HOSTILE_ENTRIES = 20, 120
 
 
-class Noted(StateMachine):
-    """Notes the entries that it is to apply."""
+class RecordingMachine(StateMachine):
+    """Records the entries that it applies."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,10 +61,10 @@ class Noted(StateMachine):
         return super().apply(index, entry)
 
 
-def a_modelled_life(seed: int) -> Life:
-    """Operations that fit the state, as a model draws them (see `test_state_model`)."""
+def model_entries(seed: int) -> Life:
+    """Valid operations, as the model generates them (see `test_state_model`)."""
     driver = Driver(random.Random(seed).choice)
-    driver.one = noted = Noted()
+    driver.one = noted = RecordingMachine()
     driver.compare = driver.mirror = lambda _: None
     driver.lead()
     for _ in range(STEPS):
@@ -75,7 +72,7 @@ def a_modelled_life(seed: int) -> Life:
     return Life([], noted.entries)
 
 
-def a_recorded_life(journal: Path) -> Life:
+def recorded_entries(journal: Path) -> Life:
     """What an earlier release recorded (see `tests/compatibility/golden`)."""
     spec = importlib.util.spec_from_file_location("golden_record", journal.parent / "record.py")
     assert spec is not None
@@ -85,8 +82,8 @@ def a_recorded_life(journal: Path) -> Life:
     return Life([], record.load(journal))
 
 
-def a_hostile_life(seed: int, wrong: float) -> Life:
-    """Well-formed operations with values that nobody would propose, and some of wrong types."""
+def hostile_entries(seed: int, wrong: float) -> Life:
+    """Well-formed operations with extreme values, and some with wrong types."""
     rng = random.Random(seed)
     entries = []
     for index in range(20, 20 + HOSTILE_ENTRIES):
@@ -96,9 +93,10 @@ def a_hostile_life(seed: int, wrong: float) -> Life:
     return Life(DUMP, entries)
 
 
-def a_life_of_large_numbers(base: int) -> Life:
-    """An index so high that ids and tokens no longer fit a machine word, of which the compiled core
-    keeps a bit for itself; and texts and attempts beyond what is kept of them."""
+def large_number_entries(base: int) -> Life:
+    """An index so high that ids and tokens exceed the compiled core's tagged integers, with texts
+    and attempts beyond their limits.
+    """
     policy = RetryPolicy(2**31 - 1, 1, 10_000, 1_000, 100)
     jobs = [
         NewJob("q", b"x", retry=policy, idempotency_key="k", fingerprint=b"f" * 64),
@@ -129,27 +127,29 @@ def a_life_of_large_numbers(base: int) -> Life:
 
 @pytest.fixture(scope="module")
 def work(compiled_modules: list[Path]) -> tuple[list[str], Work]:
-    """All that both are to do, with the names of the lives."""
-    lives = {f"modelled-{seed}": a_modelled_life(seed) for seed in range(12)}
+    """The workload for both cores, with the name of each entry sequence."""
+    lives = {f"modelled-{seed}": model_entries(seed) for seed in range(12)}
     for journal in sorted((ROOT / "tests/compatibility/golden").glob("level-*.journal")):
-        lives[f"recorded-{journal.stem}"] = a_recorded_life(journal)
+        lives[f"recorded-{journal.stem}"] = recorded_entries(journal)
     for seed in range(HOSTILE):
-        lives[f"hostile-{seed}"] = a_hostile_life(seed, 0.002 * (seed % 8))
+        lives[f"hostile-{seed}"] = hostile_entries(seed, 0.002 * (seed % 8))
     for bits in (40, 50, 51):
-        lives[f"large-{bits}"] = a_life_of_large_numbers(2**bits - 20)
+        lives[f"large-{bits}"] = large_number_entries(2**bits - 20)
     modules = [".".join(("timeball", *path.with_suffix("").parts)) for path in compiled_modules]
     return list(lives), Work(modules, list(lives.values()), list(range(DAYS)), list(range(10)))
 
 
 @pytest.fixture(scope="module")
-def here(work: tuple[list[str], Work]) -> Came:
-    """What came of it in this process."""
+def in_this_process(work: tuple[list[str], Work]) -> Came:
+    """The results in this process."""
     return do(work[1])
 
 
 @pytest.fixture(scope="module")
-def there(work: tuple[list[str], Work], tmp_path_factory: pytest.TempPathFactory) -> Came:
-    """What came of it in a process that imports a copy of the sources, and nothing compiled."""
+def in_interpreted_copy(
+    work: tuple[list[str], Work], tmp_path_factory: pytest.TempPathFactory
+) -> Came:
+    """The results in a process that imports an uncompiled copy of the sources."""
     packages = tmp_path_factory.mktemp("interpreted")
     unwanted = shutil.ignore_patterns(
         "__pycache__", *(f"*{suffix}" for suffix in EXTENSION_SUFFIXES)
@@ -167,32 +167,36 @@ def there(work: tuple[list[str], Work], tmp_path_factory: pytest.TempPathFactory
 
 
 def test_core_comparison_runs_one_compiled_and_one_interpreted_core(
-    work, here: Came, there: Came
+    work, in_this_process: Came, in_interpreted_copy: Came
 ) -> None:
     modules = work[1].modules
-    beside = [name for name in modules if lies_compiled(name)]
-    assert beside in ([], modules), "compiled as a whole, or not at all"
-    assert here.compiled == beside
-    assert there.compiled == []
+    compiled = [name for name in modules if has_compiled_extension(name)]
+    assert compiled in ([], modules), "compiled as a whole, or not at all"
+    assert in_this_process.compiled == compiled
+    assert in_interpreted_copy.compiled == []
 
 
-def lies_compiled(name: str) -> bool:
-    """Whether something compiled lies beside the source of a module."""
+def has_compiled_extension(name: str) -> bool:
+    """Whether a compiled extension exists next to the source of a module."""
     source = ROOT.joinpath(*name.split(".")[1:])
     return any(source.with_name(source.name + suffix).exists() for suffix in EXTENSION_SUFFIXES)
 
 
 def test_compiled_and_interpreted_cores_apply_the_same_entries_identically(
-    work, here: Came, there: Came
+    work, in_this_process: Came, in_interpreted_copy: Came
 ) -> None:
-    for name, ours, theirs in zip(work[0], here.lives, there.lives, strict=True):
+    for name, ours, theirs in zip(
+        work[0], in_this_process.lives, in_interpreted_copy.lives, strict=True
+    ):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"{name}, line {place}"
 
 
-def test_only_a_minority_of_the_generated_entries_halt_the_state_machine(work, here: Came) -> None:
-    halts = dict(zip(work[0], here.halts, strict=True))
-    # At index 2**51 ids are no machine words any more, and answers can not be remembered.
+def test_only_a_minority_of_the_generated_entries_halt_the_state_machine(
+    work, in_this_process: Came
+) -> None:
+    halts = dict(zip(work[0], in_this_process.halts, strict=True))
+    # At index 2**51 ids exceed a machine word, and results cannot be remembered.
     assert {name for name, number in halts.items() if number} <= {
         "large-51",
         *(f"hostile-{seed}" for seed in range(HOSTILE)),
@@ -200,15 +204,21 @@ def test_only_a_minority_of_the_generated_entries_halt_the_state_machine(work, h
     assert HOSTILE < sum(halts.values()) < HOSTILE * HOSTILE_ENTRIES / 2
 
 
-def test_compiled_and_interpreted_cores_dispatch_identically(work, here: Came, there: Came) -> None:
-    for seed, ours, theirs in zip(work[1].days, here.days, there.days, strict=True):
+def test_compiled_and_interpreted_cores_dispatch_identically(
+    work, in_this_process: Came, in_interpreted_copy: Came
+) -> None:
+    for seed, ours, theirs in zip(
+        work[1].days, in_this_process.days, in_interpreted_copy.days, strict=True
+    ):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"day {seed}, line {place}"
 
 
 def test_compiled_and_interpreted_cores_compute_alike_beyond_64_bits(
-    work, here: Came, there: Came
+    work, in_this_process: Came, in_interpreted_copy: Came
 ) -> None:
-    for seed, ours, theirs in zip(work[1].sums, here.sums, there.sums, strict=True):
+    for seed, ours, theirs in zip(
+        work[1].sums, in_this_process.sums, in_interpreted_copy.sums, strict=True
+    ):
         for place, (one, other) in enumerate(zip(ours, theirs, strict=True)):
             assert one == other, f"seed {seed}, line {place}"

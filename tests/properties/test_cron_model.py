@@ -19,7 +19,7 @@ DAY_S = 86_400
 NAMES = {"sun": 0, "mon": 1, "tue": 2, "wed": 3, "thu": 4, "fri": 5, "sat": 6}
 
 
-# The model: what the documentation says of one moment, item by item.
+# The model: the documented rules, checked for one time and one field item at a time.
 
 
 def number(text: str) -> int:
@@ -74,7 +74,7 @@ def is_day(day: str, month: str, weekday: str, date: datetime.date) -> bool:
     )
 
 
-def shows(fields: list[str], moment: datetime.datetime) -> bool:
+def model_matches(fields: list[str], moment: datetime.datetime) -> bool:
     second, minute, hour, *days = fields
     return (
         in_field(second, moment.second, 0, 59)
@@ -84,11 +84,11 @@ def shows(fields: list[str], moment: datetime.datetime) -> bool:
     )
 
 
-# What is asked.
+# Strategies.
 
 
 def parse_or_none(text: str, *, window: bool = False) -> CronExpression | None:
-    """None where the expression is refused since no calendar has such a day."""
+    """Return None if the expression is rejected because its date never occurs."""
     try:
         return CronExpression(text, window=window)
     except TimetableError as error:
@@ -185,17 +185,17 @@ def test_cron_day_matching_agrees_with_a_naive_model(
 def test_cron_second_matching_agrees_with_a_naive_model(
     fields: list[str], start: int, span: int, near: bool
 ) -> None:
-    """Seconds, one by one, across midnights and around what matches."""
+    """Checks every second, across midnights and around matches."""
     cron = parse_or_none(" ".join(fields))
     if cron is None:
         return
     if near:
         first = cron.first_from(start)
         assert first is not None
-        assert shows(fields, EPOCH + first * SECOND)
+        assert model_matches(fields, EPOCH + first * SECOND)
         start = max(start, first - span // 2)
     seconds = range(start, start + span)
-    wanted = [at for at in seconds if shows(fields, EPOCH + at * SECOND)]
+    wanted = [at for at in seconds if model_matches(fields, EPOCH + at * SECOND)]
     assert list(cron.matches(start, start + span)) == wanted
     assert [at for at in seconds if cron.includes(at)] == wanted
     assert cron.count(start, start + span) == len(wanted)
@@ -215,12 +215,12 @@ def test_cron_second_matching_agrees_with_a_naive_model(
     st.integers(0, 60 * 366 * 1440),
 )
 def test_cron_window_minutes_agree_with_a_naive_model(fields: list[str], minute: int) -> None:
-    """Five fields as a window: minutes, one by one, for two days."""
+    """Checks every minute of two days against a five-field window."""
     minutes = [at * 60 for at in range(minute, minute + 2 * 1440)]
     window = parse_or_none(" ".join(fields), window=True)
     if window is None:
         return
-    inside = [shows(["*", *fields], EPOCH + at * SECOND) for at in minutes]
+    inside = [model_matches(["*", *fields], EPOCH + at * SECOND) for at in minutes]
     assert [window.includes(at + at % 59) for at in minutes] == inside
     assert window.count(minutes[0], minutes[-1] + 60) == 60 * sum(inside)
     outside = [at for at, within in zip(minutes, inside, strict=True) if not within]
@@ -230,11 +230,11 @@ def test_cron_window_minutes_agree_with_a_naive_model(fields: list[str], minute:
         assert window.first_not_from(asked) == next((out for out in outside if out >= at), beyond)
 
 
-# What another cron says, where its answers can be trusted (docs/decisions/0009-cron.md).
+# Comparison with croniter, where it can be trusted (docs/decisions/0009-cron.md).
 
 
 def for_croniter(field: str) -> str:
-    """`nL` is `Ln` there, Sunday must be 0, and names have numbers."""
+    """Translate to croniter: `nL` is `Ln`, Sunday must be 0, and names become numbers."""
     day = str(NAMES.get(field[:3], field[:1])).replace("7", "0")
     if field.endswith("L"):
         return f"L{day}"
@@ -253,15 +253,15 @@ def for_croniter(field: str) -> str:
 def test_cron_last_weekday_and_nth_day_modifiers_agree_with_croniter(
     marks: tuple[str, str], day: int
 ) -> None:
-    """One mark alone; not 29W and later, which croniter moves within short months."""
+    """One modifier at a time; not 29W and later, which croniter moves within short months."""
     start = datetime.datetime(2020, 1, 1) + datetime.timedelta(day)
-    judge = croniter.croniter(
+    reference = croniter.croniter(
         f"0 0 {marks[0]} * {for_croniter(marks[1])}", start, max_years_between_matches=60
     )
     cron = CronExpression(f"0 0 {marks[0]} * {marks[1]}")
     from_s = (start - EPOCH) // SECOND + 1
     for at in islice(cron.matches(from_s, from_s + 10 * 366 * DAY_S), 12):
-        assert EPOCH + at * SECOND == judge.get_next(datetime.datetime)
+        assert EPOCH + at * SECOND == reference.get_next(datetime.datetime)
 
 
 @settings(deadline=None)

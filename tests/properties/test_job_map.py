@@ -19,7 +19,7 @@ PLACES = st.one_of(
         st.integers(0, 9) | st.just(NUMBERED_PER_ENTRY - 1), min_size=1, max_size=5, unique=True
     ).map(sorted),
 )
-"""The numbers that an entry's jobs have in it: without gaps when created, with gaps in a dump."""
+"""Job positions within an entry: consecutive when created, with gaps in a snapshot."""
 
 
 def job(job_id: int) -> Job:

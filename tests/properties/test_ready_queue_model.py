@@ -22,7 +22,7 @@ class Waiting:
 
 
 class QueueAgainstPlainList(RuleBasedStateMachine):
-    """The model reads the order rule of the queue's docstring, word for word."""
+    """The model implements the ordering rule of the queue's docstring literally."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
         self.partitions = partitions
         self.queue = ReadyQueue[int](partitions)
 
-    def next_by_the_rule(self) -> Waiting:
+    def model_next(self) -> Waiting:
         priority = max(one.priority for one in self.waiting)
         rivals = [one for one in self.waiting if one.priority == priority]
         partition = self.turn[priority] % self.partitions
@@ -81,7 +81,7 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
     def take(self, limit: int) -> None:
         expected: list[int] = []
         while self.waiting and len(expected) < limit:
-            one = self.next_by_the_rule()
+            one = self.model_next()
             self.waiting.remove(one)
             self.gone.append(one)
             expected.append(one.name)
@@ -113,13 +113,13 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
 
     @precondition(lambda self: self.gone)
     @rule(data=st.data())
-    def discard_what_does_not_wait(self, data: st.DataObject) -> None:
+    def discard_unknown_item(self, data: st.DataObject) -> None:
         one = data.draw(st.sampled_from(self.gone))
         assert one.name not in self.queue
         assert not self.queue.discard(one.name)
 
     @rule()
-    def ask_for_the_oldest(self) -> None:
+    def check_oldest_due_time(self) -> None:
         oldest = min((one.due_ms for one in self.waiting), default=None)
         assert self.queue.oldest_due_ms() == oldest
 
@@ -128,7 +128,7 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
         if self.names == 0:
             return
         assert len(self.queue) == len(self.waiting)
-        # Counted too high it would sweep at each discard, too low never.
+        # If the count were too high, every discard would sweep; if too low, none would.
         lanes = [lane for lanes in self.queue._lanes for lane in lanes if lane is not None]
         assert self.queue._entries == sum(map(len, lanes))
         assert all(one.name in self.queue for one in self.waiting)
@@ -137,4 +137,4 @@ class QueueAgainstPlainList(RuleBasedStateMachine):
 QueueAgainstPlainList.TestCase.settings = settings(
     max_examples=100, stateful_step_count=40, deadline=None
 )
-TestQueueAgainstPlainList = QueueAgainstPlainList.TestCase
+TestReadyQueueMatchesListModel = QueueAgainstPlainList.TestCase

@@ -23,9 +23,9 @@ class Waiting(NamedTuple):
 
 
 class SetsAgainstPlainList(RuleBasedStateMachine):
-    """The model looks at everything that waits, for each item that is taken.
+    """The model scans all waiting items for each item that is taken.
 
-    Names rise, so that they are sequence numbers that differ.
+    Item names increase, so they also serve as unique sequence numbers.
     """
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
         self.sets = ReadySets[int](partitions)
 
     def first_of(self, requires: tuple[str, ...]) -> Waiting:
-        """What goes first of one set: by priority, partition in turn, due time."""
+        """The first item of one set: by priority, round-robin partition, then due time."""
         rivals = [one for one in self.waiting if one.requires == requires]
         priority = max(one.priority for one in rivals)
         rivals = [one for one in rivals if one.priority == priority]
@@ -50,7 +50,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
         rivals = [one for one in rivals if one.partition == partition]
         return min(rivals, key=lambda one: (one.due_ms, one.name))
 
-    def take_by_the_rule(self, limit: int, offered: frozenset[str]) -> list[int]:
+    def model_take(self, limit: int, offered: frozenset[str]) -> list[int]:
         taken: list[int] = []
         while len(taken) < limit:
             sets = {one.requires for one in self.waiting if offered.issuperset(one.requires)}
@@ -82,7 +82,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
     @rule(limit=st.integers(0, 6), offered=SETS)
     def take(self, limit: int, offered: tuple[str, ...]) -> None:
         tags = frozenset(offered)
-        assert self.sets.take(limit, tags) == self.take_by_the_rule(limit, tags)
+        assert self.sets.take(limit, tags) == self.model_take(limit, tags)
 
     @rule(data=st.data(), as_required_now=SETS)
     def discard(self, data: st.DataObject, as_required_now: tuple[str, ...]) -> None:
@@ -94,7 +94,7 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
             self.waiting.remove(one)
 
     @invariant()
-    def it_tells_what_waits(self) -> None:
+    def counts_match_the_model(self) -> None:
         if not hasattr(self, "sets"):
             return
         assert len(self.sets) == len(self.waiting)
@@ -108,8 +108,8 @@ class SetsAgainstPlainList(RuleBasedStateMachine):
         assert self.sets.count(frozenset(TAGS)) == len(self.waiting)
 
 
-TestSetsAgainstPlainList = SetsAgainstPlainList.TestCase
-TestSetsAgainstPlainList.settings = settings(stateful_step_count=40)
+TestReadySetsMatchListModel = SetsAgainstPlainList.TestCase
+TestReadySetsMatchListModel.settings = settings(stateful_step_count=40)
 
 
 def test_sets_that_ran_empty_make_room_and_those_that_did_not_stay() -> None:

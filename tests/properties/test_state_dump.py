@@ -78,7 +78,7 @@ POLICIES = [
 
 @pytest.fixture(scope="module", autouse=True)
 def small_chunks():
-    """Chunks of few records, so that much happens between the first and the last."""
+    """Use small chunks, so that many writes happen between the first and the last."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writer, "RECORDS_PER_CHUNK", 5)
         yield
@@ -97,8 +97,8 @@ TIMETABLES = [
 ]
 
 
-class Life:
-    """A state that random operations change; the index leaps, so that jobs lie far apart."""
+class RandomState:
+    """A state that random operations change; the index jumps, so that job ids are far apart."""
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
@@ -192,42 +192,42 @@ class Life:
             at_ms = job.planned_ms
             nominals = [at_ms + 1_000 * step for step in range(1, self.rng.randint(1, 5))]
             ended = self.rng.random() < 0.2
-            fate = OccurrenceOutcome(at_ms, at_ms + 6_000, 2, self.rng.choice([0, 1, 2]), "why")
-            pending = self.rng.choice([None, None, fate])
-            rest = ([fate], pending, 0, ended)
+            outcome = OccurrenceOutcome(at_ms, at_ms + 6_000, 2, self.rng.choice([0, 1, 2]), "why")
+            pending = self.rng.choice([None, None, outcome])
+            rest = ([outcome], pending, 0, ended)
             items.append(Advance(job.id, job.version, at_ms, nominals, at_ms + 6_000, *rest))
         self.apply(AdvanceTimetables(items))
 
-    def a_job(self):
-        """A job, recurring if there is one; none of the kind may be left."""
+    def pick_job(self):
+        """Pick a job, a recurring one if there is any."""
         jobs = self.machine.list_jobs(limit=10_000).items
         recurring = [job for job in jobs if job.recurrence is not None]
         if not jobs:
             self.create()
-            return self.a_job()
+            return self.pick_job()
         return self.rng.choice(recurring or jobs)
 
     def pause(self):
-        self.apply(PauseJob(self.a_job().id, "why"))
+        self.apply(PauseJob(self.pick_job().id, "why"))
 
     def resume(self):
-        self.apply(ResumeJob(self.a_job().id))
+        self.apply(ResumeJob(self.pick_job().id))
 
     def park(self):
-        job = self.a_job()
+        job = self.pick_job()
         self.apply(ParkTimetables([(job.id, job.version, "why")]))
 
     def trigger(self):
-        self.apply(TriggerJob(self.a_job().id, f"t{self.rng.randrange(10**6)}"))
+        self.apply(TriggerJob(self.pick_job().id, f"t{self.rng.randrange(10**6)}"))
 
     def backfill(self):
-        job = self.a_job()
+        job = self.pick_job()
         self.apply(BackfillJob(job.id, job.version, [self.now_ms - 5_000, self.now_ms - 1]))
 
     def update(self):
         timetable = self.rng.choice(TIMETABLES)
         change = Change(self.rng.randbytes(30), priority=3, timetable=timetable)
-        self.apply(UpdateJob(self.a_job().id, 0, change))
+        self.apply(UpdateJob(self.pick_job().id, 0, change))
 
     def put(self):
         new = NewJob("mail", b"p", self.now_ms, timetable=self.rng.choice(TIMETABLES))
@@ -235,14 +235,14 @@ class Life:
 
     def configure(self):
         rate = RateLimit(self.rng.randrange(3), 50, self.rng.randint(1, 4))
-        most = self.rng.randrange(3)
-        change = QueueChange(self.rng.choice(["active", "paused"]), 9 * most, 2 * most, rate)
+        scale = self.rng.randrange(3)
+        change = QueueChange(self.rng.choice(["active", "paused"]), 9 * scale, 2 * scale, rate)
         name = f"q{self.rng.randrange(30)}"
         self.apply(ConfigureQueue(self.rng.choice(["mail", name, name]), -1, change))
 
     def instruct(self):
-        told = self.rng.choice(["quiet", "terminate", ""])
-        self.apply(InstructWorker(f"w{self.rng.randrange(9)}", told))
+        instruction = self.rng.choice(["quiet", "terminate", ""])
+        self.apply(InstructWorker(f"w{self.rng.randrange(9)}", instruction))
 
     STEPS = (
         *(configure, instruct),
@@ -254,18 +254,18 @@ class Life:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_snapshot_shows_the_state_at_its_start_despite_concurrent_writes(seed):
-    life = Life(seed)
+    driver = RandomState(seed)
     for _ in range(60):
-        life.step()
+        driver.step()
     for _ in range(6):
-        machine, rng = life.machine, life.rng
+        machine, rng = driver.machine, driver.rng
         digest, whole = machine.digest(), list(machine.dump())
         dump, chunks = machine.dump(), []
         burst = rng.choice([1, 3, 8])
         for chunk in dump:
             chunks.append(chunk)
             for _ in range(rng.randrange(burst + 1)):
-                life.step()
+                driver.step()
         assert machine.digest() != digest
         assert chunks == whole
         loaded = StateMachine()
@@ -275,64 +275,64 @@ def test_snapshot_shows_the_state_at_its_start_despite_concurrent_writes(seed):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_snapshot_keeps_no_record_copies_after_it_has_been_read(seed):
-    life = Life(seed)
+    driver = RandomState(seed)
     for _ in range(60):
-        life.step()
-    dump = life.machine.dump()
+        driver.step()
+    dump = driver.machine.dump()
     for _ in dump:
         for _ in range(3):
-            life.step()
+            driver.step()
     assert (dump._jobs, dump._executions) == ({}, {})
-    assert life.machine._store.dump is None
+    assert driver.machine._store.dump is None
 
 
 def test_snapshot_includes_a_job_without_executions_that_is_deleted_meanwhile():
-    life = Life(0)
-    life.apply(
+    driver = RandomState(0)
+    driver.apply(
         CreateJobs(
             "", [NewJob("q", bytes(1), first_ms=1, timetable=Timetable((Every(1_000, 0),)))] * 8
         )
     )
-    recurring = life.executions()
+    recurring = driver.executions()
     held = [(one.job.id, one.nominal_ms) for one in recurring]
-    life.apply(Claim("w", "", 1_000, held))
-    life.apply(
+    driver.apply(Claim("w", "", 1_000, held))
+    driver.apply(
         Succeed([Success(*hold, one.token) for hold, one in zip(held, recurring, strict=True)])
     )
     keep_none = msgspec.structs.replace(SETTINGS, keep_finished=0)
-    life.apply(Lead("n1", keep_none))
-    life.apply(Lead("n1", SETTINGS))
-    life.apply(CancelJobs([job for job, _ in held]))
-    digest, dump = life.machine.digest(), life.machine.dump()
+    driver.apply(Lead("n1", keep_none))
+    driver.apply(Lead("n1", SETTINGS))
+    driver.apply(CancelJobs([job for job, _ in held]))
+    digest, dump = driver.machine.digest(), driver.machine.dump()
     chunks = [next(dump)]
-    life.apply(Lead("n1", keep_none))
-    assert life.machine.list_jobs().items == []
+    driver.apply(Lead("n1", keep_none))
+    assert driver.machine.list_jobs().items == []
     loaded = StateMachine()
     loaded.load([*chunks, *dump])
     assert loaded.digest() == digest
 
 
 def test_closing_a_snapshot_early_allows_a_new_snapshot():
-    life = Life(2)
+    driver = RandomState(2)
     for _ in range(20):
-        life.step()
-    dump = life.machine.dump()
+        driver.step()
+    dump = driver.machine.dump()
     next(dump)
     dump.close()
-    life.step()
-    assert life.machine._store.dump is None
+    driver.step()
+    assert driver.machine._store.dump is None
     assert list(dump) == []
     loaded = StateMachine()
-    loaded.load(life.machine.dump())
-    assert loaded.digest() == life.machine.digest()
+    loaded.load(driver.machine.dump())
+    assert loaded.digest() == driver.machine.digest()
 
 
 def test_snapshot_chunks_with_large_records_are_limited_by_size(monkeypatch):
     monkeypatch.setattr(writer, "BYTES_PER_CHUNK", 1_000)
     monkeypatch.setattr(writer, "RECORDS_PER_CHUNK", 500)
-    life = Life(3)
-    life.apply(CreateJobs("", [NewJob("q", bytes(400))] * 20))
-    assert max(map(len, life.machine.dump())) < 2_000
+    driver = RandomState(3)
+    driver.apply(CreateJobs("", [NewJob("q", bytes(400))] * 20))
+    assert max(map(len, driver.machine.dump())) < 2_000
 
 
 @given(st.lists(st.integers(-400, 400)))
@@ -355,20 +355,20 @@ def test_fifo_behaves_like_a_list_and_iterators_see_its_earlier_content(moves):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_dumps_that_overlap_each_tell_the_state_at_their_beginning(seed):
-    life, rng = Life(seed), random.Random(seed)
-    under_way = []
+    driver, rng = RandomState(seed), random.Random(seed)
+    in_progress = []
     for _ in range(3):
         for _ in range(20):
-            life.step()
-        under_way.append((life.machine.digest(), life.machine.dump(), []))
-    while under_way:
-        life.step()
-        digest, dump, chunks = picked = rng.choice(under_way)
+            driver.step()
+        in_progress.append((driver.machine.digest(), driver.machine.dump(), []))
+    while in_progress:
+        driver.step()
+        digest, dump, chunks = picked = rng.choice(in_progress)
         if chunk := next(dump, None):
             chunks.append(chunk)
             continue
-        under_way.remove(picked)
+        in_progress.remove(picked)
         loaded = StateMachine()
         loaded.load(chunks)
         assert loaded.digest() == digest
-    assert life.machine._store.dump is None
+    assert driver.machine._store.dump is None

@@ -40,9 +40,11 @@ from timeball.cluster.state.snapshot.loader import LevelTooHigh
 EPOCH_MS = 1_764_480_000_000
 
 
-def a_state() -> StateMachine:
-    """A scheduled, a leased, a succeeded, a dead and a recurring one, and a queue with limits;
-    ids as in the fuzz."""
+def populated_state() -> StateMachine:
+    """A state with a scheduled, leased, succeeded, dead and recurring job, and a limited queue.
+
+    Its ids are among those that the fuzzer generates.
+    """
     machine = StateMachine()
     jobs = [NewJob("q", b"", idempotency_key=f"k{n}", fingerprint=b"f") for n in range(2)]
     once = KeyRule(until_ended=True)
@@ -68,8 +70,8 @@ def a_state() -> StateMachine:
     return machine
 
 
-DUMP = list(a_state().dump())
-DIGEST = a_state().digest()
+DUMP = list(populated_state().dump())
+DIGEST = populated_state().digest()
 
 
 def apply_fuzz(entry: bytes) -> StateMachine:
@@ -102,7 +104,7 @@ WRONG = [None, True, 1.5, float("nan"), "text", b"bytes", [], [[[]]], {}, {"a": 
 
 
 def hostile(kind: msgspec.inspect.Type, rng: random.Random, wrong: float) -> object:
-    """A value of a field's type as it stands in an entry, now and then of a wrong type."""
+    """A random encoded value of a field's type, occasionally of a wrong type."""
     if rng.random() < wrong:
         return rng.choice(WRONG)
     match kind:
@@ -126,8 +128,8 @@ def hostile(kind: msgspec.inspect.Type, rng: random.Random, wrong: float) -> obj
             return hostile(rng.choice(types), rng, wrong)
         case msgspec.inspect.StructType(fields=fields, tag=tag):
             # Fields at the end may be missing, as from an older release.
-            least = sum(field.required for field in fields)
-            given_fields = fields[: rng.randint(least, len(fields))]
+            required_count = sum(field.required for field in fields)
+            given_fields = fields[: rng.randint(required_count, len(fields))]
             values = [hostile(field.type, rng, wrong) for field in given_fields]
             return values if tag is None else [tag, *values]
     raise AssertionError(f"no values for {kind}")
@@ -156,7 +158,7 @@ def test_garbage_log_entry_halts_the_state_machine_and_changes_nothing(garbage):
     apply_fuzz(garbage)
 
 
-SOUND = encode_entry(
+VALID_ENTRY = encode_entry(
     EPOCH_MS + 1,
     [
         CreateJobs("r2", [NewJob("q", b"payload", idempotency_key="k9", fingerprint=b"f")]),
@@ -166,10 +168,12 @@ SOUND = encode_entry(
 )
 
 
-@given(st.integers(0, len(SOUND) - 1), st.integers(0, 255), st.booleans())
+@given(st.integers(0, len(VALID_ENTRY) - 1), st.integers(0, 255), st.booleans())
 @settings(max_examples=100)
 def test_corrupted_log_entry_is_applied_completely_or_not_at_all(at, byte, cut):
-    apply_fuzz(SOUND[:at] if cut else SOUND[:at] + bytes([byte]) + SOUND[at + 1 :])
+    apply_fuzz(
+        VALID_ENTRY[:at] if cut else VALID_ENTRY[:at] + bytes([byte]) + VALID_ENTRY[at + 1 :]
+    )
 
 
 def test_fuzzer_covers_every_operation_type():

@@ -71,7 +71,7 @@ NEW_JOB = st.builds(
     options=st.none() | OPTIONS,
     key_rule=st.none() | st.builds(definitions.KeyRule, NUMBERS, *([st.booleans()] * 3)),
 )
-FATE = st.builds(ops.OccurrenceOutcome, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 3), NAME)
+OUTCOME = st.builds(ops.OccurrenceOutcome, NUMBERS, NUMBERS, NUMBERS, st.integers(0, 3), NAME)
 OPERATIONS = st.one_of(
     st.builds(ops.CreateJobs, KEY, some(NEW_JOB)),
     st.builds(ops.CancelJobs, some(NUMBERS)),
@@ -92,8 +92,8 @@ OPERATIONS = st.one_of(
         some(
             st.builds(
                 ops.Advance,
-                *(NUMBERS, NUMBERS, NUMBERS, some(NUMBERS), NUMBERS, st.lists(FATE, max_size=8)),
-                st.none() | FATE,
+                *(NUMBERS, NUMBERS, NUMBERS, some(NUMBERS), NUMBERS, st.lists(OUTCOME, max_size=8)),
+                st.none() | OUTCOME,
                 NUMBERS,
             ),
         ),

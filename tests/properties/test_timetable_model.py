@@ -129,28 +129,28 @@ ZONES: Final = [
 YEARS = (1972, 2036)
 
 
-def a_change(chance: random.Random, zone: str) -> int:
-    """An instant at which the zone changes, on whole minutes; any, if it never does."""
+def random_transition(rng: random.Random, zone: str) -> int:
+    """A timestamp of an offset change, on a whole minute; any, if the zone has none."""
     found = [
         at
         for at in changes(zone, *YEARS)
         if not (at % 60 or offset_s(zone, at) % 60 or offset_s(zone, at - 1) % 60)
     ]
-    return chance.choice(found) if found else chance.randrange(0, 2**31, MINUTE_S)
+    return rng.choice(found) if found else rng.randrange(0, 2**31, MINUTE_S)
 
 
-def written(author: Author, zone: str, change: int, *, seconds: bool = False) -> Cron:
-    """An expression that can be, and likely names what the change takes or repeats."""
+def random_cron(author: Author, zone: str, change: int, *, seconds: bool = False) -> Cron:
+    """A valid expression that probably matches times that the change skips or repeats."""
     while True:
         rule = Cron(author.expression(seconds=seconds, near=parts_near(zone, change)), zone)
-        refusal = refused(Timetable((rule,)))
+        refusal = validation_error(Timetable((rule,)))
         if not refusal:
             return rule
         assert "never matches" in refusal, rule
 
 
-def refused(timetable: Timetable) -> str:
-    """Why a timetable cannot be; empty if it can."""
+def validation_error(timetable: Timetable) -> str:
+    """The validation error of a timetable; empty if it is valid."""
     try:
         validate(timetable)
     except TimetableError as error:
@@ -159,39 +159,39 @@ def refused(timetable: Timetable) -> str:
 
 
 def check(timetable: Timetable, expected_s: list[int], start_ms: int, end_ms: int) -> None:
-    """Every question about start < t <= end is answered as by the rising `expected_s`."""
+    """Check every query for start < t <= end against the sorted `expected_s`."""
     expected = [at_s * 1000 for at_s in expected_s if start_ms < at_s * 1000 <= end_ms]
-    told = (timetable, start_ms, end_ms)
-    assert walk(timetable, start_ms, end_ms, len(expected) + 1) == expected, told
+    case = (timetable, start_ms, end_ms)
+    assert walk(timetable, start_ms, end_ms, len(expected) + 1) == expected, case
     if is_simple(timetable):
-        assert count_between(timetable, start_ms, end_ms) == len(expected), told
+        assert count_between(timetable, start_ms, end_ms) == len(expected), case
     at = start_ms
     for wanted in expected[:5]:
         got = first_after(timetable, at)
-        assert got is not None, told
-        assert got > at, told
-        assert got == wanted, told
+        assert got is not None, case
+        assert got > at, case
+        assert got == wanted, case
         at = got
     following = first_after(timetable, expected[-1] if expected else start_ms)
-    assert following is None or following > end_ms, told
+    assert following is None or following > end_ms, case
     for count in (1, 3):
-        assert last_times(timetable, start_ms, end_ms, count) == expected[-count:], told
+        assert last_times(timetable, start_ms, end_ms, count) == expected[-count:], case
 
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_minute_cron_times_around_dst_changes_match_brute_force(part: int) -> None:
     """1,100 triples of expression, zone and start in each part, 4,600 in all by default."""
-    chance = random.Random(f"minutes {part}")
-    author = Author(chance)
+    rng = random.Random(f"minutes {part}")
+    author = Author(rng)
     triples = 0
     for zone in ZONES[part % 4 :: 4]:
-        for change in [a_change(chance, zone) for _ in range(2)]:
+        for change in [random_transition(rng, zone) for _ in range(2)]:
             shown = Clocks(zone, change - 30 * HOUR_S, change + 30 * HOUR_S, MINUTE_S)
             for _ in range(5):
-                rule = written(author, zone, change)
+                rule = random_cron(author, zone, change)
                 wanted = sorted(cron_fires(rule.expression, shown))
                 for span in (24 * HOUR_S, 2 * HOUR_S, HOUR_S, 600, 30 * MINUTE_S, 86_000):
-                    start = change * 1000 + chance.randint(-span * 1000, span * 1000)
+                    start = change * 1000 + rng.randint(-span * 1000, span * 1000)
                     start = max(start, (change - 26 * HOUR_S) * 1000)
                     check(Timetable((rule,)), wanted, start, shown.instants[-1] * 1000)
                     triples += 1
@@ -200,30 +200,30 @@ def test_minute_cron_times_around_dst_changes_match_brute_force(part: int) -> No
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_second_cron_times_around_dst_changes_match_brute_force(part: int) -> None:
-    chance = random.Random(f"seconds {part}")
-    author = Author(chance)
-    for zone in chance.sample(ZONES, 6):
-        change = a_change(chance, zone)
+    rng = random.Random(f"seconds {part}")
+    author = Author(rng)
+    for zone in rng.sample(ZONES, 6):
+        change = random_transition(rng, zone)
         shown = Clocks(zone, change - 7 * HOUR_S, change + 4 * HOUR_S, 1)
         for _ in range(3):
-            rule = written(author, zone, change, seconds=True)
+            rule = random_cron(author, zone, change, seconds=True)
             wanted = sorted(cron_fires(rule.expression, shown))
             for span in (3 * HOUR_S, 600, 5):
-                start = change * 1000 + chance.randint(-span * 1000, span * 1000)
+                start = change * 1000 + rng.randint(-span * 1000, span * 1000)
                 check(Timetable((rule,)), wanted, start, shown.instants[-1] * 1000)
 
 
 def some_rules(
-    author: Author, chance: random.Random, zones: list[str], change: int, shown: Clocks
+    author: Author, rng: random.Random, zones: list[str], change: int, shown: Clocks
 ) -> tuple[list[Every | Cron | At], set[int]]:
     first_s, step_s = shown.instants[0], shown.instants.step
     rules: list[Every | Cron | At] = []
     wanted: set[int] = set()
-    for _ in range(chance.choice((1, 2, 2, 3, 5))):
-        match chance.randrange(4):
+    for _ in range(rng.choice((1, 2, 2, 3, 5))):
+        match rng.randrange(4):
             case 0:
-                interval_s = chance.choice((1, 7, 15, 60, 1440)) * step_s
-                anchor_s = first_s + chance.randint(-500, 1000) * step_s
+                interval_s = rng.choice((1, 7, 15, 60, 1440)) * step_s
+                anchor_s = first_s + rng.randint(-500, 1000) * step_s
                 rules.append(Every(interval_s * 1000, anchor_s * 1000))
                 wanted.update(
                     at
@@ -231,11 +231,11 @@ def some_rules(
                     if at >= anchor_s and (at - anchor_s) % interval_s == 0
                 )
             case 1:
-                times = sorted(chance.sample(shown.instants, chance.randint(1, 20)))
+                times = sorted(rng.sample(shown.instants, rng.randint(1, 20)))
                 rules.append(At(tuple(at * 1000 for at in times)))
                 wanted.update(times)
             case _:
-                rule = written(author, chance.choice(zones), change, seconds=step_s == 1)
+                rule = random_cron(author, rng.choice(zones), change, seconds=step_s == 1)
                 rules.append(rule)
                 there = clocks(rule.time_zone, first_s, shown.instants.stop, step_s)
                 wanted |= cron_fires(rule.expression, there)
@@ -243,22 +243,22 @@ def some_rules(
 
 
 def some_exclusions(
-    author: Author, chance: random.Random, zones: list[str], change: int, shown: Clocks
+    author: Author, rng: random.Random, zones: list[str], change: int, shown: Clocks
 ) -> tuple[list[Dates | Window], set[int]]:
     exclusions: list[Dates | Window] = []
     covered: set[int] = set()
-    for _ in range(chance.choice((0, 1, 1, 2, 4))):
-        zone = chance.choice(zones)
+    for _ in range(rng.choice((0, 1, 1, 2, 4))):
+        zone = rng.choice(zones)
         there = clocks(zone, shown.instants[0], shown.instants.stop, shown.instants.step)
-        if chance.random() < 0.4:
+        if rng.random() < 0.4:
             dates = sorted({wall.date() for wall in there.walls})
-            days = set(chance.sample(dates, chance.randint(1, max(1, len(dates) // 2))))
+            days = set(rng.sample(dates, rng.randint(1, max(1, len(dates) // 2))))
             exclusions.append(Dates(ranges(days), zone))
             covered |= on_dates(days, there)
         else:
-            rule = written(author, zone, change, seconds=shown.instants.step == 1)
+            rule = random_cron(author, zone, change, seconds=shown.instants.step == 1)
             window = Window(rule.expression, zone)
-            refusal = refused(Timetable((rule,), exclusions=(window,)))
+            refusal = validation_error(Timetable((rule,), exclusions=(window,)))
             if not refusal:
                 exclusions.append(window)
                 covered |= windowed(rule.expression, there)
@@ -268,7 +268,7 @@ def some_exclusions(
 
 
 def ranges(days: set[datetime.date]) -> tuple[tuple[int, int], ...]:
-    """Runs of days as the first and the last of each."""
+    """Ranges of consecutive days, as the first and the last of each."""
     found: list[tuple[int, int]] = []
     for day in sorted(day.toordinal() for day in days):
         if found and found[-1][1] == day - 1:
@@ -281,20 +281,20 @@ def ranges(days: set[datetime.date]) -> tuple[tuple[int, int], ...]:
 @pytest.mark.parametrize("step_s", [MINUTE_S, 1])
 @pytest.mark.parametrize("part", range(PARTS))
 def test_union_schedules_with_exclusions_match_brute_force(part: int, step_s: int) -> None:
-    chance = random.Random(f"unions {part} {step_s}")
-    author = Author(chance)
+    rng = random.Random(f"unions {part} {step_s}")
+    author = Author(rng)
     reach_s = 30 * HOUR_S if step_s > 1 else 4 * HOUR_S
     gave_up = tried = 0
     for _ in range(20 if step_s > 1 else 4):
-        zone, *others = chance.sample(ZONES, 3)
+        zone, *others = rng.sample(ZONES, 3)
         zones = [zone, zone, *others]
-        change = a_change(chance, zone)
+        change = random_transition(rng, zone)
         shown = clocks(zone, change - reach_s, change + reach_s, step_s)
-        rules, named = some_rules(author, chance, zones, change, shown)
-        exclusions, covered = some_exclusions(author, chance, zones, change, shown)
+        rules, named = some_rules(author, rng, zones, change, shown)
+        exclusions, covered = some_exclusions(author, rng, zones, change, shown)
         start_s, end_s = shown.instants[0] + 4 * HOUR_S, shown.instants[-1]
-        low_s = chance.choice((0, chance.randint(start_s, end_s)))
-        high_s = chance.choice((0, chance.randint(low_s or start_s, end_s)))
+        low_s = rng.choice((0, rng.randint(start_s, end_s)))
+        high_s = rng.choice((0, rng.randint(low_s or start_s, end_s)))
         timetable = Timetable(
             tuple(rules),
             start_ms=low_s * 1000,
@@ -347,9 +347,9 @@ def no_open_step(text: str) -> bool:
     st.integers(0, 20 * 366 * 1440),
 )  # fmt: skip
 def test_cron_times_in_utc_agree_with_croniter(fields: tuple[str, ...], minute: int) -> None:
-    """croniter judges where no clock changes; it misreads a-a, which is written a here.
+    """croniter is the oracle in UTC. It misreads a-a, which is therefore written as a.
 
-    In the day of week n/m stops at 6 for croniter and at 7 here, as in cronie.
+    In the day of week, n/m stops at 6 for croniter and at 7 here, as in cronie.
     """
     plain = [
         ",".join(
@@ -360,12 +360,12 @@ def test_cron_times_in_utc_agree_with_croniter(fields: tuple[str, ...], minute: 
         for field in fields
     ]  # fmt: skip
     start = datetime.datetime(2020, 1, 1) + datetime.timedelta(minutes=minute)
-    judge = croniter.croniter(
+    reference = croniter.croniter(
         " ".join(plain), start, implement_cron_bug=True, max_years_between_matches=60
     )
     at = int(start.replace(tzinfo=datetime.UTC).timestamp() * 1000)
     for got in next_fires(Timetable((Cron(" ".join(fields)),)), at, 3):
-        wanted = judge.get_next(datetime.datetime).replace(tzinfo=datetime.UTC)
+        wanted = reference.get_next(datetime.datetime).replace(tzinfo=datetime.UTC)
         assert got == int(wanted.timestamp() * 1000)
 
 

@@ -29,7 +29,7 @@ offsets = st.one_of(
 
 
 class WheelAgainstSortedList(RuleBasedStateMachine):
-    """The model keeps (due, sequence) pairs and sorts them whenever it is asked."""
+    """The model keeps (due, sequence) pairs and sorts them for every query."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -138,4 +138,4 @@ class WheelAgainstSortedList(RuleBasedStateMachine):
 WheelAgainstSortedList.TestCase.settings = settings(
     max_examples=150, stateful_step_count=40, deadline=None
 )
-TestWheelAgainstSortedList = WheelAgainstSortedList.TestCase
+TestTimingWheelMatchesSortedListModel = WheelAgainstSortedList.TestCase

@@ -120,26 +120,26 @@ def test_workflow_states_match_the_reference_model(seed):
         assert driver.state == model.state()
         if model.state() == "succeeded":
             break
-        chance = rng.random()
+        roll = rng.random()
         if model.state() != "running":
             driver.retry()
             model.retry()
-        elif chance < 0.08:
+        elif roll < 0.08:
             driver.cancel(force := rng.random() < 0.4)
             model.cancelled, model.forced = True, model.forced or force
         else:
             step = rng.choice([step for step in model.steps() if step.state == "scheduled"])
-            finish(driver, step, chance, rng)
+            finish(driver, step, roll, rng)
 
 
-def finish(driver, step, chance, rng):
-    if chance < 0.25:
+def finish(driver, step, roll, rng):
+    if roll < 0.25:
         driver.kill(step.name)
         step.state, step.failed = "dead", True
-    elif chance < 0.3:
+    elif roll < 0.3:
         driver.apply(op.CancelJobs([driver.execution(step.name).job.id]))
         step.state, step.failed = "cancelled", True
-    elif chance < 0.5:
+    elif roll < 0.5:
         lines = random_lines(rng, 3)
         driver.add(step.name, *lines)
         step.state, step.added = "succeeded", model_steps(lines, f"{step.name}/")

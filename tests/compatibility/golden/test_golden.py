@@ -44,7 +44,7 @@ def test_recorded_journal_replays_to_the_recorded_state(journal: Path) -> None:
     machine = StateMachine()
     assert record.replay(entries, machine) == expected
     assert journal.stem == f"level-{machine.level}"
-    # And so by a node that starts from a snapshot in the middle of it.
+    # A node that starts from a snapshot in the middle reaches the same state.
     half = len(entries) // 2
     first, second = StateMachine(), StateMachine()
     record.replay(entries[:half], first)
@@ -79,7 +79,7 @@ def test_recorded_journals_cover_every_operation_schedule_rule_and_outcome() -> 
             totals[name] = totals.get(name, 0) + total
     assert operations == set(get_args(AnyOperation))
     assert parts == {Every, Cron, At, Dates, Window}
-    assert outcomes >= set(Outcome) - {Outcome.CANCELLED}, "which no rule gives as yet"
+    assert outcomes >= set(Outcome) - {Outcome.CANCELLED}, "no operation produces this outcome yet"
     assert all(totals.values()), totals
 
 

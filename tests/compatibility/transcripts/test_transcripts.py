@@ -81,7 +81,7 @@ def fill(text: str, known: dict[str, Any]) -> str:
 
 
 def match(expected: Any, actual: Any, known: dict[str, Any], where: str = "") -> list[str]:
-    """What differs, as lines; takes values for names not known yet."""
+    """Return the differences as lines, and bind names that have no value yet."""
     if expected == "*":
         return []
     if isinstance(expected, str) and re.fullmatch(r"\$[a-z_]+", expected):
@@ -113,7 +113,7 @@ class Conversation:
         self.form = form
         self.known: dict[str, Any] = {"run": f"r{next(_runs)}", "form": form}
 
-    async def hold(self, turn: Turn) -> list[str]:
+    async def replay(self, turn: Turn) -> list[str]:
         headers = {"Accept": f"application/{self.form}"}
         body = None
         if turn.body:
@@ -157,9 +157,9 @@ async def test_transcript(shared_cluster: LocalCluster, path: Path, form: str, a
         for turn in read(path):
             fresh = "min_index=" in turn.path or "consistency=" in turn.path
             if turn.method == "GET" and asked == "follower" and not fresh:
-                # It answers from what it has applied: let it apply what was written.
+                # A follower responds from its own state: let it apply the write first.
                 await shared_cluster.caught_up([follower])
-            differences = await conversation.hold(turn)
+            differences = await conversation.replay(turn)
             assert not differences, f"{path.name}:{turn.line}: " + "; ".join(differences)
 
 

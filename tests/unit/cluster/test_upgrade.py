@@ -1,6 +1,6 @@
-"""The feature level of the state: what it lets through, and what stops a node (OPER-03).
+"""Feature levels: which operations are applied, and which halt a node.
 
-The next release is played by patched tables: it knows one more operation, of level 2.
+Patched tables simulate the next release, which has one more operation, of level 2.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def test_each_operation_has_a_feature_level_a_handler_and_a_unique_tag():
     assert sorted(tags) == list(range(1, len(kinds) + 1)), "numbers are never reused or skipped"
     assert {FIRST_LEVEL} <= {kind.LEVEL for kind in kinds}
     assert max(kind.LEVEL for kind in kinds) <= SUPPORTED_LEVEL, (
-        "each release can apply what it knows"
+        "each release can apply all its operations"
     )
 
 
@@ -104,7 +104,7 @@ def test_unknown_operation_halts_the_node_and_is_never_skipped():
     digest = machine.digest()
     applied = apply(machine, 1, CreateJobs("", [NewJob("q", b"")]), Tally(1))
     assert "200" in applied.halt
-    assert apply(machine, 2).halt == applied.halt, "the halt is for good"
+    assert apply(machine, 2).halt == applied.halt, "the halt is permanent"
     assert machine.digest() == digest
 
 
@@ -118,7 +118,7 @@ def test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels
     )
     assert machine.digest() == digest
     stale = StateMachine(supported_level=1)
-    assert apply(stale, 1, RaiseLevel(2, 3)).halt is None, "a raise that does nothing stops nobody"
+    assert apply(stale, 1, RaiseLevel(2, 3)).halt is None, "a raise without effect halts no node"
 
 
 @pytest.mark.usefixtures("next_release")
@@ -156,16 +156,16 @@ def test_snapshot_without_a_feature_level_loads_as_level_1():
 @pytest.mark.usefixtures("next_release")
 def test_leader_rejects_an_operation_above_the_feature_level_and_names_it():
     machine = StateMachine(2)
-    objection = level_check(machine)
-    assert objection(CreateJobs("", [])) is None
-    error = objection(Tally(1))
+    check = level_check(machine)
+    assert check(CreateJobs("", [])) is None
+    error = check(Tally(1))
     assert isinstance(error, LevelTooLow)
     assert (error.needed, error.level) == (2, 1)
-    told = as_timeball_error(error)
-    assert isinstance(told, Conflict)
-    assert "Tally needs feature level 2; the cluster is at level 1" in told.detail
+    public_error = as_timeball_error(error)
+    assert isinstance(public_error, Conflict)
+    assert "Tally needs feature level 2; the cluster is at level 1" in public_error.detail
     apply(machine, 1, RaiseLevel(1, 2))
-    assert objection(Tally(1)) is None
+    assert check(Tally(1)) is None
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Time buckets, rule by rule."""
+"""Time buckets: grouping, range reads and memory use."""
 
 from __future__ import annotations
 

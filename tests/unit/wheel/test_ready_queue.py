@@ -1,4 +1,4 @@
-"""The ready queue, rule by rule: given items that wait, a take gives these in this order."""
+"""The ready queue: the order in which items are taken, and the partition hash."""
 
 from __future__ import annotations
 
@@ -209,7 +209,7 @@ def test_ready_queue_asserts_on_invalid_arguments() -> None:
     [("", 0), ("tenant-1", 15), ("Zürich", 14), (b"tenant-1", 15), (8392704, 6), ("\ud800", 8)],
 )
 def test_partition_of_a_key_equals_pinned_values(key: str | bytes | int, partition: int) -> None:
-    """Written down, because a release that hashed otherwise would reorder running queues."""
+    """A release that hashed differently would reorder running queues."""
     assert partition_of(key, 16) == partition
     assert 0 <= partition_of(key, 7) < 7
 

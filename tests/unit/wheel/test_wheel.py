@@ -1,4 +1,4 @@
-"""The timing wheel, rule by rule: given timers, when time is so much, then these fire."""
+"""The timing wheel: when timers fire, in which order, and how they are cancelled."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from timeball.wheel import Timer, TimingWheel
 
 NOW = 1_764_480_000_123
 DAY = 86_400_000
-TOP_SPAN = 1 << 26  # what all levels below the overflow span
+TOP_SPAN = 1 << 26  # the span of all levels below the overflow
 
 
 def drain(wheel: TimingWheel[str], now_ms: int) -> list[str]:
-    """Advance until nothing is left to do at this instant."""
+    """Advance until nothing more is due at this time."""
     fired: list[str] = []
     while (expiry := wheel.next_expiry()) is not None and expiry <= now_ms:
         fired += wheel.advance(now_ms)
@@ -192,8 +192,8 @@ def test_a_past_due_timer_can_be_cancelled_before_the_next_advance() -> None:
 def test_timers_with_the_same_due_time_and_item_are_cancelled_independently() -> None:
     wheel = TimingWheel[str](NOW)
     first, second = wheel.insert(NOW + 9, "same"), wheel.insert(NOW + 9, "same")
-    stranger = Timer(NOW + 9)
-    assert not wheel.cancel(stranger)
+    foreign_timer = Timer(NOW + 9)
+    assert not wheel.cancel(foreign_timer)
     assert wheel.cancel(first)
     assert not wheel.cancel(first)
     assert second in wheel
@@ -300,7 +300,7 @@ def test_many_timers_with_one_due_time_fire_in_bounded_steps_in_fifo_order() -> 
         fired += step
         steps += 1
     assert fired == list(range(count))
-    assert list(wheel._draining) == [], "nothing is kept of what was drained"
+    assert list(wheel._draining) == [], "nothing is kept of the drained timers"
     # One pass through each of the four levels below the overflow, and to fire.
     assert steps <= 5 * (count // limit + 2)
 
@@ -338,7 +338,7 @@ def test_cascade_in_bounded_steps_keeps_timer_order(ahead_ms: int) -> None:
 @pytest.mark.parametrize("kept", range(7))
 @pytest.mark.parametrize("ahead_ms", [1 << 12, 1 << 18, 1 << 24, 1 << 40])
 def test_timers_can_be_cancelled_in_the_middle_of_a_cascade(ahead_ms: int, kept: int) -> None:
-    """Two of seven instants have moved, and five have not; all but one go, whichever it is."""
+    """Two of seven due times have cascaded and five have not; all but one are cancelled."""
     wheel = TimingWheel[str](0, moves_limit=2)
     timers = [wheel.insert(ahead_ms + n, f"{n}") for n in range(7)]
     assert wheel.advance(ahead_ms) == []

@@ -22,28 +22,28 @@ DONE = Response(status=200)
 
 
 class Leader:
-    """Takes batches when it is let, with the answers that it is told."""
+    """Accepts batches while it is allowed to, and returns scripted responses."""
 
     def __init__(self) -> None:
-        self.asked: list[list[str]] = []
-        self.answers: list[Response | Exception] = []
-        """The next first; `DONE` when there is none."""
-        self.let = asyncio.Event()
-        self.let.set()
+        self.batches: list[list[str]] = []
+        self.responses: list[Response | Exception] = []
+        """The scripted responses in order; `DONE` after the last."""
+        self.may_respond = asyncio.Event()
+        self.may_respond.set()
 
     async def send(self, request: Request) -> Response:
         assert (request.method, request.path) == ("POST", "/v1/claims/withdraw")
         assert request.headers["content-type"] == "application/msgpack"
         body = msgspec.msgpack.decode(request.body, type=messages.Withdrawals)
-        self.asked.append(body.request_ids)
-        await self.let.wait()
-        answer = self.answers.pop(0) if self.answers else DONE
+        self.batches.append(body.request_ids)
+        await self.may_respond.wait()
+        answer = self.responses.pop(0) if self.responses else DONE
         if isinstance(answer, Exception):
             raise answer
         return answer
 
 
-async def turns(count: int = 20) -> None:
+async def run_loop(count: int = 20) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -57,122 +57,122 @@ def leader(monkeypatch: pytest.MonkeyPatch) -> Leader:
 async def test_withdrawals_added_while_one_is_in_flight_are_sent_as_one_batch(
     leader: Leader,
 ) -> None:
-    owed = Withdrawals(leader.send)
-    leader.let.clear()
-    owed.add("first")
-    await turns()
+    pending = Withdrawals(leader.send)
+    leader.may_respond.clear()
+    pending.add("first")
+    await run_loop()
     for name in ("a", "b", "a"):
-        owed.add(name)
-    await turns()
-    assert leader.asked == [["first"]], "one at a time"
-    leader.let.set()
-    await turns()
-    assert leader.asked == [["first"], ["a", "b"]]
-    owed.add("later")
-    await turns()
-    assert leader.asked[2:] == [["later"]]
-    await owed.stop()
+        pending.add(name)
+    await run_loop()
+    assert leader.batches == [["first"]], "one at a time"
+    leader.may_respond.set()
+    await run_loop()
+    assert leader.batches == [["first"], ["a", "b"]]
+    pending.add("later")
+    await run_loop()
+    assert leader.batches[2:] == [["later"]]
+    await pending.stop()
 
 
 async def test_withdrawal_batch_does_not_exceed_the_maximum_batch_size(leader: Leader) -> None:
-    owed = Withdrawals(leader.send)
+    pending = Withdrawals(leader.send)
     names = [str(number) for number in range(messages.MAX_BATCH + 1)]
     for name in names:
-        owed.add(name)
-    await turns()
-    assert leader.asked == [names[:-1], names[-1:]]
+        pending.add(name)
+    await run_loop()
+    assert leader.batches == [names[:-1], names[-1:]]
 
 
 @pytest.mark.parametrize(
-    "trouble", [Unavailable("no leader is known"), Response(status=503), Response(status=429)]
+    "failure", [Unavailable("no leader is known"), Response(status=503), Response(status=429)]
 )
-async def test_failed_withdrawal_is_retried(leader: Leader, trouble: Response | Exception) -> None:
-    owed = Withdrawals(leader.send)
-    leader.answers = [trouble, trouble]
-    owed.add("first")
-    await turns(1)
-    owed.add("second")
-    await turns()
-    assert leader.asked == [["first"], ["first", "second"], ["first", "second"]]
+async def test_failed_withdrawal_is_retried(leader: Leader, failure: Response | Exception) -> None:
+    pending = Withdrawals(leader.send)
+    leader.responses = [failure, failure]
+    pending.add("first")
+    await run_loop(1)
+    pending.add("second")
+    await run_loop()
+    assert leader.batches == [["first"], ["first", "second"], ["first", "second"]]
 
 
 async def test_claim_abandoned_again_during_its_withdrawal_is_withdrawn_again(
     leader: Leader,
 ) -> None:
-    owed = Withdrawals(leader.send)
-    leader.let.clear()
-    owed.add("again")
-    await turns()
-    owed.add("again")
-    leader.let.set()
-    await turns()
-    assert leader.asked == [["again"], ["again"]]
+    pending = Withdrawals(leader.send)
+    leader.may_respond.clear()
+    pending.add("again")
+    await run_loop()
+    pending.add("again")
+    leader.may_respond.set()
+    await run_loop()
+    assert leader.batches == [["again"], ["again"]]
 
 
 async def test_pending_withdrawal_is_dropped_when_its_claim_is_repeated(leader: Leader) -> None:
-    """Neither what is owed, nor what the leader has been asked for, and may not take."""
-    owed = Withdrawals(leader.send)
-    leader.let.clear()
-    leader.answers = [Unavailable("no leader is known")]
+    """This covers pending withdrawals, and those in flight that the leader rejects."""
+    pending = Withdrawals(leader.send)
+    leader.may_respond.clear()
+    leader.responses = [Unavailable("no leader is known")]
     for name in ("asked", "gone"):
-        owed.add(name)
-    await turns()
-    owed.add("owed")
-    assert len(owed) == 3
+        pending.add(name)
+    await run_loop()
+    pending.add("owed")
+    assert len(pending) == 3
     for name in ("asked", "owed", "unknown"):
-        owed.forget(name)
-    leader.let.set()
-    await turns()
-    assert leader.asked == [["asked", "gone"], ["gone"]]
-    assert not owed
+        pending.forget(name)
+    leader.may_respond.set()
+    await run_loop()
+    assert leader.batches == [["asked", "gone"], ["gone"]]
+    assert not pending
 
 
 async def test_withdrawal_is_given_up_with_a_warning_after_the_retry_period(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(withdrawals, "RETRY_FOR_S", 0.0)
-    owed = Withdrawals(leader.send)
-    leader.answers = [Unavailable("no leader is known")]
+    pending = Withdrawals(leader.send)
+    leader.responses = [Unavailable("no leader is known")]
     with caplog.at_level(logging.WARNING):
-        owed.add("first")
-        await turns()
-    assert leader.asked == [["first"]]
+        pending.add("first")
+        await run_loop()
+    assert leader.batches == [["first"]]
     assert "could not withdraw 1 abandoned claims" in caplog.text
     monkeypatch.undo()
-    owed.add("second")
-    await turns()
-    assert leader.asked[1:] == [["second"]]
+    pending.add("second")
+    await run_loop()
+    assert leader.batches[1:] == [["second"]]
 
 
 async def test_pending_withdrawals_are_limited_in_number(
     leader: Leader, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(withdrawals, "MAX_PENDING", 2)
-    owed = Withdrawals(leader.send)
+    pending = Withdrawals(leader.send)
     with caplog.at_level(logging.WARNING):
         for name in ("a", "b", "c"):
-            owed.add(name)
-        await turns()
-    assert leader.asked == [["a", "b"]]
+            pending.add(name)
+        await run_loop()
+    assert leader.batches == [["a", "b"]]
     assert "too many abandoned claims" in caplog.text
 
 
 async def test_stopped_node_sends_no_more_withdrawals(leader: Leader) -> None:
-    owed = Withdrawals(leader.send)
-    leader.let.clear()
-    owed.add("first")
-    await turns()
-    owed.add("second")
-    await owed.stop()
-    leader.let.set()
-    await turns()
-    owed.add("late")
-    await turns()
-    assert leader.asked == [["first"]]
+    pending = Withdrawals(leader.send)
+    leader.may_respond.clear()
+    pending.add("first")
+    await run_loop()
+    pending.add("second")
+    await pending.stop()
+    leader.may_respond.set()
+    await run_loop()
+    pending.add("late")
+    await run_loop()
+    assert leader.batches == [["first"]]
 
 
 async def leased(desk: Any, *request_ids: str) -> list[str]:
-    """Executions that these claims hold, three each."""
+    """Lease three executions to each of these claims, and return their ids."""
     held: list[str] = []
     for request_id in request_ids:
         jobs = [int(await desk.create(), 10) for _ in range(3)]
@@ -186,7 +186,7 @@ async def leased(desk: Any, *request_ids: str) -> list[str]:
 async def test_leader_releases_withdrawn_claims_in_bounded_operations(
     desk: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Claims may hold a thousand each, and there may be a thousand of them."""
+    """There may be a thousand claims with a thousand executions each."""
     monkeypatch.setattr(messages, "MAX_BATCH", 5)
     names = ["a", "b", "c", "d", "e"]
     held = await leased(desk, *names)

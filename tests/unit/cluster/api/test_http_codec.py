@@ -31,7 +31,7 @@ def jobs(job: str) -> bytes:
     return f'{{"jobs": [{{}}, {job}]}}'.encode()
 
 
-def refusal(body: bytes, form: Format) -> InvalidRequest:
+def decode_error(body: bytes, form: Format) -> InvalidRequest:
     def read() -> None:
         decoded = DECODER.decode(body, form)
         for place, job in enumerate(decoded.jobs):
@@ -94,7 +94,7 @@ def refusal(body: bytes, form: Format) -> InvalidRequest:
     ],
 )
 def test_invalid_json_body_is_rejected_with_its_field(body: bytes, field: str) -> None:
-    error = refusal(body, "json")
+    error = decode_error(body, "json")
     assert error.status == 400
     assert error.errors[0].field.startswith(field)
 
@@ -121,7 +121,7 @@ def test_invalid_json_body_is_rejected_with_its_field(body: bytes, field: str) -
     ],
 )
 def test_invalid_msgpack_body_is_rejected_with_its_field(body: bytes, field: str) -> None:
-    error = refusal(body, "msgpack")
+    error = decode_error(body, "msgpack")
     assert error.status == 400
     assert error.errors[0].field.startswith(field)
 
@@ -176,12 +176,12 @@ def test_payload_is_identical_whether_sent_as_json_or_msgpack(value: Any) -> Non
 
 @given(VALUES)
 def test_request_fingerprint_ignores_key_order(value: Any) -> None:
-    def turned(item: Any) -> Any:
+    def with_reversed_keys(item: Any) -> Any:
         if isinstance(item, dict):
-            return {key: turned(inner) for key, inner in reversed(item.items())}
-        return [turned(inner) for inner in item] if isinstance(item, list) else item
+            return {key: with_reversed_keys(inner) for key, inner in reversed(item.items())}
+        return [with_reversed_keys(inner) for inner in item] if isinstance(item, list) else item
 
-    assert codec.fingerprint("q", value) == codec.fingerprint("q", turned(value))
+    assert codec.fingerprint("q", value) == codec.fingerprint("q", with_reversed_keys(value))
 
 
 def test_different_requests_have_different_fingerprints() -> None:

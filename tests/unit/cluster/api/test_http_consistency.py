@@ -28,16 +28,16 @@ class Node:
     applied_index = 7
 
     def __init__(self) -> None:
-        self.asked: list[tuple[int, bool]] = []
-        self.answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.reads: list[tuple[int, bool]] = []
+        self.freshness: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
-        self.asked.append((index, strong))
-        return self.answer
+        self.reads.append((index, strong))
+        return self.freshness
 
 
 @pytest.mark.parametrize(
-    ("parameters", "asked"),
+    ("parameters", "expected_reads"),
     [
         ({}, []),
         ({"consistency": "applied"}, []),
@@ -50,12 +50,12 @@ class Node:
     ],
 )
 async def test_read_waits_only_for_strong_consistency_or_an_unapplied_min_index(
-    parameters: dict[str, str], asked: list[tuple[int, bool]]
+    parameters: dict[str, str], expected_reads: list[tuple[int, bool]]
 ) -> None:
     node: Any = Node()
-    node.answer.set_result(None)
+    node.freshness.set_result(None)
     await wait_until_fresh(parameters, node)
-    assert node.asked == asked
+    assert node.reads == expected_reads
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ async def test_invalid_consistency_parameter_is_rejected_without_waiting(
         await wait_until_fresh({"consistency": "strong", "min_index": "9", name: text}, node)
     assert [error.field for error in refused.value.errors] == [name]
     assert len(refused.value.detail) < 200
-    assert not node.asked
+    assert not node.reads
 
 
 @pytest.mark.parametrize(
@@ -92,9 +92,9 @@ async def test_every_read_endpoint_waits_for_freshness_before_it_reads_state(
     request = Request(method=method, path=path, query=query, body=body, body_format="json")
     reading = asyncio.ensure_future(call_handler(services, request))
     await asyncio.sleep(0)
-    assert node.asked == [(9, True)]
-    assert not reading.done(), "there is no state: to look at it would fail"
-    node.answer.set_exception(consensus.NotCaughtUp(9, 7))
+    assert node.reads == [(9, True)]
+    assert not reading.done(), "there is no state, so reading it would fail"
+    node.freshness.set_exception(consensus.NotCaughtUp(9, 7))
     with pytest.raises(consensus.NotCaughtUp):
         await reading
 

@@ -28,17 +28,17 @@ Peer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 class Leader:
-    """Another node, as far as bytes show it."""
+    """A fake leader on a real socket."""
 
     def __init__(self) -> None:
         (self.port,) = free_ports(1)
         self.url: str | None = f"http://{LOOPBACK}:{self.port}"
         self.heads: list[bytes] = []
         self.bodies: list[bytes] = []
-        self.gone = asyncio.Event()
-        self.answer: bytes | None = None
+        self.disconnected = asyncio.Event()
+        self.response: bytes | None = None
         """None: close the connection after the request; empty: never answer."""
-        self.asked = asyncio.Event()
+        self.request_received = asyncio.Event()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -46,15 +46,15 @@ class Leader:
                 head, body = await self._request(reader)
                 self.heads.append(head)
                 self.bodies.append(body)
-                self.asked.set()
-                if self.answer is None:
+                self.request_received.set()
+                if self.response is None:
                     return
-                writer.write(self.answer)
+                writer.write(self.response)
                 await writer.drain()
         except (ConnectionError, asyncio.IncompleteReadError):
             return
         finally:
-            self.gone.set()
+            self.disconnected.set()
             writer.close()
 
     async def _request(self, reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
@@ -86,7 +86,7 @@ def request(path: str = "/v1/jobs", **headers: str) -> Request:
     return Request(method="POST", path=path, headers=headers, body=b"{}", body_format="json")
 
 
-def answered(status: str, body: bytes, *headers: str) -> bytes:
+def raw_response(status: str, body: bytes, *headers: str) -> bytes:
     lines = [f"HTTP/1.1 {status}", f"Content-Length: {len(body)}", *headers, "", ""]
     return "\r\n".join(lines).encode() + body
 
@@ -94,7 +94,7 @@ def answered(status: str, body: bytes, *headers: str) -> bytes:
 async def test_forwarding_returns_the_leader_response_unchanged(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = answered(
+    leader.response = raw_response(
         "201 Created", b"\xc0", "Location: /v1/jobs/7", "Content-Type: application/msgpack"
     )
     sent = request("/v1/jobs/a%2Fb", **{"idempotency-key": "k", "cookie": "c"})
@@ -122,8 +122,8 @@ async def test_a_write_whose_response_is_lost_is_not_sent_again(
 async def test_header_that_is_not_valid_text_is_not_forwarded(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    """It could not be: the leader would wait for the rest of a request that never comes."""
-    leader.answer = answered("200 OK", b"{}", "Preference-Applied: return=minimal")
+    """Sending it would fail midway, and the leader would wait for the rest of the request."""
+    leader.response = raw_response("200 OK", b"{}", "Preference-Applied: return=minimal")
     sent = request(prefer="caf\udce9", accept="application/json")
     response = await forwarder.forward(sent, write=True)
     assert response.headers == {"Preference-Applied": "return=minimal"}
@@ -134,8 +134,8 @@ async def test_header_that_is_not_valid_text_is_not_forwarded(
 
 
 async def test_head_request_is_forwarded_as_get(leader: Leader, forwarder: Forwarder) -> None:
-    """The connection leaves out the body, as of an answer of its own node."""
-    leader.answer = answered("200 OK", b"{}")
+    """The follower's connection omits the body, as it does for a local response."""
+    leader.response = raw_response("200 OK", b"{}")
     head = Request(method="HEAD", path="/v1/cluster/nodes/a")
     response = await forwarder.forward(head, write=False)
     assert (response.status, response.body) == (200, b"{}")
@@ -151,7 +151,7 @@ async def test_forwarding_works_outside_an_asyncio_task(
 
     statuses: list[int] = []
     ended = asyncio.Event()
-    leader.answer = answered("200 OK", b"{}")
+    leader.response = raw_response("200 OK", b"{}")
     EagerTask(handle(), ended.set).start()
     await asyncio.wait_for(ended.wait(), LIMIT_S)
     assert statuses == [200]
@@ -182,22 +182,22 @@ async def test_forwarding_without_a_reachable_leader_fails_as_not_applied(
 async def test_client_disconnect_closes_the_forwarded_connection(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     forwarding = asyncio.ensure_future(forwarder.forward(request(), write=False))
-    await asyncio.wait_for(leader.asked.wait(), LIMIT_S)
+    await asyncio.wait_for(leader.request_received.wait(), LIMIT_S)
     forwarding.cancel()
-    await asyncio.wait_for(leader.gone.wait(), LIMIT_S)
+    await asyncio.wait_for(leader.disconnected.wait(), LIMIT_S)
 
 
 async def test_complete_report_is_forwarded_even_if_its_client_disconnects(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    """A worker that reports and is gone in the same turn has reported."""
+    """A report counts even if its worker disconnects in the same loop iteration."""
 
     async def handle() -> None:
         await forwarder.forward(request("/v1/executions/complete"), write=True)
 
-    leader.answer = answered("200 OK", b"{}")
+    leader.response = raw_response("200 OK", b"{}")
     ended = asyncio.Event()
     handling = EagerTask(handle(), ended.set)
     handling.start()
@@ -215,8 +215,8 @@ def claim() -> Request:
 async def heads(leader: Leader, count: int) -> None:
     async with asyncio.timeout(LIMIT_S):
         while len(leader.heads) < count:
-            leader.asked.clear()
-            await leader.asked.wait()
+            leader.request_received.clear()
+            await leader.request_received.wait()
 
 
 WITHDRAW = b"POST /v1/claims/withdraw HTTP/1.1\r\n"
@@ -225,10 +225,10 @@ WITHDRAW = b"POST /v1/claims/withdraw HTTP/1.1\r\n"
 async def test_forwarded_claim_is_withdrawn_when_its_client_disconnects(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
-    leader.answer = answered("200 OK", b"{}")
+    leader.response = raw_response("200 OK", b"{}")
     claiming.cancel()
     await heads(leader, 2)
     assert leader.heads[1].startswith(WITHDRAW)
@@ -239,13 +239,13 @@ async def test_forwarded_claim_is_withdrawn_when_its_client_disconnects(
 async def test_claim_withdrawal_survives_a_leader_change(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
     url, leader.url = leader.url, None
     claiming.cancel()
     await asyncio.gather(claiming, return_exceptions=True)
-    leader.url, leader.answer = url, answered("200 OK", b"{}")
+    leader.url, leader.response = url, raw_response("200 OK", b"{}")
     await heads(leader, 2)
     assert leader.heads[1].startswith(WITHDRAW)
 
@@ -253,8 +253,8 @@ async def test_claim_withdrawal_survives_a_leader_change(
 async def test_repeating_a_forwarded_claim_cancels_its_pending_withdrawal(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    """Else what its client has by then would be taken away from it."""
-    leader.answer = b""
+    """Otherwise the withdrawal would release leases that the client has received."""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
     url, leader.url = leader.url, None
@@ -262,7 +262,7 @@ async def test_repeating_a_forwarded_claim_cancels_its_pending_withdrawal(
     await asyncio.gather(claiming, return_exceptions=True)
     await asyncio.sleep(0)
     assert len(forwarder._withdrawals) == 1
-    leader.url, leader.answer = url, answered("200 OK", b"{}")
+    leader.url, leader.response = url, raw_response("200 OK", b"{}")
     await forwarder.forward(claim(), write=True)
     assert not forwarder._withdrawals
     assert WITHDRAW not in b"".join(leader.heads)
@@ -271,7 +271,7 @@ async def test_repeating_a_forwarded_claim_cancels_its_pending_withdrawal(
 async def test_unrelated_claim_does_not_cancel_a_pending_withdrawal(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = answered("200 OK", b"{}")
+    leader.response = raw_response("200 OK", b"{}")
     response = await forwarder.forward(claim(), write=True)
     assert response.undelivered is not None
     response.undelivered()
@@ -284,7 +284,7 @@ async def test_unrelated_claim_does_not_cancel_a_pending_withdrawal(
 async def test_malformed_forwarded_claim_is_not_withdrawn_on_disconnect(
     leader: Leader, forwarder: Forwarder, caplog: pytest.LogCaptureFixture
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     with caplog.at_level(logging.INFO):
         claiming = asyncio.ensure_future(forwarder.forward(request("/v1/claims"), write=True))
         await heads(leader, 1)
@@ -298,7 +298,7 @@ async def test_malformed_forwarded_claim_is_not_withdrawn_on_disconnect(
 async def test_forwarded_claim_is_withdrawn_if_its_response_is_undelivered(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = answered("200 OK", b"{}")
+    leader.response = raw_response("200 OK", b"{}")
     response = await forwarder.forward(claim(), write=True)
     assert response.undelivered is not None
     response.undelivered()
@@ -311,8 +311,8 @@ async def test_forwarded_claim_is_withdrawn_if_its_response_is_undelivered(
 async def test_forwarded_requests_fail_when_the_leader_changes(
     leader: Leader, forwarder: Forwarder, path: str, next_leader: str | None
 ) -> None:
-    """A leader that is cut off or stopped breaks no connection."""
-    leader.answer = b""
+    """A leader that is partitioned or suspended closes no connection."""
+    leader.response = b""
     writing = asyncio.ensure_future(forwarder.forward(request(path), write=True))
     reading = asyncio.ensure_future(forwarder.forward(request(), write=False))
     await heads(leader, 2)
@@ -323,14 +323,14 @@ async def test_forwarded_requests_fail_when_the_leader_changes(
         await asyncio.wait_for(reading, LIMIT_S)
     for caught in (unknown.value, unavailable.value):
         assert (caught.retry_after_ms > 0) == (next_leader is None)
-    assert len(leader.heads) == 2, "the client's repeat finds a claim's grants: none is withdrawn"
+    assert len(leader.heads) == 2, "nothing is withdrawn: the client's repeat gets the leases"
 
 
 async def test_forwarded_request_keeps_waiting_while_the_leader_is_unchanged(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
-    leader.answer = b""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
     for _ in range(50):
@@ -359,15 +359,15 @@ async def test_forwarding_timeout_fires_only_when_another_node_becomes_leader(
     with pytest.raises(TimeoutError):
         await request()
     await forwarder.stop()
-    assert outlived == ["http://one"], "given up when another leads, not before"
+    assert outlived == ["http://one"], "it times out when another node leads, not before"
 
 
 async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A limit that has expired cannot be moved again: the look at it must not fail."""
+    """An expired timeout cannot be rescheduled, and the leader check must not fail on it."""
 
-    async def looks() -> None:
+    async def run_leader_checks() -> None:
         for _ in range(50):
             await asyncio.sleep(0)
 
@@ -376,7 +376,7 @@ async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
             try:
                 await asyncio.Event().wait()
             finally:
-                await looks()
+                await run_leader_checks()
 
     async def quick() -> None:
         async with forwarder._while_leader("http://another"):
@@ -386,14 +386,14 @@ async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
     leaders = ["http://one"]
     forwarder = Forwarder(lambda: leaders[-1], ME)
     first = asyncio.ensure_future(slow())
-    await looks()
+    await run_leader_checks()
     leaders.append("http://another")
     second = asyncio.ensure_future(quick())
     with pytest.raises(TimeoutError):
         await first
     leaders.append("http://third")
     ended, _ = await asyncio.wait([second], timeout=LIMIT_S)  # a `wait_for` would raise the same
-    assert ended, "nobody looks any more"
+    assert ended, "the leader check has stopped"
     assert isinstance(second.exception(), TimeoutError)
     await forwarder.stop()
 
@@ -401,10 +401,10 @@ async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
 async def test_stopping_node_withdraws_claims_at_the_leader_it_forwarded_them_to(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
-    leader.url, leader.answer = None, answered("200 OK", b"{}")
+    leader.url, leader.response = None, raw_response("200 OK", b"{}")
     forwarder.end_claims()
     with pytest.raises(OutcomeUnknown):
         await claiming
@@ -416,20 +416,20 @@ async def test_stopping_node_does_not_abort_forwarded_writes_in_flight(
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "LEADER_CHECK_S", 0.0)
-    leader.answer = b""
+    leader.response = b""
     creating = asyncio.ensure_future(forwarder.forward(request(), write=True))
     await heads(leader, 1)
     leader.url = None
     forwarder.end_claims()
     done, _ = await asyncio.wait({creating}, timeout=0.05)
-    assert not done, "it is not given up"
+    assert not done, "the write is not aborted"
     creating.cancel()
 
 
 async def test_stopping_node_ends_forwarded_long_polls_and_rejects_new_ones(
     leader: Leader, forwarder: Forwarder
 ) -> None:
-    leader.answer = b""
+    leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
     forwarder.end_claims()
@@ -443,7 +443,7 @@ async def test_stopping_node_ends_forwarded_long_polls_and_rejects_new_ones(
 async def test_forwarded_request_is_never_forwarded_again(
     leader: Leader, forwarder: Forwarder, serving: bool
 ) -> None:
-    leader.answer = answered("200 OK", b"{}", "Content-Type: application/json")
+    leader.response = raw_response("200 OK", b"{}", "Content-Type: application/json")
 
     async def not_leading(_request: Request) -> HandlerResult:
         raise NotLeader("b")
@@ -471,11 +471,11 @@ async def test_forwarded_request_is_never_forwarded_again(
 
 
 @pytest.mark.parametrize(
-    ("write", "room", "status"),
+    ("write", "has_space", "status"),
     [(True, False, 507), (True, True, 503), (False, False, 503)],
 )
 async def test_write_without_a_leader_reports_a_full_disk_if_the_node_has_one(
-    write: bool, room: bool, status: int
+    write: bool, has_space: bool, status: int
 ) -> None:
     async def unreached(_request: Request) -> HandlerResult:
         raise AssertionError("this node does not lead")
@@ -485,7 +485,7 @@ async def test_write_without_a_leader_reports_a_full_disk_if_the_node_has_one(
         [route],
         GroupAccess(
             serving=lambda: False,
-            has_space=lambda: room,
+            has_space=lambda: has_space,
             applied_index=lambda: 7,
             forwarder=Forwarder(lambda: None, "http://here"),
         ),
@@ -499,13 +499,13 @@ async def test_forwarded_claims_beyond_the_limit_are_rejected_and_other_requests
     leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(forward, "MAX_CLAIMS", 1)
-    leader.answer = b""
+    leader.response = b""
     waiting = asyncio.create_task(forwarder.forward(request("/v1/claims"), write=True))
-    await leader.asked.wait()
+    await leader.request_received.wait()
     with pytest.raises(Overloaded, match="send claims to the leader") as refused:
         await forwarder.forward(request("/v1/claims"), write=True)
     assert refused.value.leader == leader.url
-    leader.answer = answered("201 Created", b"{}")
+    leader.response = raw_response("201 Created", b"{}")
     assert (await forwarder.forward(request(), write=True)).status == 201
     waiting.cancel()
     await asyncio.wait([waiting])

@@ -58,7 +58,7 @@ async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
 
 
 @pytest.mark.parametrize(
-    ("body", "says"),
+    ("body", "message"),
     [
         ({"priority": 12}, "priority: expected an integer from 0 to 9, got 12"),
         ({"queue": "my queue"}, "queue: expected a name of 1 to 64 letters, digits"),
@@ -72,8 +72,8 @@ async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
         (b'{"priority": 1,}', "remove the trailing comma"),
     ],
 )
-async def test_validation_error_states_the_allowed_values(desk, body, says):
-    assert says in (await desk.ask("POST", "/v1/jobs", body)).body["detail"]
+async def test_validation_error_states_the_allowed_values(desk, body, message):
+    assert message in (await desk.ask("POST", "/v1/jobs", body)).body["detail"]
 
 
 async def test_conflict_error_names_the_job_or_queue(desk):

@@ -36,8 +36,8 @@ class FullDispatcher(Dispatcher):
         raise TooManyClaims("too many")
 
 
-class Desk:
-    """An application whose log fails every proposal as it is told to."""
+class FullNode:
+    """An application whose proposals fail with scripted errors."""
 
     def __init__(self, tmp_path: Any, services_with: Any) -> None:
         self.errors: list[Exception] = []
@@ -70,8 +70,8 @@ class Desk:
 
 
 @pytest.fixture
-def desk(tmp_path: Any, services_with: Any) -> Desk:
-    return Desk(tmp_path, services_with)
+def node(tmp_path: Any, services_with: Any) -> FullNode:
+    return FullNode(tmp_path, services_with)
 
 
 def problem(response: Response) -> Problem:
@@ -92,28 +92,28 @@ def problem(response: Response) -> Problem:
     ],
 )
 async def test_writes_get_503_with_retry_after_when_the_log_is_overloaded(
-    desk: Desk, path: str, body: object, error: Exception
+    node: FullNode, path: str, body: object, error: Exception
 ) -> None:
-    desk.errors = [error]
-    response = await desk.post(path, body)
+    node.errors = [error]
+    response = await node.post(path, body)
     assert (response.status, response.headers["Retry-After"]) == (503, "1")
     assert problem(response).type.endswith(":overloaded")
     assert problem(response).outcome == "not_applied"
     assert problem(response).retry_after_ms > 0
 
 
-async def test_claim_beyond_the_waiting_limit_gets_429_with_retry_after(desk: Desk) -> None:
-    response = await desk.post("/v1/claims", {"worker": "w"})
+async def test_claim_beyond_the_waiting_limit_gets_429_with_retry_after(node: FullNode) -> None:
+    response = await node.post("/v1/claims", {"worker": "w"})
     assert (response.status, response.headers["Retry-After"]) == (429, "1")
     assert problem(response).outcome == "not_applied"
 
 
 async def test_split_batch_whose_parts_are_all_rejected_is_reported_as_not_applied(
-    desk: Desk,
+    node: FullNode,
 ) -> None:
     jobs = {"jobs": [{"payload": "x" * 60_000}] * 8}
-    desk.errors = [Overloaded(), Overloaded()]
-    response = await desk.post("/v1/jobs/batch", jobs)
-    assert not desk.errors, "it travels in two parts"
+    node.errors = [Overloaded(), Overloaded()]
+    response = await node.post("/v1/jobs/batch", jobs)
+    assert not node.errors, "the batch is proposed in two parts"
     assert response.status == 503
     assert problem(response).outcome == "not_applied"

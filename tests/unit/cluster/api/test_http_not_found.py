@@ -53,4 +53,4 @@ async def test_read_finds_an_object_that_arrives_while_the_node_catches_up(desk)
         assert len((await get(desk, "/v1/jobs?queue=late")).message.jobs) == 1
     with pytest.raises(NotFound):
         await get(desk, "/v1/jobs/77?consistency=strong")
-    assert reads == [True, True], "a read that finds its object, or is strong, asks no more"
+    assert reads == [True, True], "a successful or strong read needs no second check"

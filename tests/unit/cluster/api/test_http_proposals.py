@@ -18,7 +18,7 @@ CREATE = CreateJobs("", [NewJob("mail", b"\xc0")])
 
 
 class Log:
-    """A state that all that is proposed is applied to, a turn of the loop later."""
+    """A state that applies each proposal one loop iteration later."""
 
     def __init__(self) -> None:
         self.state = StateMachine()
@@ -53,7 +53,7 @@ async def test_abandoned_proposal_is_still_written() -> None:
 
 
 async def test_failure_texts_count_toward_the_limit_on_pending_proposal_bytes() -> None:
-    """What is proposed in a burst must meet the limit on bytes that wait."""
+    """A burst of proposals must hit the limit on pending bytes."""
     log = Log()
     await log.consensus.start()
     failures = Fail([Failure(1, 1, 1, "", "x" * 2_000, backtrace="y" * 8_000)] * 60)

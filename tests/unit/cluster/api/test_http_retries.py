@@ -39,7 +39,7 @@ def test_overlong_backtrace_is_truncated_at_its_start_with_a_marker() -> None:
 def test_contradictory_retry_policy_is_rejected_with_its_field(
     retry: dict[str, Any], field: str
 ) -> None:
-    for _ in range(2):  # also when it is remembered
+    for _ in range(2):  # the second time, the policy is cached
         with pytest.raises(InvalidRequest) as refused:
             parse_retry_policy(msgspec.convert(retry, messages.Retry), "jobs[3].")
         assert refused.value.errors[0].field == f"jobs[3].retry.{field}"

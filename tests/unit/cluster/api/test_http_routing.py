@@ -61,7 +61,7 @@ ROUTER = Router(
 def test_literal_routes_take_precedence_over_patterns() -> None:
     assert ROUTER.find("POST", "/v1/jobs/batch")[0].pattern == "/v1/jobs/batch"
     with pytest.raises(MethodNotAllowed) as caught:
-        ROUTER.find("GET", "/v1/jobs/batch")  # no job is named so
+        ROUTER.find("GET", "/v1/jobs/batch")  # not treated as a job id
     assert caught.value.allow == "POST"
     assert ROUTER.find("GET", "/v1/jobs/bat%63h")[1] == {"job_id": "batch"}
 
@@ -134,10 +134,10 @@ def test_limit_job_queue_and_choice_parameters_are_parsed_and_validated() -> Non
 
 
 def test_page_is_bounded_by_bytes_and_holds_at_least_one_item() -> None:
-    most = MAX_PAGE_BYTES
+    max_bytes = MAX_PAGE_BYTES
     assert count_fitting([]) == 0
-    assert count_fitting([most + 1, 1]) == 1
-    assert count_fitting([most // 2, most // 2, 1]) == 2
+    assert count_fitting([max_bytes + 1, 1]) == 1
+    assert count_fitting([max_bytes // 2, max_bytes // 2, 1]) == 2
     assert count_fitting([1] * 1000) == 1000
 
 

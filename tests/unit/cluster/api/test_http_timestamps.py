@@ -63,7 +63,7 @@ def test_timestamp_fractions_of_a_millisecond_round_up() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        "2026-01-01T00:00:00",  # no offset: another instant on each machine
+        "2026-01-01T00:00:00",  # no offset: a different time on each machine
         "2026-01-01",
         "",
         "now",
@@ -86,10 +86,10 @@ def test_timestamp_fractions_of_a_millisecond_round_up() -> None:
         "2026-W54-1T00:00:00Z",
         "2026-W01T00:00:00Z",
         "2026-01-01x00:00:00Z",
-        "20260101103000Z",  # to datetime, three o'clock
+        "20260101103000Z",  # datetime would read three o'clock
         "2026-01-01T10:3000Z",
         "2026-01-01T24:00:00Z",  # in some versions of datetime, the next day
-        "2016-12-31T23:59:60Z",  # a leap second, of which epoch time has none
+        "2016-12-31T23:59:60Z",  # a leap second, which epoch time lacks
         "2026-01-01T00:00:00.Z",
         "2026-01-01T00:00.5Z",
         "2026-01-01T00:00:00 Z",

@@ -53,7 +53,7 @@ async def test_every_handler_decodes_its_declared_body(name: str, services_with:
         await call_handler(services_with(congested=lambda: False), request)
 
 
-# --- the protocol's own text -----------------------------------------------------------------
+# --- the protocol reference ------------------------------------------------------------------
 
 
 def sections() -> dict[str, str]:
@@ -71,7 +71,7 @@ def replies(cell: str) -> set[tuple[int, str]]:
     return {(int(status), what) for status, what in re.findall(r"(\d{3}) `([\w-]+)`", cell)}
 
 
-def told(operation: Endpoint) -> set[tuple[int, str]]:
+def declared(operation: Endpoint) -> set[tuple[int, str]]:
     good = {
         (status, reply.message.__name__)
         for status, reply in operation.replies.items()
@@ -86,8 +86,8 @@ def test_protocol_reference_lists_the_declared_responses(name: str) -> None:
     rows = re.findall(r"^\| (\d{3}[^|]*) \|", text, re.MULTILINE)
     written = {reply for row in rows for reply in replies(row)}
     general = {(refusal.status, refusal.kind.code) for refusal in DESCRIBED[name].all_problems()}
-    assert written - general == told(DESCRIBED[name]) - general
-    assert told(DESCRIBED[name]) <= written
+    assert written - general == declared(DESCRIBED[name]) - general
+    assert declared(DESCRIBED[name]) <= written
 
 
 @pytest.mark.parametrize("name", sections())
@@ -112,21 +112,21 @@ def test_protocol_reference_table_rows_match_the_endpoint_declarations(name: str
         assert operation.body is not None
         assert f"`{operation.body.__name__}`" in row
         single = DESCRIBED[name.replace("executions/", "executions/{execution_id}/")]
-        assert statuses == {status for status, _ in told(single)}
+        assert statuses == {status for status, _ in declared(single)}
         return
-    assert told(operation) <= replies(row), row
+    assert declared(operation) <= replies(row), row
     assert all(f" {status}" in row for status in operation.replies)
 
 
 def test_protocol_reference_lists_every_problem_with_its_declared_statuses() -> None:
     rows = re.findall(r"^\| `([a-z-]+)` \| ([0-9, ]+) \|", PROTOCOL, re.MULTILINE)
-    listed = {(code, int(status)) for code, told in rows for status in told.split(",")}
+    listed = {(code, int(status)) for code, declared in rows for status in declared.split(",")}
     described = {
         (refusal.kind.code, refusal.status)
         for operation in DESCRIBED.values()
         for refusal in operation.all_problems()
     }
-    assert listed == described | {(MethodNotAllowed.code, 405)}  # which is of no operation
+    assert listed == described | {(MethodNotAllowed.code, 405)}  # it belongs to no operation
 
 
 # --- the document itself -----------------------------------------------------------------------

@@ -59,10 +59,10 @@ def test_example_config_is_valid(tmp_path: Path) -> None:
 
 def test_example_config_mentions_every_setting() -> None:
     lines = EXAMPLE.read_text("utf-8").splitlines()
-    set_or_told = {line.removeprefix("# ").partition(" = ")[0] for line in lines if " = " in line}
+    mentioned = {line.removeprefix("# ").partition(" = ")[0] for line in lines if " = " in line}
     for table in (Limits, Process):
-        assert set(table.__struct_fields__) <= set_or_told
-    assert {"name", "queues", "raft", "http", "raft_listen", "http_listen"} <= set_or_told
+        assert set(table.__struct_fields__) <= mentioned
+    assert {"name", "queues", "raft", "http", "raft_listen", "http_listen"} <= mentioned
 
 
 def test_a_secret_file_is_stripped_and_never_expanded(tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_config_file_may_have_crlf_line_ends_and_a_byte_order_mark(tmp_path, enc
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("secret = hunter2\n", "line 1, column 10: put text in quotes"),
         ("name = \u201cx\u201d\n", "typographic quotes"),
@@ -165,7 +165,7 @@ def test_config_file_may_have_crlf_line_ends_and_a_byte_order_mark(tmp_path, enc
         ('name = "x"\nsecret = 22222222\n', "secret: expected a string, got an integer"),
     ],
 )
-def test_config_error_does_not_reveal_the_secret(text, says) -> None:
-    with pytest.raises(ConfigError, match=says) as caught:
+def test_config_error_does_not_reveal_the_secret(text, message) -> None:
+    with pytest.raises(ConfigError, match=message) as caught:
         parse_settings(text, PATH)
     assert "hunter2" not in str(caught.value)

@@ -65,11 +65,13 @@ def test_mistyped_environment_reference_stays_literal_and_warns_without_quoting_
 
 
 @pytest.mark.parametrize(
-    ("environ", "says"),
+    ("environ", "message"),
     [({}, "not set"), ({"S": " "}, "empty"), ({"S": "\udcff"}, "not UTF-8")],
 )
-def test_environment_variable_without_a_usable_value_is_an_error(environ, says):
-    with pytest.raises(ConfigError, match=f"{PATH}: secret: the environment variable S is {says}"):
+def test_environment_variable_without_a_usable_value_is_an_error(environ, message):
+    with pytest.raises(
+        ConfigError, match=f"{PATH}: secret: the environment variable S is {message}"
+    ):
         parse_settings(text("${S}"), PATH, environ)
 
 
@@ -175,11 +177,11 @@ def test_config_check_reports_errors_and_warnings_by_exit_code(tmp_path):
     assert (check(file).exit_code, check(file, "--strict").exit_code) == (0, 1)
     assert f"Warning: {file}: secret: " in check(file).stderr
     (tmp_path / "data").touch()
-    for result, says in (
+    for result, message in (
         (check(), "give the configuration file"),
         (check(tmp_path / "missing"), "cannot be read"),
         (check(file, "--node", "z"), "no node is named 'z'"),
         (check(file, TIMEBALL_NODE="a"), "data is not a directory"),
     ):
         assert result.exit_code == 2
-        assert says in result.stderr
+        assert message in result.stderr

@@ -30,11 +30,11 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 EPOCH_MS = 1_764_480_000_000
-ROOM = 4096
+ENTRY_CAPACITY = 4096
 
 
 class VirtualTimers:
-    """Timers whose time only moves when a test says so."""
+    """Timers whose time moves only when a test advances it."""
 
     def __init__(self) -> None:
         self.now_ms = 5_000_000
@@ -74,10 +74,10 @@ class Callback:
 
 
 class InstantCommit:
-    """Group commit without consensus: what is proposed in a turn is one entry, applied at once.
+    """Group commit without consensus: one loop iteration's proposals are applied as one entry.
 
-    While `stalled`, entries are written but not applied; `error`, while set, is the answer
-    to every proposal.
+    While `stalled`, entries are written but not applied. While `error` is set, every proposal fails
+    with it.
     """
 
     def __init__(self, world: World) -> None:
@@ -88,8 +88,8 @@ class InstantCommit:
         self._scheduled = False
         self.stalled = False
         self.load = 0.0
-        self.room = ROOM
-        """What sources may take of an entry."""
+        self.room = ENTRY_CAPACITY
+        """The number of items that sources may add to an entry."""
         self.error: Exception | None = None
         self.index = 0
         self.entries: list[list[object]] = []
@@ -104,7 +104,7 @@ class InstantCommit:
             self._world.timers.call_soon(self._flush)
 
     def propose(self, op, *, weight=1, size=256, as_of_ms=0):
-        assert 0 <= weight <= ROOM
+        assert 0 <= weight <= ENTRY_CAPACITY
         verdict = asyncio.get_running_loop().create_future()
         if self.error is not None:
             verdict.set_exception(self.error)
@@ -119,18 +119,18 @@ class InstantCommit:
         log_time_ms = max(self._log_time_ms, self._world.state.log_time_ms, self._world.wall_ms())
         self._log_time_ms = log_time_ms
         gathered, self._pending = self._pending, []
-        room = ROOM - sum(weight or 1 for _, weight, _ in gathered)
+        free_slots = ENTRY_CAPACITY - sum(weight or 1 for _, weight, _ in gathered)
         refused = []
         for source in self._sources:
-            for op, weight, verdict in source(log_time_ms, min(room, self.room)):
+            for op, weight, verdict in source(log_time_ms, min(free_slots, self.room)):
                 if self.error is not None:
                     refused.append(verdict)
                     continue
-                if weight > room:
+                if weight > free_slots:
                     self._pending.append((op, weight, verdict))
                     self.wake()
                     break
-                room -= weight
+                free_slots -= weight
                 gathered.append((op, weight, verdict))
         for verdict in refused:
             verdict.set_exception(self.error)
@@ -142,7 +142,7 @@ class InstantCommit:
             self.commit()
 
     def commit(self) -> None:
-        """Apply what is written."""
+        """Apply the written entries."""
         written, self._written = self._written, []
         for entry, verdicts in written:
             self.index += 1
@@ -155,7 +155,7 @@ class InstantCommit:
             self._world.dispatcher.applied(applied)
 
     def lose_leadership(self, *, applied_elsewhere: bool) -> None:
-        """Fail what is open; what is written may be committed by the next leader."""
+        """Fail pending proposals. The next leader may still commit the written entries."""
         for _, verdicts in self._written:
             for verdict in verdicts:
                 if not verdict.done():
@@ -238,7 +238,7 @@ class World:
     # --- time ----------------------------------------------------------------------------
 
     async def settle(self) -> None:
-        """Let the event loop come to rest, and do what is due now."""
+        """Run the event loop and the due timers until nothing is left to do."""
         while True:
             for _ in range(8):
                 await asyncio.sleep(0)
@@ -248,7 +248,7 @@ class World:
             self.timers.run_one()
 
     async def pass_ms(self, ms: int) -> None:
-        """Let time pass, doing what comes due on the way."""
+        """Let time pass, running timers as they come due."""
         end_ms = self.timers.now_ms + ms
         await self.settle()
         while (at_ms := self.timers.next_at_ms()) is not None and at_ms <= end_ms:
@@ -299,7 +299,7 @@ class World:
         worker="w",
         tasks=None,
     ):
-        """A claim under way: its task."""
+        """Start a claim and return its task."""
         request = ClaimRequest(
             queue=queue,
             worker=worker,
@@ -319,7 +319,7 @@ class World:
         return await self.dispatcher.claim(request)
 
     async def claim(self, queue="q", **rest):
-        """A claim that takes what is there and does not wait."""
+        """Claim what is ready, without waiting."""
         task = self.asking(queue, wait_ms=rest.pop("wait_ms", 0), **rest)
         await self.settle()
         await self.pass_ms(0 if task.done() else 200)

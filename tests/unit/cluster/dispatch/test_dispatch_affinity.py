@@ -150,7 +150,7 @@ async def test_claim_beyond_the_limit_of_distinct_offered_tag_sets_is_rejected(w
 
 
 class Model:
-    """Claims and work as two lists: the first claim that may take anything takes its best."""
+    """Claims and jobs as two lists: the first claim that can take a job takes its best."""
 
     def __init__(self) -> None:
         self.claims = []  # (task, offered, n)

@@ -16,13 +16,13 @@ def claims_of(world):
     return [op for entry in world.commit.entries for op in entry if isinstance(op, Claim)]
 
 
-async def gone(task):
+async def disconnect(task):
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-def given_back(world, hold):
+def is_released(world, hold):
     execution = world.execution(hold)
     assert execution.state is ExecutionState.SCHEDULED
     assert execution.attempts_used == 0
@@ -52,14 +52,14 @@ async def test_claim_beyond_the_waiting_claim_limit_is_rejected(world):
     await world.settle()
     with pytest.raises(TooManyClaims):
         await world.claim(wait_ms=1_000)
-    await gone(tasks[0])
+    await disconnect(tasks[0])
     third = world.asking()
     await world.settle()
     assert not third.done()
 
 
 async def test_disconnected_waiting_claims_leave_no_state_behind(world):
-    """HTTP-01, before there is a job; the count returns to 0 (HTTP-02)."""
+    """They disconnect before there is a job, and the count of waiting claims returns to 0."""
     tasks = [world.asking(request_id=f"r{place % 7_000}") for place in range(10_000)]
     await world.settle()
     assert world.dispatcher.waiting_claims() == 7_000
@@ -76,22 +76,21 @@ async def test_disconnected_waiting_claims_leave_no_state_behind(world):
     assert scheduler.claims._waiters.listening == 0
     hold = await world.job()
     await world.pass_ms(100)
-    assert given_back(world, hold)
+    assert is_released(world, hold)
     assert not claims_of(world)
 
 
 async def test_disconnect_while_a_claim_is_being_committed_releases_the_lease(world):
-    """HTTP-01, at the millisecond in which the claim is proposed."""
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking()
     await world.settle()
     assert len(claims_of(world)) == 1
-    await gone(task)
+    await disconnect(task)
     world.commit.stalled = False
     world.commit.commit()
     await world.settle()
-    assert given_back(world, hold)
+    assert is_released(world, hold)
     assert [attempt.outcome for attempt in world.execution(hold).attempts] == [Outcome.RELEASED]
     assert world.seen.released == 1
 
@@ -108,29 +107,28 @@ async def test_waiting_claim_returns_in_the_loop_iteration_after_its_entry_is_ap
 
 
 async def test_disconnect_between_commit_and_response_releases_the_lease(world):
-    """HTTP-01, after the commit, before the handler has gone on."""
     hold = await world.job()
     world.commit.stalled = True
     task = world.asking()
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
-    # The verdict has set the answer; the task goes on in the next turn.
+    # The result is set; the task resumes in the next loop iteration.
     assert world.execution(hold).state is ExecutionState.LEASED
     assert not task.done()
-    await gone(task)
+    await disconnect(task)
     await world.settle()
-    assert given_back(world, hold)
+    assert is_released(world, hold)
 
 
 async def test_undelivered_claim_response_releases_the_lease(world):
-    """HTTP-01, half way through the body."""
+    """For example, the connection breaks halfway through the body."""
     hold = await world.job()
     grants = await world.claim()
     world.dispatcher.release_unused(grants)
     await world.settle()
-    assert given_back(world, hold)
-    # Twice does no harm, nor after somebody else has it.
+    assert is_released(world, hold)
+    # A second release is harmless, even after another worker has the execution.
     (again,) = await world.claim()
     world.dispatcher.release_unused(grants)
     await world.settle()
@@ -139,7 +137,6 @@ async def test_undelivered_claim_response_releases_the_lease(world):
 
 
 async def test_pollers_that_disconnect_every_second_leak_no_leases(world):
-    """HTTP-01."""
     done = set()
     for second in range(10):
         tasks = [world.asking(n=3) for _ in range(50)]
@@ -147,7 +144,7 @@ async def test_pollers_that_disconnect_every_second_leak_no_leases(world):
         await world.pass_ms(1_000)
         for place, task in enumerate(tasks):
             if not task.done():
-                await gone(task)
+                await disconnect(task)
             elif place % 2:
                 world.dispatcher.release_unused(task.result())
             else:
@@ -177,12 +174,12 @@ async def test_repeated_claim_does_not_get_a_lease_that_is_being_released(world)
     world.commit.stalled = True
     world.dispatcher.release_unused(grants)
     await world.settle()
-    assert world.execution(hold).state is ExecutionState.LEASED, "not given back yet"
+    assert world.execution(hold).state is ExecutionState.LEASED, "not released yet"
     assert await world.claim(request_id="r") == []
     world.commit.stalled = False
     world.commit.commit()
     await world.settle()
-    assert given_back(world, hold)
+    assert is_released(world, hold)
 
 
 async def test_concurrent_claims_with_one_request_id_share_one_lease(world):
@@ -199,7 +196,7 @@ async def test_concurrent_claims_with_one_request_id_share_one_lease(world):
     assert len(claims_of(world)) == 1
     tokens = {task.result()[0].token for task in (first, second, third)}
     assert len(tokens) == 1
-    # The lease goes back only when none of the answers arrived.
+    # The lease is released only when none of the responses arrived.
     world.dispatcher.release_unused(first.result())
     world.dispatcher.release_unused(second.result())
     await world.settle()
@@ -213,7 +210,7 @@ async def test_duplicate_claim_gets_the_lease_when_the_original_disconnects(worl
     world.commit.stalled = True
     first, second = (world.asking(request_id="r") for _ in range(2))
     await world.settle()
-    await gone(first)
+    await disconnect(first)
     world.commit.stalled = False
     hold = await world.job()
     (grant,) = second.result()
@@ -238,7 +235,7 @@ async def test_repeated_claim_waits_for_its_own_longer_timeout(world):
 
 @pytest.mark.parametrize("wait_ms", [0, 1_000])
 async def test_repeated_claim_with_a_shorter_timeout_returns_before_the_original(world, wait_ms):
-    """As when the node has not heard yet that the first connection went."""
+    """This happens when the node has not yet noticed that the first connection is closed."""
     first = world.asking(request_id="r")
     await world.settle()
     again = world.asking(request_id="r", wait_ms=wait_ms)
@@ -255,14 +252,14 @@ async def test_shared_claim_ends_at_the_timeout_of_its_last_connected_request(wo
     first = world.asking(request_id="r")
     again = world.asking(request_id="r", wait_ms=1_000)
     await world.settle()
-    await gone(first)
+    await disconnect(first)
     assert world.dispatcher.waiting_claims() == 1
     await world.pass_ms(1_000)
     assert again.result() == []
     assert world.dispatcher.waiting_claims() == 0
     hold = await world.job()
     await world.pass_ms(100)
-    assert given_back(world, hold)
+    assert is_released(world, hold)
     assert not claims_of(world)
 
 
@@ -280,7 +277,7 @@ async def test_shared_lease_is_released_only_when_all_its_requests_are_undeliver
     assert world.dispatcher.live_leases == 1
     world.dispatcher.release_unused(longest.result())
     await world.settle()
-    assert given_back(world, hold)
+    assert is_released(world, hold)
 
 
 async def test_repeated_claim_with_zero_wait_gets_the_result_of_the_claim_in_flight(world):
@@ -319,7 +316,7 @@ async def test_repeated_claims_count_toward_the_waiting_claim_limit(world):
     await world.settle()
     with pytest.raises(TooManyClaims):
         await world.claim(request_id="r", wait_ms=1_000)
-    await gone(second)
+    await disconnect(second)
     third = world.asking(request_id="r")
     await world.job()
     assert first.result() == third.result() != []
@@ -406,13 +403,15 @@ async def test_entry_leases_a_bounded_number_of_executions_and_the_next_continue
     assert len(tokens) == 700
 
 
-@pytest.mark.parametrize(("room", "sizes"), [(1, [1]), (70, [70]), (139, [70]), (250, [70] * 3)])
-async def test_claims_lease_no_more_than_fits_in_the_current_entry(world, room, sizes):
-    """What did not fit would be overtaken by what the next entry binds."""
+@pytest.mark.parametrize(
+    ("capacity", "sizes"), [(1, [1]), (70, [70]), (139, [70]), (250, [70] * 3)]
+)
+async def test_claims_lease_no_more_than_fits_in_the_current_entry(world, capacity, sizes):
+    """Leases that did not fit would be overtaken by those of the next entry."""
     await world.lead(2)
     await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(300)))
     first = len(world.commit.entries)
-    world.commit.room = room
+    world.commit.room = capacity
     tasks = [world.asking(n=70) for _ in range(4)]
     await world.settle()
     entries = [
@@ -457,7 +456,7 @@ async def test_claim_with_unknown_outcome_can_be_repeated_to_get_its_lease(world
     world.commit.stalled = True
     task = world.asking(request_id="r")
     await world.settle()
-    # The log stalls past its deadline, and goes on later.
+    # The log stalls past its deadline, and resumes later.
     _, (verdict,) = world.commit._written[0]
     verdict.set_exception(OutcomeUnknown("the deadline passed"))
     await world.settle()

@@ -47,7 +47,7 @@ async def test_job_can_be_claimed_until_the_last_millisecond_before_its_expiry(w
     await world.pass_ms(999)
     (grant,) = await world.claim()
     assert grant.execution is world.execution(first)
-    world.timers.now_ms += 1  # no timer has had its turn yet
+    world.timers.now_ms += 1  # no timer has fired yet
     task = world.asking(wait_ms=0)
     await world.pass_ms(300)
     assert task.result() == []
@@ -109,7 +109,7 @@ async def test_job_with_a_claim_in_flight_is_not_skipped_at_its_expiry(world) ->
     world.commit.stalled = True
     await world.pass_ms(900)
     task = world.asking()
-    await world.pass_ms(200)  # the claim was written in time, and is applied when it is not
+    await world.pass_ms(200)  # the claim is written before the expiry, and applied after it
     assert skips(world) == []
     world.commit.stalled = False
     world.commit.commit()
@@ -136,7 +136,7 @@ async def test_clock_step_back_neither_expires_a_job_early_nor_causes_a_busy_loo
     hold = await world.job(options=after(1_000))
     world.commit.stalled = True
     await world.pass_ms(500)
-    world.wall_offset_ms += 500  # the expiry has come by this clock …
+    world.wall_offset_ms += 500  # by this clock, the job has expired
     await world.pass_ms(0)
     await world.pass_ms(1)
     world.wall_offset_ms -= 500

@@ -10,7 +10,7 @@ from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import Claim, NewJob
 
 
-def names(grants):
+def execution_keys(grants):
     return [(grant.execution.job.id, grant.execution.nominal_ms) for grant in grants]
 
 
@@ -24,14 +24,14 @@ async def test_job_is_delivered_at_its_due_time_and_not_a_millisecond_before(wor
     assert await world.claim(request_id="early") == []
     await world.pass_ms(due_ms - world.wall_ms())
     (grant,) = task.result()
-    assert names([grant]) == [hold]
+    assert execution_keys([grant]) == [hold]
     assert world.state.log_time_ms >= due_ms
     assert grant.execution.state is ExecutionState.LEASED
     assert grant.attempt == 1
 
 
 async def test_job_is_not_ready_until_its_due_time(world):
-    """Though a lease would be granted: only claims to spare take what is not due."""
+    """The state would grant a lease, but only spare claims take jobs before they are due."""
     await world.job(delay_ms=5)
     for _ in range(4):
         assert world.dispatcher.ready_depth("q") == 0
@@ -78,19 +78,17 @@ async def test_jobs_with_random_due_times_are_delivered_in_order_and_on_time(wor
 
 
 async def test_jobs_scheduled_in_the_past_are_delivered_at_once_oldest_first(world):
-    """TIMR-02."""
     holds = await world.create(
         *(
             NewJob("q", b"", first_ms=first_ms, partition_key="p")
             for first_ms in (world.wall_ms() - 1, 1, world.wall_ms() - 315_360_000_000)
         )
     )
-    assert names(await world.claim(n=10)) == [holds[1], holds[2], holds[0]]
+    assert execution_keys(await world.claim(n=10)) == [holds[1], holds[2], holds[0]]
     assert await world.claim(n=10) == []
 
 
 async def test_distant_jobs_are_not_loaded_into_the_wheel(world):
-    """TIMR-01: nothing derived is kept of what is years away, and nothing fires."""
     await world.job(first_ms=253_402_300_799_999)
     await world.pass_ms(10_000)
     scheduler = world.dispatcher._scheduler
@@ -108,11 +106,11 @@ async def test_partition_delivers_by_priority_then_due_time(world):
         )
     )
     await world.pass_ms(100)
-    assert names(await world.claim(n=10)) == [holds[i] for i in (3, 1, 2, 0, 4)]
+    assert execution_keys(await world.claim(n=10)) == [holds[i] for i in (3, 1, 2, 0, 4)]
 
 
 async def test_jobs_with_equal_due_times_fire_in_creation_order_in_bounded_steps(world):
-    """TIMR-09: 10,000 on one instant; each turn moves at most a step, each fires once."""
+    """10,000 jobs: each loop iteration fires at most one step, and each job fires once."""
     at_ms = world.wall_ms() + 5_000
     holds = []
     for _ in range(10):
@@ -121,7 +119,7 @@ async def test_jobs_with_equal_due_times_fire_in_creation_order_in_bounded_steps
         )
     tasks = [world.asking(n=1_000) for _ in range(10)]
     await world.pass_ms(5_000)
-    got = [name for task in tasks for name in names(task.result())]
+    got = [name for task in tasks for name in execution_keys(task.result())]
     assert got == holds
     assert max(count for _, count in world.seen.lags) <= 2_000
     claims = [op for entry in world.commit.entries for op in entry if isinstance(op, Claim)]
@@ -131,7 +129,7 @@ async def test_jobs_with_equal_due_times_fire_in_creation_order_in_bounded_steps
 
 
 async def test_higher_priority_job_of_the_same_due_time_goes_first_even_if_fired_last(world):
-    """All that is due is in before a choice is made, in however many steps it is fired."""
+    """All due jobs are fired before one is chosen, however many steps that takes."""
     await world.lead(2, step=10)
     at_ms = world.wall_ms() + 5_000
     await world.create(*(NewJob("q", b"", first_ms=at_ms, priority=5) for _ in range(35)))
@@ -140,11 +138,11 @@ async def test_higher_priority_job_of_the_same_due_time_goes_first_even_if_fired
     )
     task = world.asking(n=5)
     await world.pass_ms(5_000)
-    assert names(task.result()) == high
+    assert execution_keys(task.result()) == high
 
 
 async def test_continuous_firing_backlog_does_not_starve_claims(world):
-    """More comes due than is fired, for as long as it is looked at."""
+    """Jobs come due faster than they are fired, throughout the test."""
     await world.lead(2, step=2)
     at_ms = world.wall_ms() + 1_000
     await world.create(*(NewJob("q", b"", first_ms=at_ms + n // 3) for n in range(600)))
@@ -168,14 +166,14 @@ async def test_clock_step_back_during_a_firing_backlog_does_not_block_claims(wor
         world.timers.run_one()
     world.wall_offset_ms -= 1_000
     (hold,) = await world.create(NewJob("other", b""))
-    assert names(await world.claim("other")) == [hold]
+    assert execution_keys(await world.claim("other")) == [hold]
 
 
 async def test_claims_of_a_queue_are_served_first_come_first_served(world):
     first, second, third = (world.asking() for _ in range(3))
     await world.settle()
     holds = await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(2)))
-    assert names(first.result() + second.result()) == holds
+    assert execution_keys(first.result() + second.result()) == holds
     assert not third.done()
     assert world.dispatcher.waiting_claims("q") == 1
 
@@ -184,7 +182,7 @@ async def test_claim_gets_jobs_only_from_its_own_queue(world):
     a, b = world.asking("a"), world.asking("b")
     await world.settle()
     (hold,) = await world.create(NewJob("b", b""))
-    assert names(b.result()) == [hold]
+    assert execution_keys(b.result()) == [hold]
     assert not a.done()
 
 
@@ -204,7 +202,7 @@ async def test_a_retry_waits_for_its_backoff(world):
 
 
 async def test_cancelled_job_is_not_delivered(world):
-    """TIMR-10, from each place where it may stand."""
+    """The job may be in the ready queue, the wheel or a bucket."""
     ready = await world.job()
     near = await world.job(delay_ms=1_000)
     far = await world.job(delay_ms=600_000)
@@ -217,7 +215,7 @@ async def test_cancelled_job_is_not_delivered(world):
 
 
 async def test_repeatedly_retried_execution_has_only_one_timer(world):
-    """TIMR-06: fail and retry many times at random; every start is one the model expects."""
+    """Fails and retries many times with random delays, and counts the starts."""
     rng = random.Random(3)
     policy = RetryPolicy(max_attempts=1_000, initial_ms=0, jitter_pct=0)
     hold = await world.job(retry=policy)
@@ -234,7 +232,7 @@ async def test_repeatedly_retried_execution_has_only_one_timer(world):
 
 
 async def test_late_failure_report_reschedules_the_pending_retry(world):
-    """TIMR-06: expired, waiting for its retry, and then failed by the late holder."""
+    """The lease expires, the retry is scheduled, and then the old holder reports a failure."""
     hold = await world.job()
     (grant,) = await world.claim()
     await world.pass_ms(10_010)
@@ -246,7 +244,7 @@ async def test_late_failure_report_reschedules_the_pending_retry(world):
     await world.pass_ms(due_ms - world.wall_ms() - 1)
     assert not task.done()
     await world.pass_ms(1)
-    assert names(task.result()) == [hold]
+    assert execution_keys(task.result()) == [hold]
 
 
 async def test_late_failure_report_removes_a_due_retry_from_the_ready_queue(world):
@@ -257,7 +255,7 @@ async def test_late_failure_report_removes_a_due_retry_from_the_ready_queue(worl
     await world.fail(grant, retry_after_ms=1_900)
     assert world.dispatcher.ready_depth("q") == 0
     await world.pass_ms(1_900)
-    assert names(await world.claim()) == [hold]
+    assert execution_keys(await world.claim()) == [hold]
 
 
 async def test_dispatcher_reports_ready_depth_and_oldest_due_time_per_queue(world):
@@ -280,22 +278,21 @@ async def test_idle_leader_writes_no_log_entries(world):
 
 
 async def test_clock_step_back_neither_repeats_nor_stalls_due_jobs(world):
-    """TIMR-07."""
     done = await world.job(delay_ms=100)
     await world.pass_ms(200)
-    assert names(await world.claim()) == [done]
+    assert execution_keys(await world.claim()) == [done]
     waiting = await world.job()
     world.wall_offset_ms -= 12 * 3_600_000
     await world.pass_ms(1_500)
-    assert names(await world.claim()) == [waiting]
-    # Log-time does not go back, so what is created now is due now.
+    assert execution_keys(await world.claim()) == [waiting]
+    # Log time does not go back, so a job that is created now is due now.
     created = await world.job()
-    assert names(await world.claim()) == [created]
+    assert execution_keys(await world.claim()) == [created]
     assert await world.claim() == []
 
 
 async def test_clock_step_back_between_firing_and_claiming_delivers_nothing_early(world):
-    """The claim is refused by log-time, and the execution is not lost by that."""
+    """The claim is rejected by log time, and the execution is not lost."""
     hold = await world.job(delay_ms=1_000)
     await world.pass_ms(1_000)
     assert world.dispatcher.ready_depth("q") == 1
@@ -304,8 +301,8 @@ async def test_clock_step_back_between_firing_and_claiming_delivers_nothing_earl
     await world.pass_ms(499)
     assert not first.done()
     await world.pass_ms(1)
-    # Who was first has not lost its turn by the refusal.
-    assert names(first.result()) == [hold]
+    # The first claim has kept its place in line.
+    assert execution_keys(first.result()) == [hold]
     assert not second.done()
 
 
@@ -317,4 +314,4 @@ async def test_a_clock_that_jumps_ahead_fires_everything_in_order(world):
     )
     world.wall_offset_ms += 7_200_000
     await world.pass_ms(1_000)
-    assert names(await world.claim(n=10)) == [holds[i] for i in (1, 2, 0, 3)]
+    assert execution_keys(await world.claim(n=10)) == [holds[i] for i in (1, 2, 0, 3)]

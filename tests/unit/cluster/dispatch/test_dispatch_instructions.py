@@ -8,21 +8,21 @@ from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.schema.operations import InstructWorker
 
 
-async def tell(world, worker="w", instruction="quiet"):
+async def instruct(world, worker="w", instruction="quiet"):
     await world.write(InstructWorker(worker, instruction))
 
 
 async def test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted(world):
     task, other = world.asking(), world.asking(worker="other")
     await world.settle()
-    await tell(world)
+    await instruct(world)
     assert task.result() == []
     assert not other.done()
     assert world.dispatcher.waiting_claims() == 1
 
 
 async def test_instructed_worker_gets_no_work_and_does_not_wait(world):
-    await tell(world, instruction="terminate")
+    await instruct(world, instruction="terminate")
     hold = await world.job()
     task = world.asking()
     await world.settle()
@@ -33,9 +33,9 @@ async def test_instructed_worker_gets_no_work_and_does_not_wait(world):
 
 
 async def test_resumed_worker_gets_work_again(world):
-    await tell(world)
+    await instruct(world)
     assert await world.claim() == []
-    await tell(world, instruction="")
+    await instruct(world, instruction="")
     task = world.asking()
     await world.settle()
     assert not task.done()
@@ -47,9 +47,9 @@ async def test_heartbeat_carries_the_worker_instruction_and_still_extends_the_le
     await world.job()
     (lease,) = await world.claim()
     assert world.heartbeat(lease).instruction is None
-    await tell(world, "other", "terminate")
+    await instruct(world, "other", "terminate")
     assert world.heartbeat(lease).instruction is None
-    await tell(world)
+    await instruct(world)
     beat = world.heartbeat(lease)
     assert (beat.verdict, beat.instruction, beat.lease_remaining_ms) == (
         "extended",
@@ -64,7 +64,7 @@ async def test_heartbeat_carries_the_worker_instruction_and_still_extends_the_le
 async def test_repeated_claim_of_a_quieted_worker_still_gets_its_earlier_lease(world):
     await world.job()
     (lease,) = await world.claim(request_id="r")
-    await tell(world)
+    await instruct(world)
     assert await world.claim(request_id="r") == [lease]
 
 
@@ -87,13 +87,13 @@ async def test_failed_claim_is_not_retried_after_its_worker_is_quieted(world):
     world.commit.stalled = True
     task = world.asking()
     await world.settle()
-    telling = world.commit.propose(InstructWorker("w", "quiet"))
+    instructing = world.commit.propose(InstructWorker("w", "quiet"))
     await world.settle()
     (_, claims), (entry, answers) = world.commit._written
     world.commit._written = [(entry, answers)]  # the claim's entry is lost, the other is not
     world.commit.stalled = False
     world.commit.commit()
-    assert telling.done()
+    assert instructing.done()
     for claim in claims:
         claim.set_exception(Overloaded())
     await asyncio.sleep(0)
@@ -102,7 +102,7 @@ async def test_failed_claim_is_not_retried_after_its_worker_is_quieted(world):
 
 
 async def test_worker_instruction_survives_a_leader_change(world):
-    await tell(world)
+    await instruct(world)
     await world.lose_leadership()
     await world.lead(2)
     task = world.asking()

@@ -36,7 +36,7 @@ async def test_a_lease_ends_after_its_length_and_the_attempt_counts(world):
 
 @pytest.mark.parametrize("late", ["release", "fail"])
 async def test_lease_expired_and_reported_in_one_entry_requeues_its_execution_once(world, late):
-    """Its holder reports late: the end of the lease is in the same entry, and was before it."""
+    """The holder's report follows the lease's expiry within one entry."""
     grant = await held(world)
     hold = (grant.execution.job.id, grant.execution.nominal_ms, grant.token)
     report = Release([hold]) if late == "release" else Fail([Failure(*hold, retry_after_ms=0)])
@@ -92,7 +92,6 @@ async def test_heartbeat_verdict_reflects_the_state_of_the_lease(world):
 
 
 async def test_heartbeat_after_completion_does_not_revive_the_lease(world):
-    """LEAS-04."""
     grant = await held(world)
     await world.succeed(grant)
     world.heartbeat(grant)
@@ -103,7 +102,6 @@ async def test_heartbeat_after_completion_does_not_revive_the_lease(world):
 
 
 async def test_attempt_times_out_despite_heartbeats(world):
-    """LEAS-11."""
     grant = await held(world, timeout_ms=25_000)
     for _ in range(4):
         await world.pass_ms(6_000)
@@ -119,7 +117,6 @@ async def test_attempt_times_out_despite_heartbeats(world):
 async def test_heartbeat_extends_by_the_granted_duration_regardless_of_the_wall_clock(
     world, second
 ):
-    """Neither end's clock, nor what it would like, has a say in it."""
     await world.job()
     (grant,) = await world.claim(lease_ms=5_000)
     await world.pass_ms(2_000)
@@ -133,7 +130,7 @@ async def test_heartbeat_extends_by_the_granted_duration_regardless_of_the_wall_
 
 @pytest.mark.parametrize("beat_first", [True, False])
 async def test_heartbeat_racing_with_completion_leaves_the_execution_succeeded(world, beat_first):
-    """Both are in one turn, in either order."""
+    """Both happen in one loop iteration, in either order."""
     grant = await held(world)
     if beat_first:
         assert world.heartbeat(grant).verdict == "extended"
@@ -159,7 +156,6 @@ async def test_a_released_or_failed_execution_has_no_lease_timer(world):
 
 
 async def test_timer_of_a_released_lease_does_not_expire_the_next_lease(world):
-    """TIMR-06: the timer of the first lease does not end the second."""
     first = await held(world)
     await world.pass_ms(9_000)
     await world.release(first)
@@ -249,7 +245,6 @@ async def test_completion_wins_over_a_lease_expiry_that_is_not_yet_committed(wor
 
 @pytest.mark.parametrize("step_ms", [-12 * 3_600_000, -1_000, 30_000, 12 * 3_600_000])
 async def test_wall_clock_steps_neither_shorten_nor_prolong_a_lease(world, step_ms):
-    """TIMR-07, LEAS-08."""
     grant = await held(world)
     await world.pass_ms(5_000)
     world.wall_offset_ms += step_ms
@@ -260,7 +255,7 @@ async def test_wall_clock_steps_neither_shorten_nor_prolong_a_lease(world, step_
 
 
 async def test_new_leader_restarts_every_lease_with_its_full_duration(world):
-    """25 s without a leader end none of 2,000 leases; only who does not come back loses one."""
+    """25 s without a leader expire none of 2,000 leases; only workers that stay away lose them."""
     await world.create(*(NewJob("q", b"") for _ in range(2_000)))
     grants = [*await world.claim(n=1_000), *await world.claim(n=1_000)]
     assert world.seen.taken_over == 0
@@ -268,7 +263,7 @@ async def test_new_leader_restarts_every_lease_with_its_full_duration(world):
     world.timers.now_ms += 25_000
     await world.lead(2)
     assert world.dispatcher.live_leases == 2_000
-    assert world.seen.taken_over == 2_000, "the grace is told to those who measure"
+    assert world.seen.taken_over == 2_000, "the takeover is reported to the metrics"
     await world.pass_ms(5_000)
     for grant in grants[:1_900]:
         assert world.heartbeat(grant).verdict == "extended"
@@ -277,12 +272,11 @@ async def test_new_leader_restarts_every_lease_with_its_full_duration(world):
     await world.pass_ms(100)
     assert world.seen.expired == 100
     assert {g.execution.state for g in grants[:1_900]} == {ExecutionState.RUNNING}
-    assert {g.token == g.execution.token for g in grants} == {True}, "nobody else got any"
+    assert {g.token == g.execution.token for g in grants} == {True}, "no execution was leased again"
 
 
 @pytest.mark.parametrize("difference_ms", [-3_600_000, -60_000, -30_000, 30_000, 3_600_000])
 async def test_new_leader_with_a_different_clock_expires_no_lease_early(world, difference_ms):
-    """LEAS-08."""
     grant = await held(world, timeout_ms=30_000)
     await world.lose_leadership()
     world.wall_offset_ms += difference_ms
@@ -333,7 +327,7 @@ async def test_former_leader_expires_no_leases(world):
 
 
 async def test_lease_with_an_uncommitted_expiry_gets_a_full_duration_from_the_new_leader(world):
-    """The expiry that could not be proposed died with the leadership that wanted it."""
+    """An expiry that could not be proposed is dropped when its leader steps down."""
     grant = await held(world)
     world.commit.error = Overloaded()
     await world.pass_ms(10_050)

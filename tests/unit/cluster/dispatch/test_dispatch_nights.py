@@ -30,7 +30,7 @@ PLACES = (
 )
 ZONES = PLACES.split()
 
-KINDS = [  # minutes, hours; "*" and "*/n" follow the clock, the others name times of day
+KINDS = [  # minutes, hours; "*" and "*/n" are wildcards, the others are fixed times of day
     ("30", "2"),
     ("0", "0"),
     ("45", "1"),
@@ -60,7 +60,7 @@ def numbers(text, size):
 
 
 def wall_minutes(zone, first_ms, last_ms):
-    """(instant, what the clocks show) minute by minute."""
+    """(timestamp, local time) for each minute."""
     # Not the host's data, which may be older than the data that the product ships.
     with resources.files("tzdata").joinpath("zoneinfo", *zone.split("/")).open("rb") as data:
         place = ZoneInfo.from_file(data)
@@ -70,19 +70,19 @@ def wall_minutes(zone, first_ms, last_ms):
     ]
 
 
-def oracle(walls, minutes, hours):
-    """Which instants an expression names, by looking at each minute of the clock on the wall."""
+def oracle(local_times, minutes, hours):
+    """The timestamps that an expression matches, found by checking each local minute."""
     wanted_minutes, wanted_hours = numbers(minutes, 60), numbers(hours, 24)
 
     def matches(wall):
         return wall.minute in wanted_minutes and wall.hour in wanted_hours
 
     if minutes.startswith("*") or hours.startswith("*"):
-        return [at for at, wall in walls if matches(wall)]
+        return [at for at, wall in local_times if matches(wall)]
     fires = set()
-    latest = walls[0][1] - datetime.timedelta(minutes=1)
-    for at, wall in walls:
-        # What has not been shown yet, up to this: more than one minute where some are skipped.
+    latest = local_times[0][1] - datetime.timedelta(minutes=1)
+    for at, wall in local_times:
+        # The new local minutes up to this one: more than one after a gap.
         while latest < wall:
             latest += datetime.timedelta(minutes=1)
             if matches(latest):
@@ -112,11 +112,11 @@ async def test_five_hundred_schedules_fire_correctly_across_daylight_saving_chan
     created = await world.create(*new)
     jobs = [(world.state.job(job), *row) for (job, _), row in zip(created, rows, strict=True)]
     bad = jobs[250][0]
-    faulty, honest = bad.timetable.rules[0], rules.first_after
+    faulty, original = bad.timetable.rules[0], rules.first_after
     monkeypatch.setattr(
         rules,
         "first_after",
-        lambda rule, after_ms: after_ms if rule == faulty else honest(rule, after_ms),
+        lambda rule, after_ms: after_ms if rule == faulty else original(rule, after_ms),
     )
     written = len(world.commit.entries)
     for term in range(2, 8):  # half a day each, with a change of leader at the end
@@ -127,16 +127,16 @@ async def test_five_hundred_schedules_fire_correctly_across_daylight_saving_chan
     assert world.seen.parked == [bad.id]
     assert "not later" in bad.recurrence.parked
     end_ms = world.now_ms
-    walls = {zone: wall_minutes(zone, start_ms + MINUTE, end_ms) for zone in ZONES}
+    local_times = {zone: wall_minutes(zone, start_ms + MINUTE, end_ms) for zone in ZONES}
     fires = 0
     for job, zone, minutes, hours in jobs:
         fired = [one.nominal_ms for one in world.state.executions_of(job) if one.due_ms <= end_ms]
-        wanted = oracle(walls[zone], minutes, hours)
+        wanted = oracle(local_times[zone], minutes, hours)
         assert fired == (wanted[:1] if job is bad else wanted), (zone, minutes, hours)
         fires += len(fired)
     assert fires > 10_000
     assert world.dispatcher.ready_depth("q") == fires
-    # The faulty one costs nothing, and nobody takes a step in vain.
+    # The faulty schedule costs nothing, and no advance is wasted.
     steps = [
         item
         for entry in world.commit.entries[written:]

@@ -22,7 +22,7 @@ ONCE = RetryPolicy(max_attempts=1)
 
 
 async def minutely(world, overlap, *, retry=None, **rest):
-    """A job of every minute, whose first occurrence is a minute away."""
+    """A job that runs every minute, starting a minute from now."""
     first_ms = world.wall_ms() + MINUTE
     timetable = Timetable((Every(MINUTE, first_ms),), overlap=overlap)
     new = NewJob("q", b"\xc0", first_ms=first_ms, timetable=timetable, retry=retry, **rest)
@@ -37,7 +37,7 @@ async def change_leader(world, ms=300):
 
 
 class Workers:
-    """Two workers that always wait, and run what they get for a while; the checker of RECU-08."""
+    """Two workers that always claim, run each job for a while, and record concurrency."""
 
     def __init__(self, world, takes_ms, lease_ms=200_000):
         self.world = world
@@ -45,7 +45,7 @@ class Workers:
         self.lease_ms = lease_ms
         self.running = {}
         self.ran = []
-        self.most = 0
+        self.max_running = 0
         self.tasks = []
 
     async def pass_ms(self, ms, step_ms=500):
@@ -57,7 +57,7 @@ class Workers:
                     self.running[grant] = world.now_ms
                     self.ran.append(grant.execution.nominal_ms)
             held = list(world.state.leased.values())
-            self.most = max(self.most, len(held))
+            self.max_running = max(self.max_running, len(held))
             for grant, since_ms in list(self.running.items()):
                 if world.now_ms - since_ms >= self.takes_ms:
                     del self.running[grant]
@@ -72,7 +72,7 @@ class Workers:
 
 
 @pytest.mark.parametrize(
-    ("overlap", "most", "ran", "skipped"),
+    ("overlap", "max_running", "ran", "skipped"),
     [
         ("skip", 1, [0, 2, 4, 6, 8], 5),
         ("buffer_one", 1, [0, 1, 2, 4, 5, 7], 3),
@@ -81,7 +81,7 @@ class Workers:
     ],
 )
 async def test_overlap_policy_limits_90_second_runs_of_a_minutely_job_across_failovers(
-    world, overlap, most, ran, skipped
+    world, overlap, max_running, ran, skipped
 ):
     """Ten minutes with a change of leader in the middle of each run."""
     job = await minutely(world, overlap)
@@ -92,7 +92,7 @@ async def test_overlap_policy_limits_90_second_runs_of_a_minutely_job_across_fai
         await change_leader(world)
         await workers.pass_ms(20 * SECOND)
     workers.stop()
-    assert workers.most == most
+    assert workers.max_running == max_running
     minutes = [(at - first_ms) // MINUTE for at in workers.ran]
     assert minutes == ran
     assert job.recurrence.skipped == skipped
@@ -123,7 +123,7 @@ async def test_buffered_occurrence_is_delivered_however_the_previous_run_ends(wo
         await world.pass_ms(35 * SECOND)
     await world.settle()
     (second,) = waiting.result()
-    later_ms = 2 * MINUTE if end == "cancel" else MINUTE  # and the newest goes
+    later_ms = 2 * MINUTE if end == "cancel" else MINUTE  # the newest one runs
     assert second.execution.nominal_ms == first.execution.nominal_ms + later_ms
 
 
@@ -146,7 +146,7 @@ async def test_retry_runs_before_a_buffered_occurrence(world):
 
 
 async def test_buffered_occurrence_is_not_leased_ahead_while_a_run_is_active(world):
-    """Leased shortly before it is due would be two at a time."""
+    """Leasing it shortly before it is due would make two leases at a time."""
     await minutely(world, "buffer_one")
     await world.pass_ms(MINUTE)
     (first,) = await world.claim(lease_ms=200_000)
@@ -259,7 +259,7 @@ async def test_active_lease_keeps_its_timeout_after_a_job_update(world):
 async def test_occurrence_held_for_catch_up_is_released_when_the_clock_steps_back(
     world, monkeypatch
 ):
-    """It was held back by a clock that was ahead; by the right one there is nothing to decide."""
+    """A clock that was ahead held it back; by the correct clock it needs no catch-up."""
     job = await minutely(world, "allow")
     nominal_ms = job.planned_ms
     await world.lose_leadership()
@@ -278,7 +278,7 @@ async def test_occurrence_held_for_catch_up_is_released_when_the_clock_steps_bac
 
 
 def set_back_before_the_step(world, monkeypatch, ms):
-    """The clock is set back once the next step is planned, before its entry is put together."""
+    """Set the clock back after the next advance is planned, before its entry is built."""
     propose = world.commit.propose
 
     def propose_late(op, **rest):
@@ -295,7 +295,7 @@ def set_back_before_the_step(world, monkeypatch, ms):
 async def test_the_rule_speaks_though_the_clock_is_set_back_when_a_step_is_planned(
     world, monkeypatch, overlap
 ):
-    """It speaks in that step alone: by an earlier log-time the occurrence would not be due yet."""
+    """The policy applies only in that advance; at an earlier log time nothing would be due."""
     job = await minutely(world, overlap)
     nominal_ms = job.planned_ms
     await world.write(TriggerJob(job.id))
@@ -314,7 +314,7 @@ async def test_the_rule_speaks_though_the_clock_is_set_back_when_a_step_is_plann
 async def test_backfill_does_not_overtake_a_due_occurrence_after_a_clock_step_back(
     world, monkeypatch
 ):
-    """Else it would be active when the occurrence comes due, which `skip` then leaves out."""
+    """Otherwise it would be active when the occurrence comes due, which would be skipped."""
     job = await minutely(world, "skip")
     nominal_ms = job.planned_ms
     past_ms = nominal_ms - 2 * MINUTE
@@ -343,7 +343,7 @@ async def test_occurrence_blocked_by_overlap_is_not_in_the_ready_queue(world):
 
 @pytest.mark.parametrize("end", ["failure", "release", "expiry"])
 async def test_replayed_dead_letter_runs_once_the_active_occurrence_gives_up_its_lease(world, end):
-    """A replayed dead letter waits for what is leased, whose next turn comes later than its own."""
+    """The replayed dead letter waits for a leased run whose retry is due later than itself."""
     retry = RetryPolicy(max_attempts=2, initial_ms=10 * SECOND, jitter_pct=0)
     job = await minutely(world, "skip", retry=retry)
     await world.pass_ms(MINUTE)

@@ -39,11 +39,11 @@ async def configure(world, queue="q", **change):
 
 
 async def keyed(world, key, **rest):
-    return await line(world, options=Options(key), **rest)
+    return await create_in_order(world, options=Options(key), **rest)
 
 
-async def line(world, **rest):
-    """One more job, all in one partition: they go in order."""
+async def create_in_order(world, **rest):
+    """Create a job. All are in one partition, so they are delivered in order."""
     return await world.job(partition_key="p", **rest)
 
 
@@ -52,12 +52,12 @@ def hold_of(lease):
 
 
 def got(task):
-    """What a claim got so far."""
+    """The executions that a claim has got so far."""
     return [hold_of(lease) for lease in task.result()] if task.done() else None
 
 
 def flushes(world):
-    """How often the log asked for operations from now on."""
+    """Record from now on each time that the log requests operations."""
     asked = []
     (source,) = world.commit._sources
 
@@ -77,7 +77,7 @@ async def test_a_paused_queue_keeps_its_claims_waiting_and_a_resumed_one_answers
 ):
     await configure(world, state="paused")
     task = world.asking()
-    hold = await line(world)
+    hold = await create_in_order(world)
     await world.pass_ms(5_000)
     assert not task.done()
     assert world.dispatcher.held_back_by("q") == ["paused"]
@@ -87,7 +87,7 @@ async def test_a_paused_queue_keeps_its_claims_waiting_and_a_resumed_one_answers
 
 async def test_claim_with_zero_wait_on_a_paused_queue_returns_empty_at_once(world):
     await configure(world, state="paused")
-    await line(world)
+    await create_in_order(world)
     task = world.asking(wait_ms=0)
     await world.settle()
     assert task.result() == []
@@ -97,7 +97,7 @@ async def test_what_a_queue_holds_back_costs_the_log_nothing(world):
     await configure(world, state="paused")
     tasks = [world.asking() for _ in range(3)]
     await world.settle()
-    await line(world)
+    await create_in_order(world)
     asked = flushes(world)
     await world.pass_ms(30_000)
     for _ in range(10):
@@ -111,7 +111,7 @@ async def test_what_a_queue_holds_back_costs_the_log_nothing(world):
 @pytest.mark.parametrize("end", ["succeed", "fail", "release"])
 async def test_as_many_as_the_queue_may_have_and_the_next_when_one_ends(world, end):
     await configure(world, max_concurrency=2)
-    holds = [await line(world, retry=AGAIN) for _ in range(3)]
+    holds = [await create_in_order(world, retry=AGAIN) for _ in range(3)]
     tasks = [world.asking(n=5) for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:2], None, None]
@@ -125,7 +125,7 @@ async def test_as_many_as_the_queue_may_have_and_the_next_when_one_ends(world, e
 async def test_what_is_bound_and_not_committed_counts(world):
     await configure(world, max_concurrency=2)
     for _ in range(4):
-        await line(world)
+        await create_in_order(world)
     world.commit.stalled = True
     tasks = [world.asking() for _ in range(4)]
     for _ in range(4):
@@ -143,7 +143,7 @@ async def test_what_is_bound_and_not_committed_counts(world):
 
 
 async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_it_later(world):
-    holds = [await line(world) for _ in range(2)]
+    holds = [await create_in_order(world) for _ in range(2)]
     world.commit.stalled = True
     verdict = world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency=1)))
     await world.settle()
@@ -179,7 +179,7 @@ async def test_who_finds_its_key_full_stands_aside_for_others_and_comes_back_in_
     await configure(world, max_concurrency_per_key=1)
     late = [await keyed(world, "a") for _ in range(3)]
     urgent = await keyed(world, "a", priority=9)
-    other, none = await keyed(world, "b"), await line(world)
+    other, none = await keyed(world, "b"), await create_in_order(world)
     first = world.asking(n=10)
     await world.settle()
     assert sorted(got(first)) == sorted([urgent, other, none])
@@ -218,7 +218,7 @@ async def test_one_that_came_back_and_is_cancelled_makes_room_for_the_next(world
     await configure(world, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     (lease,) = await world.claim(n=5)
-    await world.succeed(lease)  # nobody claims: the second is ready, the third stands aside
+    await world.succeed(lease)  # no claim: the second is ready, the third is blocked
     await world.cancel_job(holds[1][0])
     assert [hold_of(one) for one in await world.claim(n=5)] == [holds[2]]
 
@@ -226,7 +226,7 @@ async def test_one_that_came_back_and_is_cancelled_makes_room_for_the_next(world
 async def test_those_that_want_other_workers_are_not_waited_for(world):
     await configure(world, max_concurrency_per_key=1)
     first = await keyed(world, "a")
-    await line(world, options=Options("a", requires=("gpu",)))
+    await create_in_order(world, options=Options("a", requires=("gpu",)))
     plain = await keyed(world, "a")
     (lease,) = await world.claim(n=1)
     assert hold_of(lease) == first
@@ -234,7 +234,7 @@ async def test_those_that_want_other_workers_are_not_waited_for(world):
     blocked = world.dispatcher._scheduler.ready.blocked
     assert blocked.depth("q") == 2
     await world.succeed(lease)
-    assert blocked.depth("q") == 0, "one of each kind has come back"
+    assert blocked.depth("q") == 0, "one of each tag set is unblocked"
     assert [hold_of(one) for one in await world.claim(n=9)] == [plain]
 
 
@@ -313,7 +313,7 @@ async def test_removing_the_key_limit_unblocks_jobs_in_bounded_steps(world):
 
 async def test_a_rate_limited_queue_is_looked_at_when_there_is_room_and_not_before(world):
     await configure(world, rate_limit=RateLimit(1, 10_000, 1))
-    holds = [await line(world) for _ in range(3)]
+    holds = [await create_in_order(world) for _ in range(3)]
     tasks = [world.asking() for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:1], None, None]
@@ -331,7 +331,7 @@ async def test_a_rate_limited_queue_is_looked_at_when_there_is_room_and_not_befo
 async def test_rate_limit_bucket_survives_a_leader_change(world):
     await configure(world, rate_limit=RateLimit(1, 10_000, 2))
     for _ in range(4):
-        await line(world)
+        await create_in_order(world)
     assert len(await world.claim(n=9)) == 2
     await world.lose_leadership()
     await world.lead(2)
@@ -342,7 +342,7 @@ async def test_rate_limit_bucket_survives_a_leader_change(world):
     assert len(got(task)) == 1
 
 
-# Ahead of time
+# Lease-ahead
 
 
 @pytest.mark.parametrize(
@@ -372,11 +372,11 @@ async def test_what_is_leased_ahead_of_time_keeps_to_the_settings(world, change,
         task.cancel()
 
 
-# Everything at once, against a dumb model
+# Random operations against a simple model
 
 
-class OccurrenceOutcome:
-    """Random work on a world, and what must hold after each step."""
+class RandomWorkload:
+    """Random operations, and the invariants that must hold after each."""
 
     QUEUES = ("q", "r")
 
@@ -387,24 +387,24 @@ class OccurrenceOutcome:
         self.term = 1
         self.refused = 0
         self.changed = False
-        """Whether the log took something away meanwhile from what claims were bound to."""
+        """Whether an entry has since invalidated something that claims were bound to."""
         self.buckets = {}
         self.granted = 0
         self.watch()
 
     def watch(self):
-        """Look at each entry as it is applied."""
+        """Check each entry as it is applied."""
         apply = self.world.state.apply
 
         def watched(index, entry):
             applied = apply(index, entry)
-            self.look(index, set(applied.queues))
+            self.check_limits(index, set(applied.queues))
             return applied
 
         self.world.state.apply = watched
 
-    def look(self, index, reconfigured):
-        """At no moment more leases than the settings say."""
+    def check_limits(self, index, reconfigured):
+        """Check that the leases never exceed the limits."""
         state = self.world.state
         for name in self.QUEUES:
             configured = state.configured.get(name)
@@ -431,14 +431,14 @@ class OccurrenceOutcome:
                     grown = (state.log_time_ms - since_ms) * rate.executions / rate.per_ms
                     assert len(times) - at <= rate.burst + grown
 
-    def at_rest(self):
-        """Whatever may be handed out to a claim that waits has been."""
+    def check_no_lost_wakeup(self):
+        """Check that no waiting claim could get an execution."""
         world, state = self.world, self.world.state
         assert self.changed or world.seen.refused == self.refused
         self.changed, self.refused = False, world.seen.refused
         for name in self.QUEUES:
-            line = world.dispatcher._scheduler.claims._waiters
-            offers = [one.request.offered for one in line if one.request.queue == name]
+            create_in_order = world.dispatcher._scheduler.claims._waiters
+            offers = [one.request.offered for one in create_in_order if one.request.queue == name]
             if not offers:
                 continue
             due = [
@@ -472,7 +472,7 @@ class OccurrenceOutcome:
         await self.rng.choice(self.STEPS)(self)
         await self.world.settle()
         if not self.world.commit.stalled:
-            self.at_rest()
+            self.check_no_lost_wakeup()
 
     async def create(self):
         rng = self.rng
@@ -574,9 +574,9 @@ class OccurrenceOutcome:
 
 @pytest.mark.parametrize("seed", range(25))
 async def test_no_more_than_the_settings_allow_and_no_wake_up_lost(world, seed):
-    fate = OccurrenceOutcome(world, seed)
+    workload = RandomWorkload(world, seed)
     for _ in range(300):
-        await fate.step()
-    assert fate.granted > 20
-    for task in fate.tasks:
+        await workload.step()
+    assert workload.granted > 20
+    for task in workload.tasks:
         task.cancel()

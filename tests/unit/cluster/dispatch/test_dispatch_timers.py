@@ -15,11 +15,11 @@ from timeball.cluster.state.schema.settings import ClusterSettings
 
 HOUR_MS = 3_600_000
 STEP, PER_ENTRY = 1_000, 375
-"""What one turn takes up at most, and an entry for claims, as production sets them."""
+"""The production limits for one loop iteration, and for the claims of one entry."""
 
 
 async def create_many(world, jobs):
-    """Create any number of jobs, in entries that hold as many as an entry may."""
+    """Create any number of jobs, in entries of the maximum size."""
     holds = []
     for first in range(0, len(jobs), 1_000):
         holds += await world.create(*jobs[first : first + 1_000])
@@ -31,20 +31,19 @@ def hold_of(grant):
 
 
 async def drain(world, *, n=1_000):
-    """Claim until nothing is ready; what was handed out, in order."""
+    """Claim until nothing is ready, and return the leases in order."""
     got = []
     while world.dispatcher.ready_depth("q"):
         got += await world.claim(n=n, lease_ms=3_600_000)
     return got
 
 
-# --- many on one instant -----------------------------------------------------------------------
+# --- many jobs with one due time ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize("priorities", [[5], [0, 5, 9]])
 async def test_many_jobs_due_together_fire_once_and_in_order_across_a_failover(world, priorities):
-    """TIMR-09: in bounded steps, by (due, sequence) within a priority, each once, though the
-    leader is lost half way."""
+    """They fire in bounded steps, by (due time, sequence) within a priority."""
     rng = random.Random(9)
     bounds = {"executions_per_entry": PER_ENTRY, "max_executions_per_claim": PER_ENTRY}
     await world.lose_leadership()
@@ -87,7 +86,7 @@ async def test_many_jobs_due_together_fire_once_and_in_order_across_a_failover(w
 
 
 async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(world):
-    """TIMR-10: cancelled or fired, never both, never neither; counts stay sound."""
+    """Each job is cancelled or fired, never both and never neither. The counts stay right."""
     rng = random.Random(10)
     start_ms = world.wall_ms() + 1_000
     jobs = [NewJob("q", b"", first_ms=start_ms + number // 20) for number in range(10_000)]
@@ -96,7 +95,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
     for job, due_ms in holds:
         for _ in range(rng.choice([1, 1, 2])):
             at.setdefault(due_ms + rng.choice([-1, 0, 1]), []).append(job)
-    said: dict[int, list[CancelStatus]] = {}
+    statuses: dict[int, list[CancelStatus]] = {}
     fired: dict[int, object] = {}
     tasks = [world.asking(n=rng.choice([1, 7, 50]), lease_ms=600_000) for _ in range(6)]
     counts = world.state.queues["q"]
@@ -108,7 +107,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
             verdicts = world.commit.propose(CancelJobs([job]))
             if rng.random() < 0.05:
                 await world.settle()
-            said.setdefault(job, []).append(verdicts)
+            statuses.setdefault(job, []).append(verdicts)
         await world.settle()
         assert min(counts.scheduled, counts.leased, counts.cancelled) >= 0
         assert counts.scheduled == len(world.state.pending)
@@ -126,18 +125,18 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
     for hold in holds:
         job, execution = hold[0], world.execution(hold)
         if job in at.get(hold[1] - 1, ()):
-            assert job not in fired, "cancelled before it was due, and handed out"
-        answers = [CancelStatus(verdict.result()[0]) for verdict in said[job]]
+            assert job not in fired, "cancelled before it was due, but delivered"
+        answers = [CancelStatus(verdict.result()[0]) for verdict in statuses[job]]
         outcomes[answers[0]] += 1
         if answers[0] is CancelStatus.CANCELLED:
-            assert job not in fired, "cancelled, and handed out"
+            assert job not in fired, "cancelled, but delivered"
             assert execution.state is ExecutionState.CANCELLED
         else:
             assert answers[0] is CancelStatus.REQUESTED
             if job in fired:
                 assert execution.state is ExecutionState.LEASED
                 assert world.heartbeat(fired[job]).verdict == "cancel_requested"
-            else:  # leased ahead of its time, and given back when that came
+            else:  # leased ahead, and released at its due time
                 assert execution.state is ExecutionState.CANCELLED
         assert answers[1:] in ([], [answers[0]]) or answers[1:] == [CancelStatus.CANCELLED]
     assert min(outcomes[CancelStatus.CANCELLED], outcomes[CancelStatus.REQUESTED]) > 500
@@ -152,8 +151,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execution(world, seed):
-    """TIMR-06: whatever ends a lease in the very instant in which another thing does, each
-    execution has one timer at most, and starts as often as the log has granted it."""
+    """Each execution also starts exactly as often as the log has granted it."""
     rng = random.Random(seed)
     policy = RetryPolicy(max_attempts=10_000, initial_ms=rng.choice([0, 1, 900]), jitter_pct=0)
     holds = await world.create(*(NewJob("q", b"", retry=policy) for _ in range(5)))
@@ -169,8 +167,8 @@ async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execu
                 grants.append(grant)
             task = world.asking(n=3, lease_ms=500, wait_ms=60_000)
         for grant in rng.sample(grants, min(len(grants), rng.choice([0, 1, 3]))):
-            deed = rng.choice(["fail", "fail later", "release", "heartbeat"])
-            match deed:
+            action = rng.choice(["fail", "fail later", "release", "heartbeat"])
+            match action:
                 case "fail":
                     await world.fail(grant)
                 case "fail later":
@@ -201,8 +199,10 @@ async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execu
 
 @pytest.mark.parametrize("fail_over", [False, True])
 async def test_timr_07_the_clock_steps_back_twelve_hours_and_then_a_second(world, fail_over):
-    """TIMR-07: under the leader, or under the follower that leads next: what is due goes on,
-    no nominal time comes twice, and leases end by the monotonic clock."""
+    """The clock steps back on the leader, or on the follower that leads next.
+
+    Leases still expire by the monotonic clock.
+    """
     start_ms = world.wall_ms()
     minute_ms = 60_000 - start_ms % 60_000
     (cron, _), *_ = await world.create(
@@ -228,19 +228,19 @@ async def test_timr_07_the_clock_steps_back_twelve_hours_and_then_a_second(world
         if fail_over:
             await world.lead(2)
         await world.pass_ms(1_000)
-        assert world.state.log_time_ms >= before_ms, "log-time went back"
-        (due,) = await world.claim()  # what was due is, and a claim needs no clock to be answered
+        assert world.state.log_time_ms >= before_ms, "log time went back"
+        (due,) = await world.claim()  # due jobs stay due, and a claim needs no clock
         await world.succeed(due)
         created = await world.job("now")
         (at_once,) = await world.claim("now")
         assert hold_of(at_once) == created
         await world.succeed(at_once)
         await run_cron()
-    # One lease's length of monotonic time after the last leader began, give or take a tick.
+    # One lease duration of monotonic time after the last leader began, within a tick.
     assert world.execution(hold_of(held)).state is ExecutionState.LEASED
     await world.pass_ms(10_500)
     assert world.execution(hold_of(held)).state is ExecutionState.SCHEDULED
-    # The clock is set right: every minute has come once, also those over which it went back.
+    # After the correction, every minute has run once, including the repeated ones.
     world.wall_offset_ms += 12 * HOUR_MS + 1_000
     for _ in range(8):
         await world.pass_ms(30_000)
@@ -253,8 +253,7 @@ async def test_timr_07_the_clock_steps_back_twelve_hours_and_then_a_second(world
 
 
 async def test_machine_resumed_from_suspend_fires_overdue_jobs_and_expires_no_lease(world):
-    """The wall clock jumps ahead while the monotonic one stands: all is due in order, at the next
-    look at the clocks, and a lease has its length yet."""
+    """The wall clock jumps ahead while the monotonic clock stands still."""
     (held_hold,) = await world.create(NewJob("held", b""))
     (held,) = await world.claim("held", lease_ms=10_000)
     at_ms = world.wall_ms()
@@ -273,11 +272,10 @@ async def test_machine_resumed_from_suspend_fires_overdue_jobs_and_expires_no_le
     assert world.execution(held_hold).state is ExecutionState.LEASED
 
 
-# --- the edges of time -------------------------------------------------------------------------
+# --- extreme times -----------------------------------------------------------------------------
 
 
 async def test_extremely_distant_jobs_neither_fire_early_nor_wake_the_leader(world):
-    """TIMR-01: nothing that is far away fires, or wakes the leader more than anything does."""
     edges = [2**31 - 1, 2**31, 2**32, 2**40, 3_162_240_000_000]
     far = await world.create(
         *(NewJob("q", b"", delay_ms=edge) for edge in edges),
@@ -299,7 +297,6 @@ async def test_extremely_distant_jobs_neither_fire_early_nor_wake_the_leader(wor
 
 
 async def test_zero_delay_and_past_jobs_fire_once_at_once_and_the_leader_goes_idle(world):
-    """TIMR-02."""
     now_ms = world.wall_ms()
     jobs = [NewJob("q", b"", delay_ms=0)] + [
         NewJob("q", b"", first_ms=first_ms)
@@ -317,7 +314,7 @@ async def test_zero_delay_and_past_jobs_fire_once_at_once_and_the_leader_goes_id
     while world.timers.next_at_ms() is not None and world.timers.next_at_ms() <= now + 60_000:
         world.timers.run_one()
         turns += 1
-    assert turns <= 150, "an idle leader looks at its clocks, and no more"
+    assert turns <= 150, "an idle leader only checks its clocks"
     assert len(world.commit.entries) == entries
 
 
@@ -325,7 +322,7 @@ async def test_zero_delay_and_past_jobs_fire_once_at_once_and_the_leader_goes_id
 
 
 def sizes(world):
-    """How many of each thing is held, derived structures with all that hides in them."""
+    """The size of each structure, including stale entries."""
     state, scheduler = world.state, world.dispatcher._scheduler
     wheel, ready = scheduler._wheel, scheduler.ready._queues.get("q")
     return {
@@ -346,7 +343,7 @@ def sizes(world):
 
 
 async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
-    """Memory returns after the traffic: jobs due now, soon, and in centuries, some with keys."""
+    """The jobs are due now, soon or in centuries, and some have idempotency keys."""
     rng = random.Random(6)
     kept = ClusterSettings(keep_finished=100, idempotency_keys=100)
     await world.write(Lead("n1", kept))
@@ -373,5 +370,5 @@ async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     after = sizes(world)
     assert after["jobs"] == before["jobs"] == 100
     assert after["pending"] == after["places"] == after["timers"] == 0
-    # Names of what is gone are swept once they are the greater part.
+    # Stale entries are swept once they are the majority.
     assert all(after[name] <= max(before[name], 130) for name in after), after

@@ -43,7 +43,7 @@ async def recurring(world, schedule, **rest):
 
 
 def nominals(world, job):
-    """The nominal times that have a run, made or to come."""
+    """The nominal times that have a past or planned run."""
     return [
         execution.nominal_ms
         for execution in world.state.executions_of(job)
@@ -51,8 +51,8 @@ def nominals(world, job):
     ]
 
 
-def told(job):
-    """What became of all nominal times up to the planned one."""
+def outcome_counts(job):
+    """The counts of fired, coalesced, skipped and missed nominal times."""
     recurrence = job.recurrence
     return (recurrence.fired, recurrence.coalesced, recurrence.skipped, recurrence.missed)
 
@@ -71,8 +71,8 @@ def advances(world):
     ]
 
 
-async def away(world, ms, wait_ms=0):
-    """No leader for so long; then a new one, which gets time to work."""
+async def outage(world, ms, wait_ms=0):
+    """Leave the cluster without a leader for a while, then let a new one work."""
     await world.lose_leadership()
     world.timers.now_ms += ms
     await world.lead(2)
@@ -107,15 +107,15 @@ async def test_short_election_neither_loses_nor_coalesces_a_recurring_run(world,
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, catch_up=rule))
     await world.pass_ms(5_500)
-    await away(world, gap_ms, 2_000)
+    await outage(world, gap_ms, 2_000)
     expected = list(range(start_ms + SECOND, world.now_ms + 1, SECOND))
     assert due(world, job) == expected
-    assert told(job) == (len(expected) + 1, 0, 0, 0)
+    assert outcome_counts(job) == (len(expected) + 1, 0, 0, 0)
 
 
 @pytest.mark.parametrize("written", [True, False])
 async def test_recu_03_a_leader_lost_at_the_very_instant_makes_none_twice(world, written):
-    """The step is proposed, and the leader is lost before it knows whether it counts."""
+    """The advance is proposed, and the leader is lost before it learns the outcome."""
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms))
     for _ in range(10):
@@ -139,16 +139,16 @@ async def test_week_long_outage_is_counted_in_few_steps_and_the_schedule_continu
     ]
     await world.pass_ms(100)
     before = len(advances(world))
-    await away(world, 7 * DAY, 5_000)
+    await outage(world, 7 * DAY, 5_000)
     assert len(advances(world)) - before <= 4 * 7
     for job, period_ms in zip(jobs, (SECOND, SECOND, MINUTE, SECOND), strict=True):
         got = nominals(world, job)
         assert got == sorted(set(got))
-        assert sum(told(job)) == (world.now_ms - start_ms) // period_ms + 1
+        assert sum(outcome_counts(job)) == (world.now_ms - start_ms) // period_ms + 1
         assert job.planned_ms > world.now_ms
     week = 7 * DAY // SECOND
-    assert told(jobs[0]) == (1 + 5 + 1, week - 1, 0, 0)
-    assert told(jobs[3]) == (5 + 1, 0, 0, week)
+    assert outcome_counts(jobs[0]) == (1 + 5 + 1, week - 1, 0, 0)
+    assert outcome_counts(jobs[3]) == (5 + 1, 0, 0, week)
 
 
 async def test_week_long_pause_is_counted_as_skipped_and_the_schedule_continues(world):
@@ -158,10 +158,10 @@ async def test_week_long_pause_is_counted_as_skipped_and_the_schedule_continues(
         await recurring(world, cron("* * * * *")),
     ]
     await world.pass_ms(90_500)
-    before = [told(job)[0] - 1 for job in jobs]
+    before = [outcome_counts(job)[0] - 1 for job in jobs]
     for job in jobs:
         await world.write(PauseJob(job.id))
-    await away(world, 7 * DAY)
+    await outage(world, 7 * DAY)
     steps = len(advances(world))
     for job in jobs:
         await world.write(ResumeJob(job.id))
@@ -169,7 +169,7 @@ async def test_week_long_pause_is_counted_as_skipped_and_the_schedule_continues(
     assert len(advances(world)) - steps <= 2 * 2 + 121 + 3
     for job, period_ms, fired in zip(jobs, (SECOND, MINUTE), before, strict=True):
         away_for = 7 * DAY // period_ms
-        assert told(job) == (fired + 2 * MINUTE // period_ms + 1, 0, away_for, 0)
+        assert outcome_counts(job) == (fired + 2 * MINUTE // period_ms + 1, 0, away_for, 0)
         assert job.recurrence.history[-1].reason == "paused"
 
 
@@ -177,10 +177,10 @@ async def test_resume_with_catch_up_runs_times_missed_during_the_pause(world):
     job = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="one"))
     await world.pass_ms(90_000)
     await world.write(PauseJob(job.id))
-    await away(world, HOUR)
+    await outage(world, HOUR)
     await world.write(ResumeJob(job.id, catch_up=True))
     await world.pass_ms(1_000)
-    assert told(job) == (1 + 1 + 1, 59, 0, 0)
+    assert outcome_counts(job) == (1 + 1 + 1, 59, 0, 0)
 
 
 async def test_yearly_schedule_changed_to_every_second_fires_immediately(world):
@@ -189,7 +189,7 @@ async def test_yearly_schedule_changed_to_every_second_fires_immediately(world):
     change = Change(timetable=every(SECOND, 0))
     await world.write(UpdateJob(yearly.id, yearly.version, change))
     await world.pass_ms(10_000)
-    assert told(yearly) == (11, 0, 0, 0)
+    assert outcome_counts(yearly) == (11, 0, 0, 0)
     assert yearly.planned_ms - world.now_ms <= SECOND
 
 
@@ -208,11 +208,11 @@ RULES = {
 async def test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_outage(
     world, rule, period_ms
 ):
-    """In exact numbers; an occurrence that was made ahead for the time away is one of them."""
+    """Checks exact counts, which include the occurrence that was planned before the outage."""
     # The daily one is due in the middle of the outage, the others at its very end too.
     anchor_ms = world.wall_ms() + (HOUR if period_ms == DAY else period_ms)
     job = await recurring(world, every(period_ms, anchor_ms, **RULES[rule]))
-    await away(world, AWAY_MS, 500)
+    await outage(world, AWAY_MS, 500)
     missed = list(range(anchor_ms, world.now_ms - 499, period_ms))
     assert len(missed) == {SECOND: 11_220, MINUTE: 187, DAY: 1}[period_ms]
     in_window = [at for at in missed if at >= world.now_ms - 500 - 5 * MINUTE]
@@ -227,8 +227,8 @@ async def test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_o
     assert job.planned_ms == missed[-1] + period_ms
     left = len(missed) - len(runs)
     coalesced = {"one": left, "one, window": max(len(in_window) - 1, 0)}.get(rule, 0)
-    assert told(job) == (len(runs) + 1, coalesced, 0, left - coalesced)
-    # The last step of many may find none that is later than the grace.
+    assert outcome_counts(job) == (len(runs) + 1, coalesced, 0, left - coalesced)
+    # The last of many steps may find no time that is older than the grace period.
     assert len(runs) - 10 <= world.state.counters.caught_up <= len(runs)
     reasons = {
         "none": {"catch_up"},
@@ -237,7 +237,7 @@ async def test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_o
         "window": {"window"},
         "one, window": {"window", "catch_up"},
     }[rule]
-    assert {fate.reason for fate in job.recurrence.history} <= reasons
+    assert {outcome.reason for outcome in job.recurrence.history} <= reasons
     handed_out = [grant.execution.nominal_ms for grant in await world.claim(n=1_000)]
     assert handed_out == runs
 
@@ -245,31 +245,31 @@ async def test_each_catch_up_policy_runs_the_expected_times_after_a_three_hour_o
 async def test_overdue_occurrence_is_not_delivered_before_catch_up_has_been_decided(
     world, monkeypatch
 ):
-    """It was made ahead, and the cluster was down; now its timetable waits for the budget."""
+    """It was planned before an outage, and its schedule now waits for the catch-up budget."""
     job = await recurring(world, every(MINUTE, world.wall_ms()))
     await world.pass_ms(100)
     monkeypatch.setattr(type(world.state), "catch_up_budget", lambda *_: 0)
-    await away(world, HOUR, 5_000)
+    await outage(world, HOUR, 5_000)
     assert await world.claim(n=10) == []
-    await away(world, SECOND, 5_000)
+    await outage(world, SECOND, 5_000)
     assert await world.claim(n=10) == []
     monkeypatch.undo()
     await world.pass_ms(200)
     (grant,) = await world.claim(n=10)
     assert grant.execution.nominal_ms == job.planned_ms - MINUTE
-    assert told(job) == (2, 59, 0, 0)
+    assert outcome_counts(job) == (2, 59, 0, 0)
 
 
 async def test_catch_up_all_creates_missed_runs_oldest_first_in_bounded_steps(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(MINUTE, start_ms, catch_up="all"))
-    await away(world, 8 * HOUR, 1_000)
+    await outage(world, 8 * HOUR, 1_000)
     assert due(world, job) == list(range(start_ms + MINUTE, world.now_ms + 1, MINUTE))
     assert max(len(item.nominals) for item in advances(world)) <= 100
 
 
 async def test_catch_up_rate_is_limited_across_the_cluster(world):
-    """Two hundred timetables with a hundred missed times each, at ten runs a second."""
+    """Twenty schedules with a hundred missed times each, at ten runs a second."""
     anchor_ms = world.wall_ms() + MINUTE
     rule = every(MINUTE, anchor_ms, catch_up="all")
     await world.write(Lead("n1", ClusterSettings(catch_up_per_s=10)))
@@ -289,7 +289,7 @@ async def test_catch_up_rate_is_limited_across_the_cluster(world):
     await world.pass_ms(110 * SECOND)
     for job in jobs:
         assert due(world, job) == list(range(anchor_ms, world.now_ms + 1, MINUTE))
-        assert told(job)[1:] == (0, 0, 0)
+        assert outcome_counts(job)[1:] == (0, 0, 0)
 
 
 async def test_schedules_waiting_for_the_catch_up_budget_do_not_busy_loop(world):
@@ -302,13 +302,13 @@ async def test_schedules_waiting_for_the_catch_up_budget_do_not_busy_loop(world)
     world.timers.now_ms += HOUR
     world.dispatcher = world._new_dispatcher()
     planned = []
-    honest = catchup.plan
+    original = catchup.plan
     world.dispatcher.start(2)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
             catchup,
             "plan",
-            lambda job, now_ms, **rest: planned.append(job) or honest(job, now_ms, **rest),
+            lambda job, now_ms, **rest: planned.append(job) or original(job, now_ms, **rest),
         )
         await world.pass_ms(20 * SECOND)
     assert world.state.counters.caught_up == 30
@@ -346,11 +346,11 @@ async def test_schedule_whose_next_time_does_not_advance_is_parked_and_others_co
     jobs = [await recurring(world, every(SECOND, world.wall_ms() + n + 1)) for n in range(20)]
     bad = jobs[7]
     faulty = bad.timetable.rules[0]
-    honest = rules._first_of_every
+    original = rules._first_of_every
     monkeypatch.setattr(
         rules,
         "_first_of_every",
-        lambda rule, after_ms: after_ms if rule == faulty else honest(rule, after_ms),
+        lambda rule, after_ms: after_ms if rule == faulty else original(rule, after_ms),
     )
     await world.pass_ms(5_500)
     assert world.seen.parked == [bad.id]
@@ -358,7 +358,7 @@ async def test_schedule_whose_next_time_does_not_advance_is_parked_and_others_co
     assert f"job {bad.id}: schedule parked" in caplog.text
     for job in jobs:
         assert len(due(world, job)) == (1 if job is bad else 6)
-    await away(world, 3_000, 1_000)  # the next leader knows of it, too
+    await outage(world, 3_000, 1_000)  # the next leader knows of it, too
     assert world.seen.parked == [bad.id]
     assert len(due(world, jobs[8])) == 10
     monkeypatch.undo()
@@ -371,12 +371,12 @@ async def test_schedule_whose_next_time_does_not_advance_is_parked_and_others_co
 async def test_exception_while_planning_parks_only_that_schedule(world, monkeypatch):
     good = await recurring(world, every(SECOND, world.wall_ms()))
     bad = await recurring(world, every(SECOND, world.wall_ms()))
-    honest = catchup.plan
+    original = catchup.plan
 
     def broken(job, now_ms, **bounds):
         if job is bad:
             raise OverflowError("of the calendar")
-        return honest(job, now_ms, **bounds)
+        return original(job, now_ms, **bounds)
 
     monkeypatch.setattr(catchup, "plan", broken)
     await world.pass_ms(3_500)
@@ -390,27 +390,27 @@ async def test_schedule_that_fails_at_failover_is_parked_and_its_due_run_is_deli
 ):
     good = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="none"))
     bad = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="none"))
-    honest = catchup.plan
+    original = catchup.plan
 
     def broken(job, now_ms, **bounds):
         if job is bad:
             raise ZeroDivisionError
-        return honest(job, now_ms, **bounds)
+        return original(job, now_ms, **bounds)
 
     monkeypatch.setattr(catchup, "plan", broken)
-    await away(world, HOUR, 100)
+    await outage(world, HOUR, 100)
     assert bad.recurrence.parked.startswith("ZeroDivisionError")
-    assert told(good) == (1, 0, 0, 60)
+    assert outcome_counts(good) == (1, 0, 0, 60)
     (grant,) = await world.claim(n=10)
     assert grant.execution.job is bad
 
 
 async def test_rejected_schedule_advance_parks_the_job_instead_of_looping(world, monkeypatch):
     job = await recurring(world, every(SECOND, world.wall_ms()))
-    honest = catchup.plan
+    original = catchup.plan
 
     def backwards(job, now_ms, **bounds):
-        step = honest(job, now_ms, **bounds)
+        step = original(job, now_ms, **bounds)
         return step and type(step)(
             step.job, step.version, step.after_ms, [step.after_ms], step.after_ms
         )
@@ -438,7 +438,7 @@ async def test_failed_proposal_to_park_a_schedule_is_retried(world, monkeypatch)
 
 
 async def test_catch_up_rejected_for_lack_of_budget_is_retried_later(world, monkeypatch):
-    """The leader thought that there was room; the log says no."""
+    """The leader expects budget to be available, but the state machine rejects the advance."""
     job = await recurring(world, every(MINUTE, world.wall_ms(), catch_up="all"))
     await world.write(Lead("n1", ClusterSettings(catch_up_per_s=1)))
     await world.lose_leadership()
@@ -447,10 +447,10 @@ async def test_catch_up_rejected_for_lack_of_budget_is_retried_later(world, monk
     monkeypatch.setattr(type(world.state), "catch_up_budget", lambda *_: 30)
     world.dispatcher.start(2)
     await world.pass_ms(1_000)
-    assert told(job) == (1, 0, 0, 0)
+    assert outcome_counts(job) == (1, 0, 0, 0)
     monkeypatch.undo()
     await world.pass_ms(60 * SECOND)
-    assert told(job) == (60 + 1 + 1, 0, 0, 0)
+    assert outcome_counts(job) == (60 + 1 + 1, 0, 0, 0)
 
 
 @pytest.mark.parametrize("what", ["pause", "edit"])
@@ -468,7 +468,7 @@ async def test_schedule_advance_that_commits_after_a_pause_or_edit_is_ignored(wo
     world.commit.commit()
     await world.pass_ms(2 * MINUTE)
     assert verdict.done()
-    assert told(job) == ((0, 0, 0, 0) if what == "pause" else (3, 0, 0, 0))
+    assert outcome_counts(job) == ((0, 0, 0, 0) if what == "pause" else (3, 0, 0, 0))
 
 
 async def test_failed_schedule_advance_proposal_is_retried(world):
@@ -507,7 +507,7 @@ async def test_one_loop_iteration_plans_a_bounded_number_of_schedules(world):
 
 
 async def test_expensive_schedules_are_planned_in_smaller_batches(world):
-    """Sixteen rules count for sixteen; one that is dear goes alone."""
+    """Sixteen rules count as sixteen schedules, and an expensive one is planned alone."""
     await world.lead(2, plans_per_tick=40)
     at_ms = world.wall_ms() + 500
     rule = Timetable(tuple(Every(HOUR, at_ms + n) for n in range(16)))
@@ -538,21 +538,21 @@ async def test_long_outage_of_a_multi_rule_schedule_is_caught_up_in_bounded_step
         for rule in ("none", "one", "all")
     ]
     await world.pass_ms(100)
-    await away(world, gap_ms, 1_000)
+    await outage(world, gap_ms, 1_000)
     missed = gap_ms // 500
     for job, runs in zip(jobs, (0, 1, 50), strict=True):
-        assert sum(told(job)) == (world.now_ms - start_ms) // 500 + 1
+        assert sum(outcome_counts(job)) == (world.now_ms - start_ms) // 500 + 1
         late = [at for at in due(world, job) if at <= start_ms + 100 + gap_ms]
         assert len(late) == runs
         assert late == [start_ms + n * 500 for n in range(missed - runs + 1, missed + 1)]
     folded = [item for item in advances(world) if item.outcomes and not item.nominals]
     assert len(folded) >= 3 * (missed // 1_000 - 1)
     assert folded
-    assert max(fate.count for item in folded for fate in item.outcomes) <= 1_000
+    assert max(outcome.count for item in folded for outcome in item.outcomes) <= 1_000
 
 
 async def test_long_outage_of_a_schedule_with_many_exclusions_is_caught_up_in_bounded_steps(world):
-    """Every other second is excluded, so a walk comes only so far: the next step goes on."""
+    """Every other second is excluded, so one walk covers only a part of the outage."""
     start_ms = -(-world.wall_ms() // (2 * SECOND)) * 2 * SECOND
     every_second = (Every(SECOND, start_ms),)
     windows = (Window("*/2 * * * * *"),)
@@ -565,10 +565,10 @@ async def test_long_outage_of_a_schedule_with_many_exclusions_is_caught_up_in_bo
     ]
     await world.pass_ms(5 * SECOND)
     left_ms = world.now_ms
-    await away(world, 2 * HOUR, 1_000)
+    await outage(world, 2 * HOUR, 1_000)
     odd = range(start_ms + SECOND, world.now_ms, 2 * SECOND)
     for job, runs in zip(jobs, (0, 1, 50), strict=True):
-        assert sum(told(job)) == len(odd) + 1, "and the one ahead"
+        assert sum(outcome_counts(job)) == len(odd) + 1, "including the planned one"
         missed = [at for at in odd if left_ms < at <= left_ms + 2 * HOUR]
         late = [at for at in due(world, job) if left_ms < at <= left_ms + 2 * HOUR]
         assert late == missed[len(missed) - runs :]
@@ -611,9 +611,9 @@ async def test_max_runs_ends_the_schedule_after_that_many_runs(world):
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms, max_runs=3))
     await world.pass_ms(1_500)
-    await away(world, MINUTE, 5_000)
+    await outage(world, MINUTE, 5_000)
     assert due(world, job)[0] == start_ms + SECOND
-    assert told(job)[0] == 3
+    assert outcome_counts(job)[0] == 3
     assert job.timetable_ended
     assert len(due(world, job)) == 3
 
@@ -625,12 +625,12 @@ def test_catch_up_step_creates_no_more_runs_than_its_budget_allows(pending):
     if pending:
         job.executions[HOUR] = Execution(job, HOUR, HOUR, 1)
     late = [HOUR + n * MINUTE for n in range(1, 31)]
-    for room in (0, 1, 3, 40):
-        step = catchup.plan(job, late[-1], grace_ms=10_000, limit=100, room=room)
-        if not room:
+    for budget in (0, 1, 3, 40):
+        step = catchup.plan(job, late[-1], grace_ms=10_000, limit=100, room=budget)
+        if not budget:
             assert step is None
             continue
-        made = room - pending
-        assert list(step.nominals) == (late[:made] if room < 31 else [*late, late[-1] + MINUTE])
-        assert step.caught_up == min(room, 30 + pending)
+        made = budget - pending
+        assert list(step.nominals) == (late[:made] if budget < 31 else [*late, late[-1] + MINUTE])
+        assert step.caught_up == min(budget, 30 + pending)
         assert step.planned_ms > job.planned_ms

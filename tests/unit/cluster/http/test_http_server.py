@@ -34,15 +34,15 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 
-class Desk:
+class Handlers:
     """A few routes that record what happens to them."""
 
     def __init__(self) -> None:
-        self.asked = asyncio.Event()
+        self.request_received = asyncio.Event()
         self.cancelled = asyncio.Event()
         self.undelivered = asyncio.Event()
         self.go = asyncio.Event()
-        self.answer = b"x" * 1000
+        self.response_body = b"x" * 1000
         self.breaks = False
 
     def routes(self) -> list[Route]:
@@ -66,20 +66,20 @@ class Desk:
 
     async def wait(self, request: Request) -> HandlerResult:
         request.long_poll = True
-        self.asked.set()
+        self.request_received.set()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
             self.cancelled.set()
             raise
-        raise AssertionError("nobody ends the wait")
+        raise AssertionError("the wait never ends")
 
     async def grant(self, _request: Request) -> Response:
-        self.asked.set()
+        self.request_received.set()
         await self.go.wait()
         return Response(
             status=200,
-            body=self.answer,
+            body=self.response_body,
             content_type="text/plain",
             undelivered=self.undelivered.set,
         )
@@ -90,8 +90,8 @@ class Desk:
         return Response(200, content_type="text/plain", stream=Stream(parts, self.undelivered.set))
 
     async def parts(self, size: int) -> AsyncGenerator[bytes, None]:
-        """Three parts; when they are to be large ones, more without end."""
-        self.asked.set()
+        """Three parts, or an endless series of large ones."""
+        self.request_received.set()
         try:
             for part in (b"one", b"two", b"three"):
                 yield part
@@ -112,11 +112,11 @@ class Desk:
 
 class Served:
     def __init__(self) -> None:
-        self.desk = Desk()
+        self.handlers = Handlers()
         (self.port,) = free_ports(1)
         forwarder = Forwarder(lambda: None, "http://here")
         application = ApiApplication(
-            self.desk.routes(),
+            self.handlers.routes(),
             GroupAccess(
                 serving=lambda: True,
                 has_space=lambda: True,
@@ -160,11 +160,11 @@ async def served() -> AsyncIterator[Served]:
     await served.close()
 
 
-async def soon(event: asyncio.Event) -> None:
+async def wait_for_event(event: asyncio.Event) -> None:
     await asyncio.wait_for(event.wait(), LIMIT_S)
 
 
-async def answer(reader: asyncio.StreamReader) -> tuple[int, bytes]:
+async def read_response(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     status = int((await asyncio.wait_for(reader.readline(), LIMIT_S)).split()[1])
     length = 0
     while (line := await reader.readline()) != b"\r\n":
@@ -192,7 +192,7 @@ async def test_connection_stays_usable_after_error_responses(served: Served) -> 
         (post(b'"good"'), 200),
     ]:
         writer.write(request)
-        assert (await answer(reader))[0] == status
+        assert (await read_response(reader))[0] == status
     writer.close()
 
 
@@ -206,7 +206,7 @@ async def test_connection_is_closed_when_its_handler_is_cancelled(served: Served
 async def test_pipelined_requests_are_answered_in_order(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(post(b"1") + post(b"22") + get("/ok"))
-    bodies = [(await answer(reader))[1] for _ in range(3)]
+    bodies = [(await read_response(reader))[1] for _ in range(3)]
     assert bodies == [b'{"size":1}', b'{"size":2}', b'{"ok":true}']
     writer.close()
 
@@ -225,13 +225,13 @@ async def test_non_http_input_gets_a_400_problem_document(
 ) -> None:
     reader, writer = await served.connect()
     writer.write(get("/ok"))
-    await answer(reader)
+    await read_response(reader)
     writer.write(raw)
-    status, body = await answer(reader)
+    status, body = await read_response(reader)
     assert status == 400
     assert msgspec.json.decode(body, type=Problem).errors[0].field == "request"
     assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
-    assert not caplog.records, "what strangers send is no defect of the node"
+    assert not caplog.records, "invalid input is not logged as an error"
     writer.close()
 
 
@@ -246,7 +246,7 @@ async def test_header_with_invalid_utf_8_gets_a_client_error(
     if header != "Content-Type":
         head = head.replace(b"\r\n", b"\r\nContent-Type: application/json\r\n", 1)
     writer.write(head + b"\xff\xfe\r\n\r\n1")
-    found, body = await answer(reader)
+    found, body = await read_response(reader)
     assert found == msgspec.json.decode(body, type=Problem).status == status
     assert not caplog.records
     writer.close()
@@ -268,7 +268,7 @@ async def test_slowly_sent_request_head_is_cut_off_at_the_deadline(
     dripping = asyncio.ensure_future(drip())
     try:
         left = await asyncio.wait_for(reader.read(), LIMIT_S)
-    except ConnectionResetError:  # a drop was under way when the server closed
+    except ConnectionResetError:  # a byte was in flight when the server closed
         left = b""
     assert left == b""
     dripping.cancel()
@@ -282,7 +282,7 @@ async def test_header_deadline_does_not_close_an_idle_connection(
     reader, writer = await served.connect()
     for _ in range(3):
         writer.write(get("/ok"))
-        assert (await answer(reader))[0] == 200
+        assert (await read_response(reader))[0] == 200
         await asyncio.sleep(0.03)
     writer.close()
 
@@ -290,7 +290,7 @@ async def test_header_deadline_does_not_close_an_idle_connection(
 async def test_slow_clients_do_not_block_other_requests(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Many heads, lengths and chunks that drip: others are served, and all of them end."""
+    """Many clients send heads and bodies slowly. Others are served, and all slow ones end."""
     monkeypatch.setattr(connection_module, "HEADER_DEADLINE_S", 0.3)
     monkeypatch.setattr(connection_module, "BODY_DEADLINE_S", 0.3)
     post = b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
@@ -308,7 +308,7 @@ async def test_slow_clients_do_not_block_other_requests(
         while not ended.done() and not writer.is_closing():
             writer.write(drop)
             await asyncio.sleep(0.01)
-        with contextlib.suppress(ConnectionResetError):  # a drop crossed the server's end
+        with contextlib.suppress(ConnectionResetError):  # a byte crossed the server's close
             await ended
         writer.close()
 
@@ -316,7 +316,7 @@ async def test_slow_clients_do_not_block_other_requests(
     reader, writer = await served.connect()
     for _ in range(20):
         writer.write(get("/ok"))
-        assert (await answer(reader))[0] == 200
+        assert (await read_response(reader))[0] == 200
     writer.close()
     await asyncio.wait_for(asyncio.gather(*dripping), LIMIT_S)
 
@@ -327,7 +327,7 @@ async def test_slowly_sent_request_body_gets_400_at_the_deadline(
     monkeypatch.setattr(connection_module, "BODY_DEADLINE_S", 0.05)
     reader, writer = await served.connect()
     writer.write(b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\nonly this")
-    status, body = await answer(reader)
+    status, body = await read_response(reader)
     assert status == 400
     assert b'"field":"body"' in body
     writer.close()
@@ -340,9 +340,9 @@ async def test_client_disconnect_cancels_its_request_and_frees_its_connection_sl
     monkeypatch.setattr(server_module, "MAX_CONNECTIONS", 1)
     _, writer = await served.connect()
     writer.write(get("/wait"))
-    await soon(served.desk.asked)
-    leave(writer, how)
-    await soon(served.desk.cancelled)
+    await wait_for_event(served.handlers.request_received)
+    disconnect(writer, how)
+    await wait_for_event(served.handlers.cancelled)
     assert await served.server.wait_idle(LIMIT_S)
     assert await exchange(served) == 200
 
@@ -351,25 +351,25 @@ async def test_client_disconnect_cancels_its_request_and_frees_its_connection_sl
 async def test_response_to_a_disconnected_client_is_reported_undelivered(
     served: Served, how: str
 ) -> None:
-    """The client leaves in the moment of the answer: before its end of the connection is seen."""
+    """The client disconnects just as the response is sent, before the server notices."""
     _, writer = await served.connect()
     writer.write(get("/grant"))
-    await soon(served.desk.asked)
-    served.desk.go.set()
-    leave(writer, how)
-    await soon(served.desk.undelivered)
+    await wait_for_event(served.handlers.request_received)
+    served.handlers.go.set()
+    disconnect(writer, how)
+    await wait_for_event(served.handlers.undelivered)
 
 
 async def test_response_that_the_client_read_is_not_reported_undelivered(served: Served) -> None:
-    served.desk.go.set()
+    served.handlers.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant"))
-    assert await answer(reader) == (200, b"x" * 1000)
+    assert await read_response(reader) == (200, b"x" * 1000)
     writer.close()
     await writer.wait_closed()
     await exchange(served)  # the end of the first connection has been seen
     assert await served.server.wait_idle(LIMIT_S)
-    assert not served.desk.undelivered.is_set()
+    assert not served.handlers.undelivered.is_set()
 
 
 async def test_response_after_a_half_close_is_undelivered_if_a_reset_follows(
@@ -377,42 +377,42 @@ async def test_response_after_a_half_close_is_undelivered_if_a_reset_follows(
 ) -> None:
     monkeypatch.setattr(connection_module, "RESET_DELAY_S", LIMIT_S)
     monkeypatch.setattr(connection_module, "RESET_WINDOW_S", LIMIT_S)
-    served.desk.go.set()
+    served.handlers.go.set()
     _, writer = await served.connect()
     writer.transport.pause_reading()
     writer.write(get("/grant"))
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     writer.write_eof()
-    await exchange(served)  # the end that the client closed is seen
-    assert not served.desk.undelivered.is_set()
-    leave(writer, "reset")
+    await exchange(served)  # the server sees the client's half-close
+    assert not served.handlers.undelivered.is_set()
+    disconnect(writer, "reset")
     await exchange(served)
     await served.server.stop()
-    assert served.desk.undelivered.is_set()
+    assert served.handlers.undelivered.is_set()
 
 
 async def test_response_read_after_a_half_close_counts_as_delivered(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "RESET_DELAY_S", 0.01)
-    served.desk.go.set()
+    served.handlers.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant"))
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     writer.write_eof()
-    assert await answer(reader) == (200, b"x" * 1000)
+    assert await read_response(reader) == (200, b"x" * 1000)
     assert await asyncio.wait_for(reader.read(), LIMIT_S) == b"", "the server closes, too"
-    assert not served.desk.undelivered.is_set()
+    assert not served.handlers.undelivered.is_set()
 
 
 async def exchange(served: Served) -> int:
-    """A request on a connection of its own: what the server was told before, it knows then."""
+    """Send a request on a new connection, so that the server has seen all earlier events."""
     reader, writer = await served.connect()
     writer.write(get("/ok"))
-    return (await answer(reader))[0]
+    return (await read_response(reader))[0]
 
 
-def leave(writer: asyncio.StreamWriter, how: str) -> None:
+def disconnect(writer: asyncio.StreamWriter, how: str) -> None:
     raw: Any = writer.get_extra_info("socket")
     if how == "reset":
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -431,7 +431,7 @@ async def test_request_with_too_many_headers_is_rejected(served: Served) -> None
     reader, writer = await served.connect()
     head = b"GET /ok HTTP/1.1\r\nHost: x\r\n"
     writer.write(head + b"".join(b"X-%d: 1\r\n" % n for n in range(200)) + b"\r\n")
-    status, _ = await answer(reader)
+    status, _ = await read_response(reader)
     assert status in (400, 431)
     writer.close()
 
@@ -449,10 +449,10 @@ async def test_flood_of_pipelined_requests_is_answered_completely(served: Served
     count = 20_000
     writer.write(get("/ok") * count)
     for _ in range(count):
-        assert await answer(reader) == (200, b'{"ok":true}')
+        assert await read_response(reader) == (200, b'{"ok":true}')
 
 
-class Wire(asyncio.Transport):
+class CountingTransport(asyncio.Transport):
     """A transport that only counts."""
 
     def __init__(self) -> None:
@@ -475,14 +475,14 @@ class Wire(asyncio.Transport):
 async def test_pipelined_requests_are_processed_in_slices_that_yield_to_the_loop(
     served: Served,
 ) -> None:
-    connection, wire = connection_module.Connection(served.server), Wire()
+    connection, wire = connection_module.Connection(served.server), CountingTransport()
     connection.connection_made(wire)
     request = get("/ok")
     a_slice = connection_module.SLICE_BYTES // len(request) + 1
     connection.data_received(request * (3 * a_slice))
     for turn in (1, 2, 3):
         assert 0 < wire.writes <= turn * a_slice
-        assert connection.busy, "what was sent ahead counts as asked"
+        assert connection.busy, "pipelined requests count as in flight"
         await asyncio.sleep(0)
     await asyncio.sleep(0)
     assert wire.writes == 3 * a_slice
@@ -493,20 +493,20 @@ async def test_pipelined_requests_are_processed_in_slices_that_yield_to_the_loop
 async def test_large_pipelined_body_is_read_after_the_preceding_response(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/grant") + post(b"1" * 2_000_000))
-    await soon(served.desk.asked)
-    await exchange(served)  # its sending is held back by now
-    served.desk.go.set()
-    assert (await answer(reader))[0] == 200
-    assert await answer(reader) == (200, b'{"size":2000000}')
+    await wait_for_event(served.handlers.request_received)
+    await exchange(served)  # the server has paused reading by now
+    served.handlers.go.set()
+    assert (await read_response(reader))[0] == 200
+    assert await read_response(reader) == (200, b'{"size":2000000}')
 
 
 async def test_disconnect_is_detected_despite_pipelined_requests(served: Served) -> None:
     _, writer = await served.connect()
     writer.write(get("/wait") + get("/ok"))
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     writer.write(get("/ok"))
     writer.close()
-    await soon(served.desk.cancelled)
+    await wait_for_event(served.handlers.cancelled)
 
 
 async def test_chunked_body_is_reassembled_and_a_bad_chunk_size_gets_400(served: Served) -> None:
@@ -516,9 +516,9 @@ async def test_chunked_body_is_reassembled_and_a_bad_chunk_size_gets_400(served:
         writer.write(piece)
         await writer.drain()
         await asyncio.sleep(0.01)
-    assert await answer(reader) == (200, b'{"size":2}')
+    assert await read_response(reader) == (200, b'{"size":2}')
     writer.write(head + b"Transfer-Encoding: chunked\r\n\r\nno size\r\n")
-    status, body = await answer(reader)
+    status, body = await read_response(reader)
     assert status == 400
     assert msgspec.json.decode(body, type=Problem).errors[0].field == "body"
     assert await reader.read() == b""
@@ -528,18 +528,18 @@ async def test_100_continue_is_sent_after_earlier_pipelined_responses(served: Se
     reader, writer = await served.connect()
     expecting = post(b"12").replace(b"Host", b"Expect: 100-continue\r\nHost").removesuffix(b"12")
     writer.write(get("/nowhere") + expecting)
-    assert (await answer(reader))[0] == 404
+    assert (await read_response(reader))[0] == 404
     assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
     writer.write(b"12" + get("/ok"))
-    assert await answer(reader) == (200, b'{"size":2}')
-    assert await answer(reader) == (200, b'{"ok":true}')
+    assert await read_response(reader) == (200, b'{"size":2}')
+    assert await read_response(reader) == (200, b'{"ok":true}')
 
 
 async def test_oversized_body_gets_413_while_the_client_is_still_sending(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(post(b"")[:-5].replace(b"Content-Length: ", b"Content-Length: 99999999"))
     writer.write(b"\r\n\r\n" + b" " * 2_000_000)
-    assert (await answer(reader))[0] == 413
+    assert (await read_response(reader))[0] == 413
     assert await reader.read() == b""
 
 
@@ -549,11 +549,11 @@ async def test_head_request_gets_headers_without_a_body(served: Served) -> None:
     head = await reader.readuntil(b"\r\n\r\n")
     assert head.startswith(b"HTTP/1.1 200 OK\r\n")
     assert b"Content-Length: 11\r\n" in head
-    assert await answer(reader) == (200, b'{"ok":true}')
+    assert await read_response(reader) == (200, b'{"ok":true}')
 
 
 @pytest.mark.parametrize(
-    ("version", "header", "told"),
+    ("version", "header", "expected_header"),
     [
         ("1.0", "X: x", b"close"),
         ("1.0", "Connection: keep-alive", b"keep-alive"),
@@ -561,15 +561,15 @@ async def test_head_request_gets_headers_without_a_body(served: Served) -> None:
     ],
 )
 async def test_connection_header_tells_whether_the_connection_is_kept_alive(
-    served: Served, version: str, header: str, told: bytes
+    served: Served, version: str, header: str, expected_header: bytes
 ) -> None:
     reader, writer = await served.connect()
     writer.write(f"GET /ok HTTP/{version}\r\nHost: x\r\n{header}\r\n\r\n".encode() * 2)
-    for _ in range(1 if told == b"close" else 2):
+    for _ in range(1 if expected_header == b"close" else 2):
         head = await reader.readuntil(b"\r\n\r\n")
-        assert b"Connection: " + told + b"\r\n" in head
+        assert b"Connection: " + expected_header + b"\r\n" in head
         assert await reader.readexactly(11) == b'{"ok":true}'
-    if told == b"close":
+    if expected_header == b"close":
         assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
 
 
@@ -577,12 +577,12 @@ async def test_protocol_upgrade_request_is_served_as_plain_http(served: Served) 
     reader, writer = await served.connect()
     upgrade = b"Connection: Upgrade\r\nUpgrade: h2c\r\nHost"
     writer.write(get("/ok").replace(b"Host", upgrade) + get("/nowhere"))
-    assert await answer(reader) == (200, b'{"ok":true}')
-    assert (await answer(reader))[0] == 404
+    assert await read_response(reader) == (200, b'{"ok":true}')
+    assert (await read_response(reader))[0] == 404
     writer.write(post(b"123").replace(b"Host", upgrade))
-    assert await answer(reader) == (200, b'{"size":3}')
+    assert await read_response(reader) == (200, b'{"size":3}')
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
 
 
 async def test_half_closed_connection_gets_its_responses_but_a_long_poll_gets_400(
@@ -591,12 +591,12 @@ async def test_half_closed_connection_gets_its_responses_but_a_long_poll_gets_40
     reader, writer = await served.connect()
     writer.write(get("/grant") + post(b"123") + get("/wait"))
     writer.write_eof()
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     await exchange(served)  # the half-close has been seen
-    served.desk.go.set()
-    assert await answer(reader) == (200, b"x" * 1000)
-    assert await answer(reader) == (200, b'{"size":3}')
-    status, body = await answer(reader)
+    served.handlers.go.set()
+    assert await read_response(reader) == (200, b"x" * 1000)
+    assert await read_response(reader) == (200, b'{"size":3}')
+    status, body = await read_response(reader)
     assert status == 400
     assert b"keep the connection open" in body
     assert await asyncio.wait_for(reader.read(), LIMIT_S) == b""
@@ -606,37 +606,37 @@ async def test_unread_response_is_abandoned_at_the_write_deadline(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "WRITE_DEADLINE_S", 0.05)
-    served.desk.answer = b"x" * 20_000_000
-    served.desk.go.set()
+    served.handlers.response_body = b"x" * 20_000_000
+    served.handlers.go.set()
     _, writer = await served.connect()
     writer.transport.pause_reading()
     kernel_limits(writer, 4096)
     writer.write(get("/grant"))
-    await soon(served.desk.undelivered)
+    await wait_for_event(served.handlers.undelivered)
     assert await served.server.wait_idle(LIMIT_S)
 
 
 async def test_partly_read_response_is_undelivered_however_late_the_client_resets(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "RESET_WINDOW_S", -1.0)  # it is over at once
-    served.desk.answer = b"x" * 20_000_000
-    served.desk.go.set()
+    monkeypatch.setattr(connection_module, "RESET_WINDOW_S", -1.0)  # the window is over at once
+    served.handlers.response_body = b"x" * 20_000_000
+    served.handlers.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant"))
     await asyncio.wait_for(reader.readexactly(100_000), LIMIT_S)
-    leave(writer, "reset")
-    await soon(served.desk.undelivered)
+    disconnect(writer, "reset")
+    await wait_for_event(served.handlers.undelivered)
 
 
 async def test_large_response_is_written_completely(served: Served) -> None:
-    served.desk.answer = b"x" * 20_000_000
-    served.desk.go.set()
+    served.handlers.response_body = b"x" * 20_000_000
+    served.handlers.go.set()
     reader, writer = await served.connect()
     writer.write(get("/grant") + get("/ok"))
-    assert await answer(reader) == (200, served.desk.answer)
-    assert await answer(reader) == (200, b'{"ok":true}')
-    assert not served.desk.undelivered.is_set()
+    assert await read_response(reader) == (200, served.handlers.response_body)
+    assert await read_response(reader) == (200, b'{"ok":true}')
+    assert not served.handlers.undelivered.is_set()
 
 
 async def test_idle_connections_are_closed_after_the_keep_alive_timeout(
@@ -646,7 +646,7 @@ async def test_idle_connections_are_closed_after_the_keep_alive_timeout(
     fresh, _ = await served.connect()
     used, writer = await served.connect()
     writer.write(get("/ok"))
-    await answer(used)
+    await read_response(used)
     assert await asyncio.wait_for(fresh.read(), LIMIT_S) == b""
     assert await asyncio.wait_for(used.read(), LIMIT_S) == b""
 
@@ -657,19 +657,19 @@ async def test_connection_beyond_the_server_limit_gets_503(
     monkeypatch.setattr(server_module, "MAX_CONNECTIONS", 1)
     reader, writer = await served.connect()
     writer.write(get("/ok"))
-    await answer(reader)
+    await read_response(reader)
     other, other_writer = await served.connect()
     other_writer.write(get("/ok"))
-    status, body = await answer(other)
+    status, body = await read_response(other)
     assert status == 503
     assert msgspec.json.decode(body, type=Problem).type.endswith("overloaded")
     assert await asyncio.wait_for(other.read(), LIMIT_S) == b""
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
 
 
 async def test_burst_of_connections_is_accepted_in_few_loop_iterations(served: Served) -> None:
-    """A busy node has few turns in a second, and its backlog is bounded."""
+    """A busy node has few loop iterations a second, and its listen backlog is bounded."""
     loop = asyncio.get_running_loop()
     sockets = [socket.create_connection((LOOPBACK, served.port)) for _ in range(160)]
     turns = 0
@@ -696,24 +696,24 @@ async def test_connections_are_limited_per_peer_address(
     monkeypatch.setattr(served.server, "_max_per_peer", 3)
     held = [await served.connect() for _ in range(3)]
     other, writer = await served.connect()
-    status, body = await answer(other)
+    status, body = await read_response(other)
     assert status == 503
     assert b"too many connections from 127.0.0.1" in body
     assert await asyncio.wait_for(other.read(), LIMIT_S) == b""
     writer.close()
     reader, writer = await served.connect(source="127.0.0.2")
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
     for _, writer in held:
         writer.write(get("/ok"))
     for reader, writer in held:
-        assert (await answer(reader))[0] == 200
+        assert (await read_response(reader))[0] == 200
         writer.close()
     gone = served.server._wait_until(lambda: "127.0.0.1" not in served.server._by_peer, LIMIT_S)
     assert await gone
     reader, writer = await served.connect()
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
 
 
 @pytest.mark.parametrize(
@@ -740,7 +740,7 @@ async def test_draining_server_finishes_requests_in_flight_and_closes_idle_conne
     begun_writer.write(get("/ok")[:-2])
     asked, asked_writer = await served.connect()
     asked_writer.write(get("/grant"))
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     assert served.server.open_requests == 1
     await served.server.stop_accepting()
     assert await asyncio.wait_for(idle.read(), LIMIT_S) == b""
@@ -748,7 +748,7 @@ async def test_draining_server_finishes_requests_in_flight_and_closes_idle_conne
         await asyncio.open_connection(LOOPBACK, served.port)
     assert not await served.server.wait_idle(0)
     begun_writer.write(b"\r\n")
-    served.desk.go.set()
+    served.handlers.go.set()
     for reader in (begun, asked):
         last = await asyncio.wait_for(reader.read(), LIMIT_S)
         assert last.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -759,9 +759,9 @@ async def test_draining_server_finishes_requests_in_flight_and_closes_idle_conne
 async def test_stopping_the_server_cancels_requests_in_flight(served: Served) -> None:
     reader, writer = await served.connect()
     writer.write(get("/wait"))
-    await soon(served.desk.asked)
+    await wait_for_event(served.handlers.request_received)
     await served.server.stop()
-    assert served.desk.cancelled.is_set()
+    assert served.handlers.cancelled.is_set()
     assert served.server.open_requests == 0
     assert await reader.read() == b""
 
@@ -790,10 +790,10 @@ async def test_streamed_response_is_chunked_and_the_connection_stays_usable(serv
     assert b"\r\nTransfer-Encoding: chunked\r\n" in head
     assert b"Content-Length" not in head
     assert await reader.readexactly(len(CHUNKS)) == CHUNKS  # before the stream has ended
-    served.desk.go.set()
+    served.handlers.go.set()
     assert await reader.readexactly(5) == b"0\r\n\r\n"
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
     writer.close()
 
 
@@ -801,8 +801,8 @@ async def test_streamed_response_is_chunked_and_the_connection_stays_usable(serv
 async def test_stream_to_an_http_1_0_client_ends_by_closing_the_connection(
     served: Served, times: int
 ) -> None:
-    """Also when its head is known from before, and though it would like to stay."""
-    served.desk.go.set()
+    """Even if the client asks for keep-alive, and on a repeated request."""
+    served.handlers.go.set()
     for _ in range(times):
         reader, writer = await served.connect()
         writer.write(b"GET /stream HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
@@ -814,8 +814,8 @@ async def test_stream_to_an_http_1_0_client_ends_by_closing_the_connection(
 
 
 async def test_failed_stream_ends_without_the_final_chunk(served: Served) -> None:
-    served.desk.breaks = True
-    served.desk.go.set()
+    served.handlers.breaks = True
+    served.handlers.go.set()
     reader, writer = await served.connect()
     writer.write(get("/stream"))
     _, _, body = (await asyncio.wait_for(reader.read(), LIMIT_S)).partition(b"\r\n\r\n")
@@ -829,8 +829,8 @@ async def test_head_request_for_a_stream_returns_only_headers(served: Served) ->
     head = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), LIMIT_S)
     assert head.startswith(b"HTTP/1.1 200 ")
     writer.write(get("/ok"))
-    assert (await answer(reader))[0] == 200
-    assert not served.desk.asked.is_set()
+    assert (await read_response(reader))[0] == 200
+    assert not served.handlers.request_received.is_set()
     writer.close()
 
 
@@ -839,10 +839,10 @@ async def test_client_disconnect_cancels_its_stream(served: Served, how: str) ->
     reader, writer = await served.connect()
     writer.write(get("/stream"))
     await asyncio.wait_for(reader.readuntil(CHUNKS), LIMIT_S)
-    leave(writer, how)
-    await soon(served.desk.cancelled)
+    disconnect(writer, how)
+    await wait_for_event(served.handlers.cancelled)
     assert await served.server.wait_idle(LIMIT_S)
-    assert not served.desk.undelivered.is_set()
+    assert not served.handlers.undelivered.is_set()
 
 
 async def test_unread_stream_is_abandoned_at_the_write_deadline(
@@ -853,8 +853,8 @@ async def test_unread_stream_is_abandoned_at_the_write_deadline(
     writer.transport.pause_reading()
     kernel_limits(writer, 4096)
     writer.write(get("/stream?100000"))
-    await soon(served.desk.undelivered)
-    await soon(served.desk.cancelled)
+    await wait_for_event(served.handlers.undelivered)
+    await wait_for_event(served.handlers.cancelled)
     assert await served.server.wait_idle(LIMIT_S)
 
 
@@ -875,11 +875,11 @@ async def test_large_request_bodies_are_read_in_turn_when_the_memory_budget_is_s
             await asyncio.sleep(0.001)
     reader, writer = await served.connect()
     writer.write(post(b'"small"'))
-    assert (await answer(reader))[0] == 200
+    assert (await read_response(reader))[0] == 200
     assert sum(server._bodies.values()) < 2 * size
     first.close()
     for reader, _ in others:
-        assert await answer(reader) == (200, b'{"size":3000000}')
+        assert await read_response(reader) == (200, b'{"size":3000000}')
     assert await server.wait_idle(LIMIT_S)
     assert server._free_body_bytes == 1_000_000
     assert not any(one._parser._request for one in server._connections), "no body is kept"

@@ -53,7 +53,7 @@ class Site:
         self.asked, self.go = asyncio.Event(), asyncio.Event()
         self.before_response = lambda: None
         self.body = b"lease"
-        self.story = []
+        self.trace = []
         routes = [
             Route(method="GET", pattern="/grant", handler=self._grant, plain=True),
             Route(method="POST", pattern="/v1/claims", handler=self._grant, plain=True),
@@ -90,10 +90,10 @@ class Site:
         try:
             await self.go.wait()
         except asyncio.CancelledError:
-            self.story.append("cancelled")
+            self.trace.append("cancelled")
             raise
         self.before_response()
-        return Response(200, self.body, undelivered=lambda: self.story.append("undelivered"))
+        return Response(200, self.body, undelivered=lambda: self.trace.append("undelivered"))
 
     def plain(self):
         self._sockets.append(socket.create_connection((LOOPBACK, self.port), timeout=20))
@@ -222,7 +222,7 @@ async def test_a_long_poll_over_tls_is_cancelled_when_its_client_leaves(tmp_path
     async with Site(tmp_path) as site:
         leave(await site.waiting())
         await site.all_closed()
-        assert site.story == ["cancelled"]
+        assert site.trace == ["cancelled"]
 
 
 @pytest.mark.parametrize("leave", [ssl.SSLSocket.close, reset, notify_close])
@@ -232,7 +232,7 @@ async def test_tls_response_racing_with_a_client_close_is_reported_undelivered(t
         site.before_response = lambda: leave(client)
         site.go.set()
         await site.all_closed()
-        assert site.story == ["undelivered"]
+        assert site.trace == ["undelivered"]
 
 
 async def test_tls_close_notify_during_a_response_marks_it_undelivered(tmp_path):
@@ -243,9 +243,9 @@ async def test_tls_close_notify_during_a_response_marks_it_undelivered(tmp_path)
         await asyncio.to_thread(client.recv, 1)
         notify_close(client)
         async with asyncio.timeout(10):
-            while not site.story:  # noqa: ASYNC110
+            while not site.trace:  # noqa: ASYNC110
                 await asyncio.sleep(0.005)
-        assert site.story == ["undelivered"]
+        assert site.trace == ["undelivered"]
 
 
 @pytest.mark.parametrize("request_", [GRANT, b"GET /grant HTTP/1.1\r\nConnection: close\r\n\r\n"])
@@ -259,7 +259,7 @@ async def test_tls_response_that_was_read_is_never_reported_undelivered(tmp_path
             notify_close(client)
         client.close()
         await site.all_closed()
-        assert site.story == []
+        assert site.trace == []
 
 
 @pytest.mark.parametrize("wrong", ["host", "ca"])
@@ -320,4 +320,4 @@ async def test_a_claim_that_is_cancelled_as_its_response_arrives_is_undelivered(
             with pytest.raises(asyncio.CancelledError):
                 await call
         await site.all_closed()
-        assert site.story == ["undelivered"]
+        assert site.trace == ["undelivered"]

@@ -18,7 +18,7 @@ class FakeTimer:
 
 
 class FakeClocks:
-    """A monotonic and a wall clock that pass as the test says."""
+    """A monotonic and a wall clock that the test advances."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -38,7 +38,7 @@ class FakeClocks:
         return self.timer
 
     def pass_s(self, seconds: float, *, step_ms: int = 0, asleep: bool = False) -> None:
-        """Let time pass up to the next look, with a step, or with the monotonic clock at rest."""
+        """Advance to the next check, with a step or with the monotonic clock stopped."""
         self.wall_ms += round(seconds * 1000) + step_ms
         self.now_s += PERIOD_S if asleep else seconds
         assert self.callback is not None
@@ -51,15 +51,15 @@ def clocks() -> FakeClocks:
 
 
 @pytest.fixture
-def told(clocks: FakeClocks) -> list[int]:
-    told: list[int] = []
-    watch = ClockStepMonitor(clocks.wall_clock_ms, told.append)
+def steps(clocks: FakeClocks) -> list[int]:
+    steps: list[int] = []
+    watch = ClockStepMonitor(clocks.wall_clock_ms, steps.append)
     watch.start(clocks)
-    return told
+    return steps
 
 
 def test_wall_clock_steps_in_both_directions_are_reported_once_each(
-    clocks: FakeClocks, told: list[int]
+    clocks: FakeClocks, steps: list[int]
 ) -> None:
     clocks.pass_s(1.0)
     clocks.pass_s(1.0, step_ms=-12 * 3_600_000)
@@ -67,23 +67,23 @@ def test_wall_clock_steps_in_both_directions_are_reported_once_each(
     clocks.pass_s(1.0, step_ms=-1_000)
     clocks.pass_s(1.0, step_ms=7_200_000)
     clocks.pass_s(1.0)
-    assert told == [-12 * 3_600_000, -1_000, 7_200_000]
+    assert steps == [-12 * 3_600_000, -1_000, 7_200_000]
 
 
 def test_clock_slewing_and_loop_stalls_are_not_reported_as_clock_steps(
-    clocks: FakeClocks, told: list[int]
+    clocks: FakeClocks, steps: list[int]
 ) -> None:
     for _ in range(100):
         clocks.pass_s(1.0, step_ms=STEP_MS - 1)
-    clocks.pass_s(30.0)  # SIGSTOP: both clocks went on
-    assert told == []
+    clocks.pass_s(30.0)  # SIGSTOP: both clocks kept running
+    assert steps == []
 
 
 def test_machine_suspend_is_reported_as_a_forward_clock_step(
-    clocks: FakeClocks, told: list[int]
+    clocks: FakeClocks, steps: list[int]
 ) -> None:
     clocks.pass_s(600.0, asleep=True)
-    assert told == [600_000 - 1_000]
+    assert steps == [600_000 - 1_000]
 
 
 def test_stopping_the_clock_step_monitor_cancels_its_timer(clocks: FakeClocks) -> None:

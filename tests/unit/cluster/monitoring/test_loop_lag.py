@@ -24,7 +24,7 @@ class FakeTimer:
 
 
 class FakeLoop:
-    """A loop whose time passes as the test says."""
+    """A loop whose time the test advances."""
 
     def __init__(self) -> None:
         self.now_s = 1000.0
@@ -39,7 +39,7 @@ class FakeLoop:
         return timer
 
     def turn(self, late_s: float = 0.0) -> None:
-        """Let the timer ring, so much after its time."""
+        """Fire the timer this much too late."""
         assert self.waiting is not None
         due_s, callback, timer = self.waiting
         assert not timer.cancelled
@@ -110,12 +110,12 @@ def test_stopping_the_loop_lag_monitor_cancels_its_timer(loop: FakeLoop, watch: 
 
 
 def test_every_loop_lag_sample_is_passed_to_observers(loop: FakeLoop, watch: LoopLagMonitor):
-    told: list[float] = []
-    watch.observe_ms.append(told.append)
+    samples: list[float] = []
+    watch.observe_ms.append(samples.append)
     for late_s in (0.0015, 0.0195, 0.08):
         loop.turn(late_s)
     loop.pass_quietly(0.1)
-    assert told[:3] == pytest.approx([1.5, 19.5, 80.0])
-    assert len(told) == 3 + round(0.1 / PERIOD_S)
-    assert told[3:] == pytest.approx([0.0] * 10, abs=1e-6)
-    assert min(told) >= 0
+    assert samples[:3] == pytest.approx([1.5, 19.5, 80.0])
+    assert len(samples) == 3 + round(0.1 / PERIOD_S)
+    assert samples[3:] == pytest.approx([0.0] * 10, abs=1e-6)
+    assert min(samples) >= 0

@@ -16,15 +16,15 @@ offsets = st.integers(0, 2 * 10**18)
 
 
 class Clocks:
-    """Both clocks and an alarm, in virtual time."""
+    """Both clocks and a timerfd, in virtual time."""
 
     def __init__(self, offset_ns: int = 0) -> None:
         self.now_ns, self.offset_ns = 1_000 * MS, offset_ns
-        self.at_ns = self.rings = self.held_up_ns = 0
-        self.timers = AlignedTimers(self._alarm, pytest.fail, lambda: self.now_ns, self.wall_ns)
+        self.at_ns = self.wakeups = self.held_up_ns = 0
+        self.timers = AlignedTimers(self._timerfd, pytest.fail, lambda: self.now_ns, self.wall_ns)
 
-    def _alarm(self, ring):
-        self._ring = ring
+    def _timerfd(self, fire):
+        self._fire = fire
         return self
 
     def wall_ns(self) -> int:
@@ -38,14 +38,14 @@ class Clocks:
     def run(self) -> None:
         while self.at_ns:
             self.now_ns = max(self.now_ns, self.at_ns)
-            self.rings += 1
-            self._ring()
+            self.wakeups += 1
+            self._fire()
 
     def wall_ns_after(self, delay_ms: int) -> int:
-        rung = []
-        self.timers.call_later(delay_ms, lambda: rung.append(self.wall_ns()))
+        fired = []
+        self.timers.call_later(delay_ms, lambda: fired.append(self.wall_ns()))
         self.run()
-        (wall_ns,) = rung
+        (wall_ns,) = fired
         return wall_ns
 
 
@@ -79,21 +79,21 @@ def test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step():
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.booleans())))
 def test_aligned_timers_fire_in_order_and_cancelled_ones_wake_at_most_once(calls):
-    clocks, rung = Clocks(), []
+    clocks, fired = Clocks(), []
     for number, (delay_ms, cancelled) in enumerate(calls):
-        call = clocks.timers.call_later(delay_ms, partial(rung.append, (delay_ms, number)))
+        call = clocks.timers.call_later(delay_ms, partial(fired.append, (delay_ms, number)))
         if cancelled:
             call.cancel()
     clocks.run()
-    assert rung == sorted((ms, number) for number, (ms, gone) in enumerate(calls) if not gone)
-    assert clocks.rings <= len({ms for ms, _ in rung}) + 1
+    assert fired == sorted((ms, number) for number, (ms, gone) in enumerate(calls) if not gone)
+    assert clocks.wakeups <= len({ms for ms, _ in fired}) + 1
 
 
 def test_timer_callback_may_add_a_timer_and_one_that_raises_loses_no_others():
-    clocks, rung = Clocks(), []
+    clocks, fired = Clocks(), []
     clocks.timers.call_later(1, lambda: 1 // 0)
-    clocks.timers.call_later(1, lambda: clocks.timers.call_later(1, lambda: rung.append("last")))
+    clocks.timers.call_later(1, lambda: clocks.timers.call_later(1, lambda: fired.append("last")))
     with pytest.raises(ZeroDivisionError):
         clocks.run()
     clocks.run()
-    assert rung == ["last"]
+    assert fired == ["last"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from timeball.cluster.runtime.deadline import Deadline
 
-NAP_S = 10
+MAX_SLEEP_S = 10
 
 
 class Timer:
@@ -24,7 +24,7 @@ class Timer:
 
 
 class VirtualLoop:
-    """As much of an event loop as a deadline uses; asserts that it keeps one timer at most."""
+    """The part of an event loop that a deadline uses; asserts that at most one timer is set."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -66,7 +66,7 @@ steps = st.lists(
 @given(steps)
 def test_deadline_fires_only_at_its_latest_set_time(steps: list[tuple[str, int]]) -> None:
     loop: Any = VirtualLoop()
-    deadline = Deadline(loop, NAP_S)
+    deadline = Deadline(loop, MAX_SLEEP_S)
     called: list[float] = []
     expected: list[float] = []
     moment = math.inf
@@ -91,7 +91,7 @@ def test_deadline_fires_only_at_its_latest_set_time(steps: list[tuple[str, int]]
 
 def test_moving_a_deadline_repeatedly_sets_only_one_loop_timer() -> None:
     loop: Any = VirtualLoop()
-    deadline = Deadline(loop, NAP_S)
+    deadline = Deadline(loop, MAX_SLEEP_S)
     for _ in range(1000):
         deadline.set(75, loop.advance)
         loop.advance(0.001)

@@ -12,7 +12,7 @@ from timeball.cluster.runtime.eager_task import EagerTask, shielded
 
 
 class Run:
-    """One coroutine and what became of it."""
+    """One coroutine and its outcome."""
 
     def __init__(self, coroutine: Coroutine[Any, None, None]) -> None:
         self.ended = 0
@@ -23,7 +23,7 @@ class Run:
         self.ended += 1
 
 
-async def turns(count: int) -> None:
+async def run_loop(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
@@ -49,15 +49,15 @@ async def test_eager_task_resumes_in_the_loop_iteration_after_its_future_is_done
     first: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     second: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     run = Run(work())
-    await turns(3)
+    await run_loop(3)
     assert not seen
     first.set_result(1)
     second.set_exception(OSError())
     assert not seen
-    await turns(1)
+    await run_loop(1)
     assert seen == [1]
     assert not run.ended
-    await turns(2)
+    await run_loop(2)
     assert seen == [1, 2]
     assert run.ended == 1
 
@@ -77,8 +77,8 @@ async def test_eager_task_is_cancelled_even_if_its_future_is_already_done(answer
     if answered:
         answer.set_result(1)
     run.eager.cancel()
-    assert not seen, "nothing happens in the turn of who cancels"
-    await turns(1)
+    assert not seen, "nothing runs within the call to cancel"
+    await run_loop(1)
     assert seen == [not answered]
     assert run.ended == 1
 
@@ -90,7 +90,7 @@ async def test_eager_task_cancelled_while_yielding_does_not_resume() -> None:
 
     run = Run(work())
     run.eager.cancel()
-    await turns(1)
+    await run_loop(1)
     assert run.ended == 1
 
 
@@ -102,7 +102,7 @@ async def test_eager_task_that_cancels_itself_is_cancelled_at_its_next_await() -
 
     answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     run = Run(work())
-    await turns(3)
+    await run_loop(3)
     assert answer.cancelled()
     assert run.ended == 1
 
@@ -121,9 +121,9 @@ async def test_cancelled_eager_task_waits_for_the_task_that_it_awaits() -> None:
     cleaned: list[int] = []
     task = asyncio.get_running_loop().create_task(child())
     run = Run(work())
-    await turns(1)
+    await run_loop(1)
     run.eager.cancel()
-    await turns(4)
+    await run_loop(4)
     assert cleaned == [0], "it was still waiting"
     assert run.ended == 1
 
@@ -144,8 +144,8 @@ async def test_a_shielded_future_that_fails_after_its_caller_has_left_is_not_log
     loop.set_exception_handler(lambda _, details: logged.append(details["message"]))
     inner = loop.create_future()
     shielded(inner).cancel()
-    await turns(2)
+    await run_loop(2)
     inner.set_exception(OSError())  # raises if it was cancelled too
-    await turns(2)
+    await run_loop(2)
     del inner
     assert logged == []

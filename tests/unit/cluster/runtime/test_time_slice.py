@@ -45,8 +45,8 @@ def services(tmp_path: Any, services_with: Any) -> Services:
     )
 
 
-async def turns_of_others(services: Services, jobs: list[dict[str, Any]]) -> int:
-    """How often others run while these are created."""
+async def count_yields(services: Services, jobs: list[dict[str, Any]]) -> int:
+    """How often other callbacks run while these jobs are created."""
     body = msgspec.json.encode({"jobs": jobs})
     request = Request(method="POST", path="/v1/jobs/batch", body=body, body_format="json")
     creating = asyncio.ensure_future(call_handler(services, request))
@@ -64,11 +64,11 @@ async def test_batch_create_yields_after_each_expensive_job_and_every_few_cheap_
 ) -> None:
     monkeypatch.setattr(turns, "SLICE_S", 0.0)
     schedule = {"type": "cron", "expression": "0 0 29 2 *", "time_zone": "Europe/Berlin"}
-    timetables = await turns_of_others(services, [{"schedule": schedule}] * 50)
-    assert timetables >= 2 * 50, "once after each job is read, once after each is answered"
-    assert await turns_of_others(services, [{"payload": "x" * 2_000}] * 15) >= 15
-    quick = await turns_of_others(services, [{}] * 160)
-    assert 2 * 10 <= quick <= 2 * 10 + 5, "after each 16 jobs read, and after each 16 answered"
+    timetables = await count_yields(services, [{"schedule": schedule}] * 50)
+    assert timetables >= 2 * 50, "once per job parsed, and once per job rendered"
+    assert await count_yields(services, [{"payload": "x" * 2_000}] * 15) >= 15
+    quick = await count_yields(services, [{}] * 160)
+    assert 2 * 10 <= quick <= 2 * 10 + 5, "once per 16 jobs parsed, and once per 16 rendered"
 
 
 async def test_batch_within_its_time_slice_does_not_yield(

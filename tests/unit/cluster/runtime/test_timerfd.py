@@ -12,30 +12,30 @@ from timeball.cluster.runtime.timerfd import TimerFd
 
 
 async def test_timerfd_fires_from_its_deadline_until_it_is_reset():
-    rung: asyncio.Queue[int] = asyncio.Queue()
-    with closing(TimerFd(lambda: rung.put_nowait(time.monotonic_ns()))) as alarm:
+    fired: asyncio.Queue[int] = asyncio.Queue()
+    with closing(TimerFd(lambda: fired.put_nowait(time.monotonic_ns()))) as timer:
         at_ns = time.monotonic_ns() + 2_000_000
-        alarm.set(at_ns)
-        assert at_ns <= await rung.get() <= await rung.get()
-        alarm.set(0)
-        await asyncio.sleep(0)  # the loop may have seen it ring once more
-        before = rung.qsize()
+        timer.set(at_ns)
+        assert at_ns <= await fired.get() <= await fired.get()
+        timer.set(0)
+        await asyncio.sleep(0)  # the loop may have seen it fire once more
+        before = fired.qsize()
         for _ in range(5):
             await asyncio.sleep(0)
-        assert rung.qsize() == before
+        assert fired.qsize() == before
 
 
 async def test_timerfd_raises_os_error_for_an_invalid_time():
-    with closing(TimerFd(pytest.fail)) as alarm, pytest.raises(OSError, match="Invalid"):
-        alarm.set(-1)
+    with closing(TimerFd(pytest.fail)) as timer, pytest.raises(OSError, match="Invalid"):
+        timer.set(-1)
 
 
 async def test_closed_timerfd_does_not_affect_a_new_one():
-    rung = asyncio.Event()
+    fired = asyncio.Event()
     former = TimerFd(pytest.fail)
     former.close()
-    with closing(TimerFd(rung.set)) as alarm:
-        alarm.set(1)
+    with closing(TimerFd(fired.set)) as timer:
+        timer.set(1)
         former.set(0)
         former.close()
-        assert await rung.wait()
+        assert await fired.wait()

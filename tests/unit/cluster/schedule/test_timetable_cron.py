@@ -39,8 +39,8 @@ def cron(expression: str, zone: str = "UTC", until_ms: int = 0) -> Timetable:
     return timetable
 
 
-def names(expression: str, zone: str, after: str, *expected: str) -> None:
-    """The times are those expected, asked for one by one, walked, counted and from the end."""
+def assert_fires(expression: str, zone: str, after: str, *expected: str) -> None:
+    """Check the expected times with each query: next, walk, count and last."""
     timetable, at = cron(expression, zone), ms(after)
     wanted = [ms(text) for text in expected]
     assert [shown(fire) for fire in next_fires(timetable, at, len(wanted))] == list(expected)
@@ -60,19 +60,19 @@ def names(expression: str, zone: str, after: str, *expected: str) -> None:
     [
         ("30 2 * * *", "2026-03-07T12:00", "2026-03-08T07:00 2026-03-09T06:30 2026-03-10T06:30"),
         ("0,30 2 * * *", "2026-03-08T06:00", "2026-03-08T07:00 2026-03-09T06:00 2026-03-09T06:30"),
-        # Its own time is the instant after the gap.
+        # The job's own time is the first after the gap.
         ("0 2,3 * * *", "2026-03-08T06:00", "2026-03-08T07:00 2026-03-09T06:00 2026-03-09T07:00"),
         ("15 2,3 * * *", "2026-03-08T06:00", "2026-03-08T07:00 2026-03-08T07:15 2026-03-09T06:15"),
-        # The hours around the gap are as ever.
+        # The hours around the gap are unaffected.
         ("59 1 * * *", "2026-03-07T12:00", "2026-03-08T06:59 2026-03-09T05:59"),
         ("0 3 * * *", "2026-03-07T12:00", "2026-03-08T07:00 2026-03-09T07:00"),
         ("59 59 2 * * *", "2026-03-07T12:00", "2026-03-08T07:00"),
-        # What follows the clock has no time in a gap.
+        # A wildcard expression has no time in a gap.
         ("*/30 2 * * *", "2026-03-08T06:00", "2026-03-09T06:00 2026-03-09T06:30"),
     ],
 )
 def test_cron_times_in_a_dst_gap_fire_once_right_after_the_gap(expression, after, expected):
-    names(expression, NEW_YORK, after, *expected.split())
+    assert_fires(expression, NEW_YORK, after, *expected.split())
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_cron_times_in_a_dst_gap_fire_once_right_after_the_gap(expression, after
          "2025-11-02T04:30 2025-11-03T05:30 2025-11-04T05:30"),
         ("30 0 * * *", "Cuba", "2025-11-01T12:00", "2025-11-02T04:30 2025-11-03T05:30"),
         ("0 0 * * *", "America/Havana", "2025-11-01T12:00", "2025-11-02T04:00 2025-11-03T05:00"),
-        # Half an hour and two hours are shown twice just so.
+        # Changes of half an hour and of two hours behave the same.
         ("45 1 * * *", "Australia/Lord_Howe", "2026-04-04T00:00",
          "2026-04-04T14:45 2026-04-05T15:15"),
         ("30 2 * * *", "Antarctica/Troll", "2026-10-24T12:00",
@@ -97,12 +97,12 @@ def test_cron_times_in_a_dst_gap_fire_once_right_after_the_gap(expression, after
 def test_fixed_cron_time_in_a_repeated_dst_hour_fires_only_the_first_time(
     expression, zone, after, expected
 ):
-    names(expression, zone, after, *expected.split())
+    assert_fires(expression, zone, after, *expected.split())
 
 
 @pytest.mark.parametrize("after", ["2026-11-01T05:45", "2026-11-01T06:10"])
 def test_next_fixed_cron_time_during_the_repeated_dst_hour_is_tomorrow(after):
-    names("30 1 * * *", NEW_YORK, after, "2026-11-02T06:30", "2026-11-03T06:30")
+    assert_fires("30 1 * * *", NEW_YORK, after, "2026-11-02T06:30", "2026-11-03T06:30")
 
 
 def test_next_fire_time_that_does_not_advance_raises_an_error(
@@ -115,7 +115,7 @@ def test_next_fire_time_that_does_not_advance_raises_an_error(
     assert caught.value.field == "rules"
     with pytest.raises(TimetableError, match="not later"):
         walk(cron("30 1 * * *", NEW_YORK), at, at + 10**9, 5)
-    # Nor one that stands still on the way.
+    # A time that repeats during a walk is an error too.
     monkeypatch.setattr(rules, "times_after", lambda *_: iter([at + 1, at + 1]))
     with pytest.raises(TimetableError, match="not later"):
         walk(cron("30 1 * * *", NEW_YORK), at, at + 10**9, 5)
@@ -133,7 +133,7 @@ def test_next_fire_time_that_does_not_advance_raises_an_error(
     ],
 )  # fmt: skip
 def test_wildcard_cron_fires_in_both_copies_of_a_repeated_dst_hour(expression, after, expected):
-    names(expression, NEW_YORK, after, *expected.split())
+    assert_fires(expression, NEW_YORK, after, *expected.split())
 
 
 def test_cron_with_seconds_follows_real_time_through_the_repeated_dst_hour():
@@ -160,7 +160,7 @@ def test_cron_with_seconds_follows_real_time_through_the_repeated_dst_hour():
 def test_cron_at_a_midnight_skipped_by_dst_fires_after_the_gap(
     expression, zone, after, expected
 ):  # fmt: skip
-    names(expression, zone, after, *expected.split())
+    assert_fires(expression, zone, after, *expected.split())
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_cron_at_a_midnight_skipped_by_dst_fires_after_the_gap(
         ("0 12 30 12 *", "Pacific/Apia", "2011-12-28T00:00", "2012-12-29T22:00"),
         ("0 12 * * *", "Pacific/Kwajalein", "1993-08-20T00:00",
          "1993-08-21T00:00 1993-08-22T00:00"),
-        # Clocks that go back three hours or less, but for a season or not, repeat no fixed time.
+        # A step back of up to three hours, seasonal or not, repeats no fixed time.
         ("30 23 * * *", "Antarctica/Casey", "2010-03-04T00:00",
          "2010-03-04T12:30 2010-03-05T15:30"),
     ],
@@ -179,7 +179,7 @@ def test_cron_at_a_midnight_skipped_by_dst_fires_after_the_gap(
 def test_cron_does_not_make_up_for_a_day_that_its_time_zone_skipped(
     expression, zone, after, expected
 ):  # fmt: skip
-    names(expression, zone, after, *expected.split())
+    assert_fires(expression, zone, after, *expected.split())
 
 
 def test_three_hour_offset_change_neither_duplicates_nor_stalls_cron():
@@ -189,17 +189,17 @@ def test_three_hour_offset_change_neither_duplicates_nor_stalls_cron():
     for got in (seen, seen_fixed):
         assert got == sorted(set(got))
         assert got[0] > at
-    names("30 1 * * *", "Antarctica/Casey", "2020-10-02T12:00",
+    assert_fires("30 1 * * *", "Antarctica/Casey", "2020-10-02T12:00",
           "2020-10-02T17:30", "2020-10-03T16:01", "2020-10-04T14:30")  # fmt: skip
 
 
 def test_monthly_cron_fires_at_local_midnight():
-    names("0 0 1 * *", "Europe/Berlin", "2026-02-23T00:00",
+    assert_fires("0 0 1 * *", "Europe/Berlin", "2026-02-23T00:00",
           "2026-02-28T23:00", "2026-03-31T22:00", "2026-04-30T22:00")  # fmt: skip
 
 
 def test_cron_that_always_falls_in_a_dst_gap_has_no_next_time():
-    """The last Sunday of March at half past two never shows on a wall in Berlin."""
+    """02:30 on the last Sunday of March never occurs in Berlin."""
     assert first_after(cron("*/30 2 25-31 3 */7", "Europe/Berlin"), ms("2026-01-01T00:00")) is None
 
 
@@ -231,7 +231,7 @@ def test_cron_schedule_includes_its_until_time():
 def test_search_for_a_rare_cron_date_needs_few_time_zone_lookups(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Any client may send such dates, a thousand at once: no walk through every change of time."""
+    """A client may send a thousand such dates at once, so the search must skip offset changes."""
     looks: list[int] = []
     look = Zone.period
 

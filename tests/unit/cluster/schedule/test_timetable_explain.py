@@ -107,7 +107,7 @@ def test_explanation_truncates_a_long_run_of_excluded_times_and_says_so() -> Non
     assert [fire.excluded for fire in fires] == [True] * EXCLUDED_SHOWN + [False] * 2
     assert fires[EXCLUDED_SHOWN - 1].why[-1] == "further excluded times follow before the next fire"
     assert fires[EXCLUDED_SHOWN].local == "2026-01-01T23:00:00+00:00"
-    # What follows the last fire is told as well, up to the end.
+    # Excluded times after the last fire are listed too, up to the end.
     bounded = Timetable((Every(HOUR, 0),), until_ms=4 * HOUR, exclusions=(Window("* 2-3 * * *"),))
     fires = explain_fires(bounded, 0, 9)
     assert [(fire.nominal_ms // HOUR, fire.excluded) for fire in fires] == [
@@ -140,8 +140,8 @@ def test_explained_fires_equal_the_times_of_the_bounded_schedule() -> None:
         exclusions=(Window("30-59 * * * *"),),
     )
     fires = explain_fires(timetable, 0, 500)
-    told = [fire.nominal_ms for fire in fires if not fire.excluded]
-    assert told == next_fires(timetable, 0, 500)
+    included = [fire.nominal_ms for fire in fires if not fire.excluded]
+    assert included == next_fires(timetable, 0, 500)
     assert all(fire.nominal_ms <= timetable.until_ms for fire in fires)
     assert all(
         datetime.datetime.fromisoformat(fire.local).timestamp() * 1000 == fire.nominal_ms

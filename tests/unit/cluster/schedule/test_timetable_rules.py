@@ -67,7 +67,7 @@ def days(*texts: str) -> tuple[tuple[int, int], ...]:
     )  # fmt: skip
 
 
-# --- intervals and instants ---------------------------------------------------------------------
+# --- intervals and explicit times ---------------------------------------------------------------
 
 
 def test_interval_counts_exact_milliseconds_from_its_anchor():
@@ -221,7 +221,7 @@ def test_exclusion_window_covers_minutes_with_five_fields_and_seconds_with_six()
 
 
 def test_exclusion_window_matches_a_repeated_dst_hour_twice_and_a_gap_never():
-    """Unlike the fixed times of a rule, it is what clocks show."""
+    """Unlike a rule's fixed times, a window follows the local clock."""
     half_hours = Timetable(
         (Every(HOUR // 2, 0),), exclusions=(Window("* 1 * * *", "America/New_York"),)
     )
@@ -254,7 +254,7 @@ def test_multiple_exclusions_exclude_their_union():
 
 @dataclass
 class Counted:
-    """How often something was called."""
+    """Counts the calls of a function."""
 
     function: Any
     calls: int = 0
@@ -265,7 +265,7 @@ class Counted:
 
 
 def test_long_excluded_period_is_skipped_with_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A year of seconds costs a few looks, and so does all of time."""
+    """Skipping a year of seconds takes a few lookups, and so does skipping all of time."""
     coverage_at = Counted(exclusions_module.coverage_at)
     started = Counted(rules_module.times_after)
     monkeypatch.setattr(timetable_module, "coverage_at", coverage_at)
@@ -303,7 +303,7 @@ def test_exclusions_that_cover_everything_end_the_search_with_bounded_work(
                 ask(timetable, ms("2026-01-01T00:00"))
             assert caught.value.field == "exclusions"
             assert coverage_at.calls + 4 * started.calls <= MAX_WALK_COST + 200
-    # Rare dates, all of them excluded: given up by how far it looked, not by how often.
+    # Rare dates that are all excluded: the horizon ends the search, not the work limit.
     coverage_at.calls = 0
     with pytest.raises(TimetableError, match="50 years"):
         first_after(Timetable((Cron("0 0 29 2 *"),), exclusions=(Window("* * 29 2 *"),)), 0)
@@ -319,7 +319,7 @@ def test_search_horizon_starts_at_the_first_excluded_time_not_at_the_query_time(
 
 
 HALF = Timetable((Every(SECOND, 0),), exclusions=(Window("*/2 * * * * *"),))
-"""Every other second is left out: a search looks at each."""
+"""Every other second is excluded, so a search checks each one."""
 
 
 def test_schedule_walk_stops_at_its_work_limit_and_reports_how_far_it_got():
@@ -348,7 +348,7 @@ def test_schedule_walk_with_pathological_exclusions_does_bounded_work(monkeypatc
     assert coverage_at.calls <= MAX_WALK_COST + 200
 
 
-# --- what may not be ----------------------------------------------------------------------------
+# --- validation ---------------------------------------------------------------------------------
 
 GOOD = Every(SECOND, 0)
 REFUSED: list[tuple[str, Timetable]] = [

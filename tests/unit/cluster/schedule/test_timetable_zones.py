@@ -65,8 +65,10 @@ def test_tzdata_dependency_is_pinned_to_the_reported_version():
 
 
 def test_repeated_half_past_midnight_in_havana_fires_once_with_older_zone_data(monkeypatch):
-    """Since 2026f the data says that Cuba kept UTC-4 through the winter of 2026; by the one before,
-    00:30 comes twice on 1 November, and fires once."""
+    """Since 2026f, the data has Cuba stay at UTC-4 through the winter of 2026.
+
+    In the previous version, 00:30 occurs twice on 1 November.
+    """
     before = base64.b64decode(HAVANA_2026E)
     shipped = resources.files("tzdata").joinpath("zoneinfo", "America", "Havana").read_bytes()
     assert shipped != before
@@ -81,7 +83,7 @@ def test_repeated_half_past_midnight_in_havana_fires_once_with_older_zone_data(m
 
 HOUR = 3600
 CHANGES = [
-    # (zone, the instant, hours before, hours after)
+    # (zone, time of the change, hours before, hours after)
     ("America/New_York", "2026-03-08T07:00", -5, -4),
     ("America/Havana", "2026-03-08T05:00", -5, -4),
     ("America/Havana", "2025-11-02T05:00", -4, -5),
@@ -115,9 +117,9 @@ def test_time_zone_offset_periods_meet_exactly_at_a_transition(name, at, before,
 def test_offset_period_skips_ahead_without_passing_the_target_local_time():
     period = OffsetPeriod(start_s=0, end_s=100 * 86_400, offset_s=HOUR, before_s=0)
     day = 86_400
-    # Within the stretch: just when the wall shows it.
+    # Within the period: exactly when the local clock shows the time.
     assert period.until(5 * day, 50 * day) == 50 * day - HOUR
-    # Near its end, clocks may yet show again what they showed.
+    # Near the end of the period, local times may repeat.
     assert period.until(99 * day, 102 * day) == 100 * day
     assert period.until(99 * day, 500 * day) == 100 * day
     # Far beyond: up to two days before, whatever the offsets are by then.

@@ -12,7 +12,7 @@ from timeball.wheel import PRIORITIES
 def test_api_and_state_machine_share_their_time_and_priority_limits():
     assert limits.MAX_DURATION_MS == messages.MAX_DELAY_MS
     assert limits.MAX_TIME_MS == messages.MAX_INSTANT_MS
-    assert PRIORITIES == 10, "the wire says 0 to 9"
+    assert PRIORITIES == 10, "the API allows 0 to 9"
 
 
 @pytest.mark.parametrize(

@@ -60,7 +60,9 @@ def test_linear_fixed_and_list_backoff_are_capped_at_the_maximum():
     fixed = RetryPolicy(initial_ms=300, max_ms=1_000, jitter_pct=0, backoff="fixed")
     assert delays(fixed, [1, 2, 10_000]) == [300, 300, 300]
     listed = RetryPolicy(max_ms=1_000, jitter_pct=0, backoff="list", delays_ms=(0, 5_000, 70))
-    assert delays(listed, range(1, 6)) == [0, 1_000, 70, 70, 70], "the last stands for the rest"
+    assert delays(listed, range(1, 6)) == [0, 1_000, 70, 70, 70], (
+        "the last delay applies to all later attempts"
+    )
 
 
 @pytest.mark.parametrize("backoff", BACKOFFS)
@@ -81,7 +83,7 @@ def test_jitter_applies_to_every_backoff_policy(backoff):
 
 
 def test_default_backoff_delays_equal_pinned_values():
-    """Another result than this on any version or platform would let replicas diverge."""
+    """A different result on any version or platform would make replicas diverge."""
     policy = RetryPolicy()
     assert delays(policy, range(1, 6), job=8_392_704, nominal_ms=1_764_480_000_123) == PINNED
 

@@ -96,15 +96,15 @@ def test_purged_occurrence_stays_in_the_schedule_history_and_the_job_continues(l
     assert log.purge(hold) is ItemResult.ACCEPTED
     job = log.machine.job(hold[0])
     assert job.state is JobState.ACTIVE
-    (fate,) = job.recurrence.history
-    assert (fate.first_ms, fate.kind) == (hold[1], OutcomeKind.FIRED)
+    (recorded,) = job.recurrence.history
+    assert (recorded.first_ms, recorded.kind) == (hold[1], OutcomeKind.FIRED)
 
 
 # Reasons
 
 
 def test_every_dead_letter_reason_is_in_the_reasons_table(log):
-    """What the rules write down is what is documented and can be asked for."""
+    """The reasons that are stored equal those that are documented and can be filtered by."""
     found = set()
     for ending in ("failed", "lease_expired", "timed_out", "fatal", "by policy"):
         policy = RetryPolicy(1, non_retryable_errors=("Poison",))

@@ -26,8 +26,8 @@ from timeball.cluster.state.schema.operations import (
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 
-def told(log):
-    """What happened in the latest entry, by name."""
+def event_names(log):
+    """The names of the latest entry's events."""
     return [EventKind(one[0]).name for one in log.applied.events]
 
 
@@ -39,9 +39,9 @@ def test_a_life_is_told_step_by_step(log):
         *(token, 1, hold[1], "w1", ""),
     )
     log.start(hold, token)
-    assert told(log) == ["STARTED"]
+    assert event_names(log) == ["STARTED"]
     log.succeed(hold, token)
-    assert told(log) == ["SUCCEEDED"]
+    assert event_names(log) == ["SUCCEEDED"]
     assert log.applied.events[0][1] == ExecutionState.SUCCEEDED
 
 
@@ -49,9 +49,9 @@ def test_duplicate_or_stale_completion_emits_no_event(log):
     hold, token = log.claimed()
     log.succeed(hold, token)
     log.succeed(hold, token)
-    assert told(log) == []
+    assert event_names(log) == []
     log.succeed(hold, token + 1)
-    assert told(log) == []
+    assert event_names(log) == []
 
 
 def test_failure_events_carry_the_error_and_the_resulting_state(log):
@@ -81,9 +81,9 @@ def test_release_expiry_and_cancel_emit_their_events(log):
     log.pass_ms(60_000)
     (token,) = log.claim(hold)
     log.apply(CancelJobs([hold[0]]))
-    assert told(log) == ["JOB_CANCELLED", "CANCEL_REQUESTED"]
+    assert event_names(log) == ["JOB_CANCELLED", "CANCEL_REQUESTED"]
     log.apply(CancelJobs([hold[0]]))
-    assert told(log) == []
+    assert event_names(log) == []
     log.release(hold, token)
     assert log.applied.events[0][:2] == (EventKind.RELEASED, ExecutionState.CANCELLED)
 
@@ -110,33 +110,33 @@ def recurring(log, **timetable):
 
 def test_recurring_job_lifecycle_emits_job_and_execution_events(log):
     job = recurring(log)
-    assert told(log) == ["JOB_CREATED", "CREATED"]
+    assert event_names(log) == ["JOB_CREATED", "CREATED"]
     assert log.applied.events[0][8] == "nightly"
     log.apply(PauseJob(job.id, "holiday"))
-    assert told(log) == ["WITHDRAWN", "JOB_PAUSED"]
+    assert event_names(log) == ["WITHDRAWN", "JOB_PAUSED"]
     assert log.applied.events[1][9] == "holiday"
     log.apply(PauseJob(job.id, "holiday"))
-    assert told(log) == []
+    assert event_names(log) == []
     log.apply(ResumeJob(job.id))
-    assert told(log) == ["JOB_RESUMED"]
+    assert event_names(log) == ["JOB_RESUMED"]
     log.apply(UpdateJob(job.id, 0, Change(payload=b"\x01")))
-    assert told(log) == ["JOB_UPDATED"]
+    assert event_names(log) == ["JOB_UPDATED"]
     assert log.applied.events[0][6] == 2
     log.apply(TriggerJob(job.id, ""))
-    assert told(log) == ["CREATED"]
+    assert event_names(log) == ["CREATED"]
     log.apply(CancelJobs([job.id]))
-    assert told(log) == ["JOB_CANCELLED", "CANCELLED"]
+    assert event_names(log) == ["JOB_CANCELLED", "CANCELLED"]
 
 
 def test_missed_nominal_times_emit_one_event_with_their_count(log):
     job = recurring(log)
     planned = job.planned_ms
     log.pass_ms(60_000)
-    fate = OccurrenceOutcome(planned + 1_000, planned + 9_000, 9, OutcomeKind.MISSED, "catch_up")
+    outcome = OccurrenceOutcome(planned + 1_000, planned + 9_000, 9, OutcomeKind.MISSED, "catch_up")
     log.apply(
-        AdvanceTimetables([Advance(job.id, 1, planned, [], planned + 9_000, [fate], ended=True)])
+        AdvanceTimetables([Advance(job.id, 1, planned, [], planned + 9_000, [outcome], ended=True)])
     )
-    assert told(log) == ["JOB_MISSED"]
+    assert event_names(log) == ["JOB_MISSED"]
     missed = log.applied.events[0]
     assert (missed[4], missed[6], missed[7], missed[9]) == (
         *(planned + 9_000, 9, planned + 1_000),
@@ -145,15 +145,15 @@ def test_missed_nominal_times_emit_one_event_with_their_count(log):
     hold = (job.id, planned)
     (token,) = log.claim(hold)
     log.fail(hold, token, non_retryable=True)
-    assert told(log) == ["FAILED", "JOB_COMPLETED"]
+    assert event_names(log) == ["FAILED", "JOB_COMPLETED"]
     log.apply(Replay([(*hold, 0)]))
-    assert told(log) == ["JOB_REOPENED", "REPLAYED"]
+    assert event_names(log) == ["JOB_REOPENED", "REPLAYED"]
 
 
 def test_rescheduling_a_job_emits_withdrawn_created_and_updated_events(log):
     hold = log.create(first_ms=log.now_ms + 5_000)
     log.apply(UpdateJob(hold[0], 0, Change(first_ms=log.now_ms + 9_000)))
-    assert told(log) == ["WITHDRAWN", "CREATED", "JOB_UPDATED"]
+    assert event_names(log) == ["WITHDRAWN", "CREATED", "JOB_UPDATED"]
     assert [one[4] - log.now_ms for one in [*log.applied.events][:2]] == [5_000, 9_000]
 
 

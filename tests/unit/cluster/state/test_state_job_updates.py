@@ -54,7 +54,7 @@ def scheduled(log, job):
     ]
 
 
-# One-shot jobs
+# One-time jobs
 
 
 def test_rescheduling_a_one_time_job_replaces_its_execution(log):
@@ -132,7 +132,7 @@ def test_recu_06_a_step_planned_under_an_earlier_version_counts_no_more(log):
     update(log, job, timetable=EVERY_SECOND)
     stood_ms = log.machine.job(job).planned_ms
     update(log, job, timetable=EVERY_MINUTE)
-    assert log.machine.job(job).planned_ms == stood_ms, "the same log-time"
+    assert log.machine.job(job).planned_ms == stood_ms, "the same log time"
     assert advance(log, job, [first_ms], version=2) is AdvanceResult.STALE
     assert advance(log, job, [first_ms], version=3) is AdvanceResult.MOVED
 
@@ -244,12 +244,14 @@ def test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none(log):
     assert offset_ms > 2
     log.now_ms = first_ms + offset_ms - 1
     update(log, job, timetable=EVERY_MINUTE)
-    assert log.machine.job(job).planned_ms == first_ms - 1, "it was not due, and would have been"
+    assert log.machine.job(job).planned_ms == first_ms - 1, (
+        "its nominal time has come, but it was not due"
+    )
     assert advance(log, job, [first_ms, first_ms + 60_000]) is AdvanceResult.MOVED
     assert scheduled(log, job) == [first_ms, first_ms + 60_000]
     update(log, job, timetable=wide)
     assert scheduled(log, job) == [first_ms]
-    assert log.machine.job(job).planned_ms == first_ms, "which has had its turn"
+    assert log.machine.job(job).planned_ms == first_ms, "that time has already fired"
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,7 @@ def test_invalid_job_in_a_batch_is_rejected_and_the_others_are_created(log, brok
     "policy", [RetryPolicy(), RetryPolicy(2, backoff="list", delays_ms=(1, 2))]
 )
 def test_equal_retry_policies_share_one_object_also_after_a_restore(log, policy):
-    """A million of them hold one object; the default is left out of dumps altogether."""
+    """A million jobs share one object, and snapshots omit the default policy."""
     log.create_all(*[NewJob("q", b"", retry=msgspec.structs.replace(policy))])
     log.create_all(*[NewJob("q", b"", retry=msgspec.structs.replace(policy))])
     log.create_all(NewJob("q", b""))
@@ -187,7 +187,7 @@ def test_idempotency_key_expires_after_its_window_in_log_time(log):
     assert second.status is CreateStatus.CREATED
     assert second.job > first.job
     log.pass_ms(999)
-    assert log.create_all(keyed())[0].job == second.job, "the window begins anew"
+    assert log.create_all(keyed())[0].job == second.job, "the window starts again"
 
 
 def test_a_key_expires_on_the_instant_however_many_wait_to_be_trimmed(log):

@@ -37,13 +37,13 @@ def keyed(key="k", rule=None, queue="q", **rest):
     return NewJob(queue, b"", idempotency_key=key, key_rule=rule, **rest)
 
 
-def ask(log, *args, **rest):
+def create_keyed(log, *args, **rest):
     (answer,) = log.create_all(keyed(*args, **rest))
     return answer
 
 
 def reloaded(log):
-    """The same log on a state that has been restored from a dump."""
+    """The same log, with its state restored from a snapshot."""
     machine = StateMachine()
     machine.load(list(log.machine.dump()))
     assert machine.digest() == log.machine.digest()
@@ -57,15 +57,17 @@ def reloaded(log):
 @pytest.mark.parametrize("restart", [False, True])
 def test_each_idempotency_key_expires_after_its_own_window(log, restart):
     windows = {"short": 1_000, "long": 5_000, "odd": 1_023}
-    first = {key: ask(log, key, KeyRule(window_ms)).job for key, window_ms in windows.items()}
-    first["plain"] = ask(log, "plain").job
+    first = {
+        key: create_keyed(log, key, KeyRule(window_ms)).job for key, window_ms in windows.items()
+    }
+    first["plain"] = create_keyed(log, "plain").job
     for _ in range(6):
         log.pass_ms(999)
         if restart:
             reloaded(log)
         for key, window_ms in {**windows, "plain": 86_400_000}.items():
             over = log.now_ms >= log.machine.job(first[key]).created_ms + window_ms
-            answer = ask(log, key, KeyRule(window_ms if key != "plain" else 0))
+            answer = create_keyed(log, key, KeyRule(window_ms if key != "plain" else 0))
             assert answer.status is (CREATED if over else DUPLICATE), key
             assert (answer.job != first[key]) is over
             first[key] = answer.job
@@ -74,37 +76,37 @@ def test_each_idempotency_key_expires_after_its_own_window(log, restart):
 
 def test_idempotency_window_is_fixed_at_creation_despite_later_settings(log):
     log.settings(idempotency_window_ms=5_000)
-    first = ask(log, "a")
+    first = create_keyed(log, "a")
     log.settings(idempotency_window_ms=1_000)
     log.pass_ms(4_999)
-    assert ask(log, "a").job == first.job
+    assert create_keyed(log, "a").job == first.job
     log.settings(idempotency_window_ms=90_000)
     log.pass_ms(1)
-    assert ask(log, "a").status is CREATED
+    assert create_keyed(log, "a").status is CREATED
 
 
 def test_duplicate_create_does_not_extend_the_idempotency_window(log):
-    ask(log, "a", KeyRule(1_000))
+    create_keyed(log, "a", KeyRule(1_000))
     log.pass_ms(900)
-    assert ask(log, "a", KeyRule(10_000)).status is DUPLICATE
+    assert create_keyed(log, "a", KeyRule(10_000)).status is DUPLICATE
     log.pass_ms(100)
-    assert ask(log, "a", KeyRule(1_000)).status is CREATED
+    assert create_keyed(log, "a", KeyRule(1_000)).status is CREATED
 
 
 def test_a_window_is_bounded_by_the_cluster(log):
     log.settings(idempotency_max_window_ms=5_000)
-    assert ask(log, "a", KeyRule(5_001)).status is CreateStatus.INVALID
-    assert ask(log, "a", KeyRule(5_000)).status is CREATED
+    assert create_keyed(log, "a", KeyRule(5_001)).status is CreateStatus.INVALID
+    assert create_keyed(log, "a", KeyRule(5_000)).status is CREATED
 
 
 @pytest.mark.parametrize("rule", [KeyRule(-1), KeyRule(1, until_ended=True)], ids=repr)
 def test_invalid_idempotency_rule_creates_no_job(log, rule):
-    assert ask(log, "a", rule).status is CreateStatus.INVALID
+    assert create_keyed(log, "a", rule).status is CreateStatus.INVALID
     assert log.machine.queues == {}
 
 
 def test_idempotency_rule_without_a_key_creates_no_job(log):
-    assert ask(log, "", UNTIL_ENDED).status is CreateStatus.INVALID
+    assert create_keyed(log, "", UNTIL_ENDED).status is CreateStatus.INVALID
 
 
 def test_named_job_with_an_idempotency_key_is_invalid(log):
@@ -124,7 +126,7 @@ def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(lo
         sizes.append(log.machine.windowed_keys)
     assert all(a - b <= limits.TRIM_STEP for a, b in itertools.pairwise(sizes))
     assert sizes[-1] == 1_000
-    assert ask(log, "0-1", KeyRule(9_000)).status is DUPLICATE
+    assert create_keyed(log, "0-1", KeyRule(9_000)).status is DUPLICATE
     log.pass_ms(8_000)
     for _ in range(5):
         log.apply()
@@ -133,41 +135,41 @@ def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(lo
 
 
 def test_a_key_waits_behind_another_of_its_class_for_at_most_twice_its_window(log):
-    ask(log, "long", KeyRule(2_047))
-    ask(log, "short", KeyRule(1_024))
+    create_keyed(log, "long", KeyRule(2_047))
+    create_keyed(log, "short", KeyRule(1_024))
     log.pass_ms(1_024)
-    assert ask(log, "short", KeyRule(1_024)).status is CREATED
+    assert create_keyed(log, "short", KeyRule(1_024)).status is CREATED
     log.pass_ms(1_022)
     log.apply()
     assert log.machine.windowed_keys == 3
     log.pass_ms(1)
     log.apply()
     assert log.machine.windowed_keys == 1
-    assert ask(log, "short", KeyRule(1_024)).status is DUPLICATE, (
-        "the older record took only itself"
+    assert create_keyed(log, "short", KeyRule(1_024)).status is DUPLICATE, (
+        "removing the older record keeps the newer"
     )
 
 
 def test_oldest_idempotency_key_is_evicted_and_counted_across_window_lengths(log):
     log.settings(idempotency_keys=2)
-    ask(log, "a", KeyRule(9_000_000))
-    ask(log, "b", KeyRule(5_000))
-    ask(log, "c", KeyRule(9_000_000))
+    create_keyed(log, "a", KeyRule(9_000_000))
+    create_keyed(log, "b", KeyRule(5_000))
+    create_keyed(log, "c", KeyRule(9_000_000))
     assert log.machine.counters.keys_forgotten == 1
-    assert ask(log, "b").status is DUPLICATE
-    assert ask(log, "a").status is CREATED
+    assert create_keyed(log, "b").status is DUPLICATE
+    assert create_keyed(log, "a").status is CREATED
     assert log.machine.counters.keys_forgotten == 2
 
 
 def test_of_two_records_of_one_key_the_later_counts_after_a_restart_too(log):
-    """They are in queues of different classes, and a dump has no order between these."""
+    """They are in different expiry queues, and a snapshot defines no order between those."""
     log.create_all(*[keyed(f"x{n}", KeyRule(4_100)) for n in range(2)])
-    ask(log, "k", KeyRule(4_096))
+    create_keyed(log, "k", KeyRule(4_096))
     log.pass_ms(4_096)
-    later = ask(log, "k", KeyRule(3_000))
+    later = create_keyed(log, "k", KeyRule(3_000))
     assert later.status is CREATED
     assert log.machine.windowed_keys == 4
-    assert ask(reloaded(log), "k").job == later.job
+    assert create_keyed(reloaded(log), "k").job == later.job
 
 
 # Scopes
@@ -176,38 +178,43 @@ def test_of_two_records_of_one_key_the_later_counts_after_a_restart_too(log):
 @pytest.mark.parametrize("until_ended", [False, True])
 def test_a_key_may_be_known_in_its_queue_alone(log, until_ended):
     here = KeyRule(within_queue=True, until_ended=until_ended)
-    mail, sms = (ask(log, "k", here, queue) for queue in ("mail", "sms"))
-    whole = ask(log, "k", KeyRule(until_ended=until_ended), "mail")
+    mail, sms = (create_keyed(log, "k", here, queue) for queue in ("mail", "sms"))
+    whole = create_keyed(log, "k", KeyRule(until_ended=until_ended), "mail")
     assert len({mail.job, sms.job, whole.job}) == 3
     reloaded(log)
     for queue, first in (("mail", mail), ("sms", sms)):
-        assert (ask(log, "k", here, queue).status, ask(log, "k", here, queue).job) == (
+        assert (
+            create_keyed(log, "k", here, queue).status,
+            create_keyed(log, "k", here, queue).job,
+        ) == (
             DUPLICATE,
             first.job,
         )
-    assert ask(log, "k", None, "mail").job == whole.job
+    assert create_keyed(log, "k", None, "mail").job == whole.job
 
 
 def test_queue_name_and_scoped_key_cannot_collide_by_concatenation(log):
     here = KeyRule(within_queue=True)
-    assert ask(log, "bc", here, "a").job != ask(log, "c", here, "ab").job
+    assert create_keyed(log, "bc", here, "a").job != create_keyed(log, "c", here, "ab").job
 
 
-# Duplicates refused
+# Rejected duplicates
 
 
 def test_a_duplicate_may_be_refused(log):
-    first = ask(log, "k")
-    answer = ask(log, "k", KeyRule(reject=True))
+    first = create_keyed(log, "k")
+    answer = create_keyed(log, "k", KeyRule(reject=True))
     assert (answer.status, answer.job) == (CreateStatus.REJECTED, first.job)
     assert (log.machine.counters.rejected, log.machine.counters.duplicates) == (1, 0)
-    assert ask(log, "k").status is DUPLICATE, "it counts for the request that asks so"
+    assert create_keyed(log, "k").status is DUPLICATE, (
+        "only the request that asks for it is rejected"
+    )
 
 
 def test_reused_key_with_different_content_is_an_error_under_every_duplicate_rule(log):
-    ask(log, "k")
+    create_keyed(log, "k")
     for rule in (KeyRule(reject=True), UNTIL_ENDED, None):
-        assert ask(log, "k", rule, fingerprint=b"g").status is CreateStatus.KEY_REUSED
+        assert create_keyed(log, "k", rule, fingerprint=b"g").status is CreateStatus.KEY_REUSED
 
 
 def test_create_that_rejects_duplicates_can_be_repeated_with_its_request_id(log):
@@ -218,7 +225,7 @@ def test_create_that_rejects_duplicates_can_be_repeated_with_its_request_id(log)
 
 
 def test_what_was_refused_may_be_asked_again_by_the_same_request_id(log):
-    ask(log, "k", KeyRule(1_000))
+    create_keyed(log, "k", KeyRule(1_000))
     new = keyed("k", KeyRule(reject=True))
     assert log.create_all(new, request_id="r")[0].status is CreateStatus.REJECTED
     log.pass_ms(1_000)
@@ -232,7 +239,7 @@ def end_success(log, hold, token):
     log.succeed(hold, token)
 
 
-def end_death(log, hold, token):
+def end_dead(log, hold, token):
     log.fail(hold, token, non_retryable=True)
 
 
@@ -241,21 +248,21 @@ def end_cancel(log, hold, token):
     log.cancel(hold)
 
 
-@pytest.mark.parametrize("end", [end_success, end_death, end_cancel])
+@pytest.mark.parametrize("end", [end_success, end_dead, end_cancel])
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_key_holds_until_its_job_has_ended_and_is_free_at_once(log, end, restart):
-    first = ask(log, "k", UNTIL_ENDED)
+    first = create_keyed(log, "k", UNTIL_ENDED)
     hold = first.job, first.nominal_ms
     log.pass_ms(40 * 86_400_000)
-    assert ask(log, "k", UNTIL_ENDED).job == first.job, "no window ends it"
+    assert create_keyed(log, "k", UNTIL_ENDED).job == first.job, "no window ends it"
     (token,) = log.claim(hold)
     log.start(hold, token)
     if restart:
         reloaded(log)
-    assert ask(log, "k", UNTIL_ENDED).job == first.job
+    assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
     end(log, hold, token)
     assert log.machine.held_keys == 0
-    second = ask(log, "k", UNTIL_ENDED)
+    second = create_keyed(log, "k", UNTIL_ENDED)
     assert second.status is CREATED
     assert (log.machine.job(first.job).idempotency_key, log.machine.held_keys) == ("k", 1)
     assert log.machine.key_of(log.machine.job(first.job)) is None
@@ -263,38 +270,38 @@ def test_a_key_holds_until_its_job_has_ended_and_is_free_at_once(log, end, resta
 
 
 def test_unique_key_stays_held_while_its_job_is_retried(log):
-    first = ask(log, "k", UNTIL_ENDED, retry=RetryPolicy(2))
+    first = create_keyed(log, "k", UNTIL_ENDED, retry=RetryPolicy(2))
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0])
-    assert ask(log, "k", UNTIL_ENDED).job == first.job
+    assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
     log.fail(hold, log.claim_when_due(hold))
-    assert ask(log, "k", UNTIL_ENDED).status is CREATED
+    assert create_keyed(log, "k", UNTIL_ENDED).status is CREATED
 
 
 @pytest.mark.parametrize("timetable", [None, EVERY])
 def test_a_cancelled_job_holds_its_key_until_its_worker_is_done(log, timetable):
-    first = ask(log, "k", UNTIL_ENDED, timetable=timetable, first_ms=log.now_ms)
+    first = create_keyed(log, "k", UNTIL_ENDED, timetable=timetable, first_ms=log.now_ms)
     hold = first.job, first.nominal_ms
     (token,) = log.claim(hold)
     assert log.cancel(hold) is CancelStatus.REQUESTED
     for _ in range(2):
-        assert ask(log, "k", UNTIL_ENDED).job == first.job
+        assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
         reloaded(log)
     log.succeed(hold, token)
-    assert ask(log, "k", UNTIL_ENDED).status is CREATED
+    assert create_keyed(log, "k", UNTIL_ENDED).status is CREATED
 
 
 def test_recurring_job_holds_its_unique_key_until_its_last_run_ends(log):
-    first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms + 1_000)
+    first = create_keyed(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms + 1_000)
     last_ms = first.nominal_ms + 1_000
     step = Advance(first.job, 1, first.nominal_ms, [last_ms], last_ms, ended=True)
     assert log.apply(AdvanceTimetables([step]))[0] == [AdvanceResult.MOVED]
     for nominal_ms in (first.nominal_ms, last_ms):
-        assert ask(log, "k", UNTIL_ENDED).job == first.job
+        assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
         hold = first.job, nominal_ms
         log.succeed(hold, log.claim_when_due(hold))
         reloaded(log)
-    assert ask(log, "k", UNTIL_ENDED).status is CREATED
+    assert create_keyed(log, "k", UNTIL_ENDED).status is CREATED
 
 
 def test_schedule_that_ends_without_another_run_releases_its_unique_key(log):
@@ -304,39 +311,39 @@ def test_schedule_that_ends_without_another_run_releases_its_unique_key(log):
             AdvanceTimetables([Advance(job, 1, log.now_ms, [], log.now_ms + 1, ended=True)])
         ),
     ):
-        first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
+        first = create_keyed(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
         assert first.status is CREATED
         hold = first.job, first.nominal_ms
         log.succeed(hold, log.claim(hold)[0])
-        assert ask(log, "k", UNTIL_ENDED).job == first.job
+        assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
         end(first.job)
         assert log.machine.held_keys == 0
 
 
 def test_rule_of_the_first_job_decides_how_long_its_key_is_held(log):
-    window, ended = ask(log, "w", KeyRule(1_000)), ask(log, "e", UNTIL_ENDED)
+    window, ended = create_keyed(log, "w", KeyRule(1_000)), create_keyed(log, "e", UNTIL_ENDED)
     for answer in (window, ended):
         log.cancel((answer.job, 0))
-    assert ask(log, "w", UNTIL_ENDED).job == window.job, "its window is not over"
-    assert ask(log, "e", KeyRule(1_000)).status is CREATED
+    assert create_keyed(log, "w", UNTIL_ENDED).job == window.job, "its window is not over"
+    assert create_keyed(log, "e", KeyRule(1_000)).status is CREATED
 
 
 def test_held_keys_are_bounded_and_the_bound_has_a_name(log):
     log.settings(idempotency_keys_held=2, idempotency_keys=1)
-    first = ask(log, "a", UNTIL_ENDED)
-    ask(log, "b", UNTIL_ENDED)
-    assert ask(log, "c", UNTIL_ENDED).status is CreateStatus.KEYS_FULL
-    assert ask(log, "a", UNTIL_ENDED).job == first.job
-    assert ask(log, "c").status is CREATED, "keys with a window have a bound of their own"
+    first = create_keyed(log, "a", UNTIL_ENDED)
+    create_keyed(log, "b", UNTIL_ENDED)
+    assert create_keyed(log, "c", UNTIL_ENDED).status is CreateStatus.KEYS_FULL
+    assert create_keyed(log, "a", UNTIL_ENDED).job == first.job
+    assert create_keyed(log, "c").status is CREATED, "keys with a window have a bound of their own"
     log.cancel((first.job, 0))
-    assert ask(log, "d", UNTIL_ENDED).status is CREATED
+    assert create_keyed(log, "d", UNTIL_ENDED).status is CREATED
 
 
 def test_deleted_job_leaves_nothing_of_its_unique_key(log):
     log.settings(keep_finished=0, keep_dead=0)
     keys = log.machine._store.keys
-    for end in (end_success, end_death, end_cancel):
-        answer = ask(log, "k", UNTIL_ENDED)
+    for end in (end_success, end_dead, end_cancel):
+        answer = create_keyed(log, "k", UNTIL_ENDED)
         hold = answer.job, answer.nominal_ms
         end(log, hold, log.claim(hold)[0])
         assert log.machine.job(answer.job) is None
@@ -348,7 +355,7 @@ def test_deleted_job_leaves_nothing_of_its_unique_key(log):
 
 
 def dead(log, key="k", rule=UNTIL_ENDED):
-    answer = ask(log, key, rule)
+    answer = create_keyed(log, key, rule)
     hold = answer.job, answer.nominal_ms
     log.fail(hold, log.claim(hold)[0], non_retryable=True)
     return hold
@@ -360,27 +367,27 @@ def test_a_replay_takes_the_key_again(log, restart):
     if restart:
         reloaded(log)
     assert log.replay(hold) is ItemResult.ACCEPTED
-    assert ask(log, "k", UNTIL_ENDED).job == hold[0]
+    assert create_keyed(log, "k", UNTIL_ENDED).job == hold[0]
     log.succeed(hold, log.claim_when_due(hold))
-    assert ask(log, "k", UNTIL_ENDED).status is CREATED
+    assert create_keyed(log, "k", UNTIL_ENDED).status is CREATED
 
 
 @pytest.mark.parametrize("rule", [UNTIL_ENDED, None])
 def test_a_dead_letter_whose_key_another_job_has_is_not_replayed(log, rule):
     hold = dead(log)
-    other = ask(log, "k", rule)
+    other = create_keyed(log, "k", rule)
     digest = log.machine.digest()
     assert log.replay(hold) is ItemResult.KEY_TAKEN
     assert log.machine.job(hold[0]).state is JobState.COMPLETED
     assert log.machine.counters.replayed == 0
-    assert digest != log.machine.digest(), "only the position"
+    assert digest != log.machine.digest(), "only the applied index has changed"
     log.cancel((other.job, 0))
     log.pass_ms(86_400_000)
     assert log.replay(hold) is ItemResult.ACCEPTED
 
 
 def test_dead_run_of_an_active_recurring_job_is_replayed_under_its_own_key(log):
-    first = ask(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
+    first = create_keyed(log, "k", UNTIL_ENDED, timetable=EVERY, first_ms=log.now_ms)
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0], non_retryable=True)
     assert log.replay(hold) is ItemResult.ACCEPTED
@@ -390,25 +397,25 @@ def test_dead_run_of_an_active_recurring_job_is_replayed_under_its_own_key(log):
 def test_windowed_idempotency_key_does_not_block_a_dead_letter_replay(log):
     hold = dead(log, rule=KeyRule(1_000))
     log.pass_ms(1_000)
-    ask(log, "k", KeyRule(1_000))
+    create_keyed(log, "k", KeyRule(1_000))
     assert log.replay(hold) is ItemResult.ACCEPTED
 
 
 def test_a_key_held_again_hides_one_that_is_over_after_a_restart_too(log):
     hold = dead(log)
-    ask(log, "behind", KeyRule(2_047))
-    ask(log, "k", KeyRule(1_024))
+    create_keyed(log, "behind", KeyRule(2_047))
+    create_keyed(log, "k", KeyRule(1_024))
     log.pass_ms(1_024)
     assert log.replay(hold) is ItemResult.ACCEPTED
-    assert log.machine.windowed_keys == 2, "the later job's record still lies there"
-    assert ask(reloaded(log), "k", UNTIL_ENDED).job == hold[0]
+    assert log.machine.windowed_keys == 2, "the later job's record is still there"
+    assert create_keyed(reloaded(log), "k", UNTIL_ENDED).job == hold[0]
 
 
-# IDEM-05: what a key takes
+# Memory use
 
 
 def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
-    """2,000,000 keys would take a while; 40,000 that end at once, at a bound of 2,000."""
+    """40,000 jobs that end at once, with a limit of 2,000 keys."""
     log.settings(idempotency_keys=2_000, keep_finished=100, idempotency_window_ms=60_000)
     sizes = []
     for batch in range(80):
@@ -432,7 +439,7 @@ def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
 
 
 def test_idempotency_key_record_has_the_documented_size(log):
-    """One flat object, whose name is the one that the job holds."""
+    """One flat object, which shares its key string with the job."""
     (job,) = log.create_all(keyed("k" * 36, fingerprint=bytes(range(100, 108))))
     (record,) = log.machine._store.keys
     kept = log.machine.job(job.job)

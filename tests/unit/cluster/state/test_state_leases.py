@@ -180,15 +180,15 @@ def test_the_latest_progress_of_who_holds_is_kept_with_its_attempt(log):
     log.succeed(hold, second)
     assert log.report_progress(hold, second, b"\x03") is ItemResult.FINISHED
     assert log.report_progress((1, 1), 1, b"\x03") is ItemResult.UNKNOWN
-    assert log.machine.counters.stale == 0, "the leader's own reports tell nothing of workers"
+    assert log.machine.counters.stale == 0, "the leader's own reports do not count as stale"
 
 
 def test_oversized_progress_report_is_rejected(log):
     hold, token = log.claimed()
-    most = b"x" * limits.MAX_PROGRESS_BYTES
-    assert log.report_progress(hold, token, most) is ItemResult.ACCEPTED
-    assert log.report_progress(hold, token, most + b"x") is ItemResult.TOO_LARGE
-    assert log.execution(hold).attempts[-1].progress == most
+    largest = b"x" * limits.MAX_PROGRESS_BYTES
+    assert log.report_progress(hold, token, largest) is ItemResult.ACCEPTED
+    assert log.report_progress(hold, token, largest + b"x") is ItemResult.TOO_LARGE
+    assert log.execution(hold).attempts[-1].progress == largest
 
 
 # Completion
@@ -278,13 +278,13 @@ def test_repeated_success_after_retention_removed_the_execution_is_unknown(log):
 def test_an_ended_execution_takes_no_other_report(log):
     done, by = log.claimed()
     log.succeed(done, by)
-    dead, killer = log.claimed(retry=RetryPolicy(max_attempts=1))
-    log.expire(dead, killer)
+    dead, last_token = log.claimed(retry=RetryPolicy(max_attempts=1))
+    log.expire(dead, last_token)
     assert log.execution(dead).state is ExecutionState.DEAD
     assert log.fail(done, by) is ItemResult.FINISHED
     assert log.release(done, by) is ItemResult.FINISHED
-    assert log.succeed(dead, killer) is ItemResult.FINISHED
-    assert log.fail(dead, killer) is ItemResult.FINISHED
+    assert log.succeed(dead, last_token) is ItemResult.FINISHED
+    assert log.fail(dead, last_token) is ItemResult.FINISHED
     assert log.execution(done).state is ExecutionState.SUCCEEDED
     assert log.execution(dead).state is ExecutionState.DEAD
 
@@ -362,7 +362,7 @@ def test_each_attempt_stores_only_its_own_error(log):
     assert second.error is third.error is None
 
 
-# Retry and death
+# Retries and dead letters
 
 
 def test_a_failure_is_retried_after_the_backoff_of_the_policy(log):

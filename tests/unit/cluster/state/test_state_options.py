@@ -63,7 +63,7 @@ def come_due(log, job):
     return job, at_ms
 
 
-# --- when ----------------------------------------------------------------------------------------
+# --- the time of expiry --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_job_expires_at_the_earlier_of_its_absolute_and_relative_expiry(
     log.now_ms = begin_ms + expires_in_ms
     assert log.claim(hold) == [0]
     log.now_ms -= 1
-    assert log.claim(hold) == [0], "log-time does not go back"
+    assert log.claim(hold) == [0], "log time does not go back"
 
 
 def test_no_claim_is_granted_from_the_expiry_on_and_one_that_was_goes_on(log):
@@ -235,7 +235,7 @@ def test_what_has_expired_is_in_nobodys_way(log, overlap):
     assert log.execution(first).state is SKIPPED
     if overlap == "buffer_one":
         assert log.execution(first).reason == "expired"
-        assert log.execution(third).state is SCHEDULED, "the first is gone, the second goes"
+        assert log.execution(third).state is SCHEDULED, "the first has expired, so the second runs"
         assert log.claim(third, second) == [0, *log.machine.leased]
     elif overlap == "skip":
         assert log.execution(second).reason == "skipped:overlap"
@@ -281,7 +281,7 @@ def test_a_trigger_expires_and_a_backfill_does_not(log):
     asked, backfilled = (job, triggered.nominal_ms), (job, past_ms)
     assert skip(log, asked, backfilled) == [ItemResult.ACCEPTED, ItemResult.STALE]
     assert log.claim(backfilled) != [0]
-    assert log.machine.job(job).recurrence.skipped == 0, "no time of the timetable"
+    assert log.machine.job(job).recurrence.skipped == 0, "a trigger is not a time of the schedule"
 
 
 def test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either(log):
@@ -335,8 +335,8 @@ def test_option_update_bumps_the_version_and_keeps_other_options(log):
         assert log.machine.job(hold[0]).options == expected
         assert log.apply(UpdateJob(hold[0], 0, change))[0].status is ChangeStatus.UNCHANGED
     assert log.machine.job(hold[0]).version == 4
-    unsound = UpdateJob(hold[0], 0, Change(requires=("b", "a")))
-    assert log.apply(unsound)[0].status is ChangeStatus.INVALID
+    invalid = UpdateJob(hold[0], 0, Change(requires=("b", "a")))
+    assert log.apply(invalid)[0].status is ChangeStatus.INVALID
 
 
 def test_put_job_replaces_options_but_rejects_a_new_concurrency_key(log):
@@ -389,7 +389,7 @@ def test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets(log):
     assert log.apply(freed)[0].status is ChangeStatus.CHANGED
     assert log.apply(change)[0].status is ChangeStatus.CHANGED
     assert put() is ChangeStatus.TOO_MANY_REQUIREMENTS
-    # What is forgotten counts no more.
+    # A deleted job no longer counts.
     log.settings(keep_finished=0)
     log.apply(CancelJobs([created[6].job]))
     assert log.machine.job(created[6].job) is None

@@ -53,9 +53,9 @@ def test_retries_after_a_mass_failure_are_spread_out_and_the_log_stays_small():
     assert max(per_second) <= (WINDOW_MS + 1_000) // 1_000
     mean = JOBS / (WINDOW_MS / 1_000)
     assert max(per_second.values()) < 3 * mean
-    assert len(per_second) >= WINDOW_MS // 1_000, "no second of the window is without any"
-    # A failure is written once; the return of a job is no entry at all.
+    assert len(per_second) >= WINDOW_MS // 1_000, "every second of the window has retries"
+    # A failure is written once, and its retry coming due writes nothing.
     assert written / JOBS < 64
     assert written < created_bytes
-    # The snapshot grows by what the attempts say, and by nothing else.
+    # The snapshot grows only by the records of the attempts.
     assert (sum(map(len, machine.dump())) - calm_bytes) / JOBS < 64

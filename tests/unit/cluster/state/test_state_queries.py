@@ -12,7 +12,7 @@ from timeball.cluster.state.schema.operations import Advance, AdvanceTimetables,
 
 
 def walk(list_page, **arguments):
-    """All pages after one another."""
+    """Return all pages in order."""
     pages, after = [], None
     while True:
         page = list_page(after=after, **arguments)
@@ -115,8 +115,8 @@ def test_replay_between_dead_letter_pages_skips_no_other_letter(log):
 
 
 @pytest.fixture
-def graves(log):
-    """Dead letters of every kind, one a millisecond, by the name of what they died of."""
+def dead_letters(log):
+    """Dead letters of every kind, one per millisecond, by the name of their cause."""
     plain = {"error_type": "", "queue": "mail", "fatal": False, "retry": RetryPolicy(1)}
     kinds = {
         "failed": {"error_type": "KeyError"},
@@ -159,17 +159,17 @@ def graves(log):
         ),
     ],
 )
-def test_dead_letters_are_filtered_by_reason_and_error(log, graves, wanted, names):
+def test_dead_letters_are_filtered_by_reason_and_error(log, dead_letters, wanted, names):
     found = log.machine.list_dead(wanted=DeadFilter(**wanted)).items
-    assert [(one.job.id, one.nominal_ms) for one in found] == [graves[n] for n in names[::-1]]
+    assert [(one.job.id, one.nominal_ms) for one in found] == [dead_letters[n] for n in names[::-1]]
 
 
-def test_dead_letters_are_filtered_by_job_and_time_of_failure(log, graves):
+def test_dead_letters_are_filtered_by_job_and_time_of_failure(log, dead_letters):
     def held(**wanted):
         found = log.machine.list_dead(wanted=DeadFilter(**wanted)).items
         return [(one.job.id, one.nominal_ms) for one in found]
 
-    holds = list(graves.values())
+    holds = list(dead_letters.values())
     assert held(job=holds[2][0]) == [holds[2]]
     died_ms = log.execution(holds[3]).finished_ms
     assert held(died_after_ms=died_ms) == holds[3:][::-1]
@@ -178,14 +178,16 @@ def test_dead_letters_are_filtered_by_job_and_time_of_failure(log, graves):
     assert held(died_after_ms=log.now_ms) == []
 
 
-def test_filtered_dead_letter_page_scans_a_bounded_number_of_records(log, graves, monkeypatch):
+def test_filtered_dead_letter_page_scans_a_bounded_number_of_records(
+    log, dead_letters, monkeypatch
+):
     monkeypatch.setattr(queries, "MAX_SCANNED", 3)
     wanted = DeadFilter(reason="attempts_exhausted:failed", queue="mail", error_type="KeyError")
     pages = walk(log.machine.list_dead, wanted=wanted)
     assert [len(page) for page in pages] == [0, 0, 1]
 
 
-def test_dead_letter_list_stops_scanning_at_died_after(log, graves, monkeypatch):
+def test_dead_letter_list_stops_scanning_at_died_after(log, dead_letters, monkeypatch):
     monkeypatch.setattr(queries, "MAX_SCANNED", 3)
-    wanted = DeadFilter(died_after_ms=log.execution(graves["by policy"]).finished_ms)
+    wanted = DeadFilter(died_after_ms=log.execution(dead_letters["by policy"]).finished_ms)
     assert [len(page) for page in walk(log.machine.list_dead, wanted=wanted)] == [2]

@@ -33,7 +33,7 @@ def of_key(key, **rest):
 
 
 def leased(log, *holds):
-    """Which of these a claim gets."""
+    """Which of these executions a claim is granted."""
     return [bool(token) for token in log.claim(*holds)]
 
 
@@ -109,7 +109,7 @@ def test_a_lease_that_expired_is_not_counted_off_twice(log):
     (token,) = log.claim(one)
     log.expire(one, token)
     assert leased(log, other) == [True]
-    assert log.succeed(one, token) is ItemResult.ACCEPTED, "late, and nobody has claimed it since"
+    assert log.succeed(one, token) is ItemResult.ACCEPTED, "late, but not claimed since"
     assert leased(log, log.create(**of_key("a"))) == [False]
 
 

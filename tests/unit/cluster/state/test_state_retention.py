@@ -133,7 +133,7 @@ def test_retention_deletes_in_bounded_steps_and_keeps_up_with_finishing_jobs(log
 
 
 def test_deleted_records_leave_no_reference_cycles(log):
-    """The records are invisible to the collector: a ring would stay for ever."""
+    """The garbage collector does not track the records, so a cycle would never be freed."""
     log.settings(keep_finished=0)
     one_shot, token = log.claimed(payload=b"one-shot payload")
     recurring = log.create(payload=b"recurring payload", timetable=Timetable((Cron("* * * * *"),)))
@@ -182,7 +182,7 @@ def test_dead_executions_are_kept_up_to_their_bytes_and_have_their_own(log):
         log.fail(hold, token, message=text, non_retryable=True)
         holds.append(hold)
     assert [log.execution(hold) is None for hold in holds] == [True, False, False]
-    log.replay(holds[1])  # what is replayed does not count any more
+    log.replay(holds[1])  # a replayed execution no longer counts
     more = dead(log, payload=b"")
     assert [log.execution(hold) is None for hold in (*holds[1:], more)] == [False] * 3
 
@@ -213,7 +213,7 @@ def test_recurring_job_payload_counts_toward_retention_per_run_and_when_it_ends(
 
 
 class Soak:
-    """Work without end, in virtual time, on two replicas; one is started anew now and then."""
+    """Continuous work on two replicas in virtual time; one of them restarts now and then."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self.machine, self.replica = StateMachine(), StateMachine()
@@ -232,8 +232,8 @@ class Soak:
         assert self.replica.apply(self.index, entry).halt is None
         return applied.results
 
-    def go_on(self, seconds: int) -> None:
-        """Each second: 20 jobs with keys and results, 2 that die, each timetable fires."""
+    def run_for(self, seconds: int) -> None:
+        """Each second: 20 jobs with keys and results, 2 dead letters, and each schedule fires."""
         for _ in range(seconds):
             self.now_ms += 1_000
             now_ms = self.now_ms
@@ -275,7 +275,7 @@ class Soak:
         size = sum(map(len, self.machine.dump()))
         return size, len(self.machine.list_executions(limit=100_000).items)
 
-    def start_anew(self) -> None:
+    def restart(self) -> None:
         restored = StateMachine()
         restored.load(self.replica.dump())
         self.replica = restored
@@ -290,27 +290,27 @@ BOUNDS = {
 
 @pytest.mark.parametrize("bound", BOUNDS)
 def test_oper_02_whatever_bounds_retention_the_state_levels_off_alike_on_all_replicas(bound):
-    """Each bound alone; what is remembered (keys, requests, claims) has short windows."""
+    """Tests each limit alone. Keys, request ids and claims have short windows."""
     windows = ("idempotency_window_ms", "request_memory_ms", "claim_memory_ms")
     memories = dict.fromkeys(windows, 9_000)
     soak = Soak(ClusterSettings(**BOUNDS[bound], **memories))
-    soak.go_on(40)
+    soak.run_for(40)
     sizes = [soak.sizes()]
     for _ in range(4):
-        soak.go_on(40)
-        soak.start_anew()
+        soak.run_for(40)
+        soak.restart()
         sizes.append(soak.sizes())
         assert soak.machine.digest() == soak.replica.digest()
     created = soak.machine.counters.created
     (first_bytes, first_records), *later = sizes
-    assert created > 10 * first_records, "far more has passed than is held"
+    assert created > 10 * first_records, "far more was processed than is retained"
     assert all(size <= 1.02 * first_bytes for size, _ in later), sizes
     assert all(records <= 1.02 * first_records for _, records in later), sizes
     store = soak.machine._store
     if bound == "bytes":
         assert store.finished_bytes <= 700_000
         assert store.dead_bytes <= 70_000
-        assert sizes[-1][0] < 1_000_000, "a snapshot is about as large as what is kept"
+        assert sizes[-1][0] < 1_000_000, "a snapshot is about as large as the retained records"
 
 
 def test_retention_by_age_deletes_nothing_while_log_time_stands_still(log):

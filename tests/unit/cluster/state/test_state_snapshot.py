@@ -22,7 +22,7 @@ from timeball.cluster.state.snapshot import writer
 
 @pytest.fixture
 def full(log):
-    """A state with something of everything in it."""
+    """A state with a record of every kind."""
     recurring = log.create(timetable=Timetable((Cron("* * * * *", "Europe/Berlin"),)), queue="cron")
     job, first_ms = recurring
     log.apply(
@@ -124,7 +124,7 @@ def test_snapshot_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
 
 
 def test_loading_a_snapshot_frees_the_previous_state(full, bytes_grown_by):
-    """Jobs and executions refer to each other, and the collector does not see them."""
+    """Jobs and executions refer to each other, and the garbage collector does not track them."""
     chunks = list(full.machine.dump())
     machine = StateMachine()
 
@@ -187,7 +187,7 @@ def test_snapshot_with_missing_repeated_or_truncated_chunks_is_rejected(full):
 
 
 def altered(machine, kind, change):
-    """The dump of `machine` with the records of one kind changed in place."""
+    """The snapshot of `machine`, with the records of one kind changed in place."""
     chunks = []
     for chunk in machine.dump():
         found, records = msgspec.msgpack.decode(chunk)

@@ -74,7 +74,7 @@ def totals(log, job):
     return found.made, found.fired, found.coalesced, found.skipped, found.missed
 
 
-# Moving on
+# Advancing
 
 
 def test_new_recurring_job_is_planned_up_to_its_first_occurrence(log):
@@ -134,7 +134,7 @@ def test_stale_schedule_advance_does_not_block_others_in_its_batch(log):
 
 
 @pytest.mark.parametrize(
-    "unsound",
+    "invalid",
     [
         {"nominals": [0]},
         {"nominals": [1, 1]},
@@ -180,11 +180,11 @@ def test_stale_schedule_advance_does_not_block_others_in_its_batch(log):
     ],
     ids=str,
 )
-def test_an_unsound_advance_changes_nothing(log, unsound):
+def test_an_unsound_advance_changes_nothing(log, invalid):
     job, first_ms = recurring(log)
-    nominals = [first_ms + step for step in unsound["nominals"]]
-    planned_ms = first_ms + unsound.get("planned", 10)
-    rest = {name: unsound[name] for name in ("outcomes", "pending", "caught_up") if name in unsound}
+    nominals = [first_ms + step for step in invalid["nominals"]]
+    planned_ms = first_ms + invalid.get("planned", 10)
+    rest = {name: invalid[name] for name in ("outcomes", "pending", "caught_up") if name in invalid}
     item = Advance(job, 1, first_ms, nominals, planned_ms, **rest)
     assert log.apply(AdvanceTimetables([item])) == [[AdvanceResult.INVALID]]
     record = log.machine.job(job).recurrence
@@ -222,16 +222,16 @@ def test_ending_a_schedule_without_active_runs_completes_its_job(log):
     assert log.machine.job(hold[0]).state is JobState.COMPLETED
 
 
-# Fates
+# Outcomes
 
 
 def test_occurrence_dropped_by_catch_up_is_skipped_with_its_reason(log):
     job, first_ms = recurring(log)
     log.pass_ms(10 * MINUTE_MS)
     later_ms = first_ms + 10 * MINUTE_MS
-    fate = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.MISSED, "catch_up none")
+    outcome = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.MISSED, "catch_up none")
     rest = OccurrenceOutcome(first_ms + 1, later_ms - 1, 9, OutcomeKind.MISSED, "catch_up none")
-    assert advance(log, job, first_ms, [later_ms], pending=fate, outcomes=[rest])
+    assert advance(log, job, first_ms, [later_ms], pending=outcome, outcomes=[rest])
     assert states(log, job) == ["skipped", "scheduled"]
     assert reasons(log, job) == ["missed:catch_up none", ""]
     assert totals(log, job) == (1, 1, 0, 0, 10)
@@ -242,8 +242,8 @@ def test_occurrence_dropped_by_catch_up_is_skipped_with_its_reason(log):
 def test_an_occurrence_that_is_leased_already_is_not_withdrawn(log):
     job, first_ms = recurring(log, first_in_ms=0)
     token = log.claim_when_due((job, first_ms))
-    fate = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.COALESCED, "catch_up one")
-    assert advance(log, job, first_ms, [first_ms + MINUTE_MS], pending=fate)
+    outcome = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.COALESCED, "catch_up one")
+    assert advance(log, job, first_ms, [first_ms + MINUTE_MS], pending=outcome)
     assert totals(log, job) == (2, 2, 0, 0, 0)
     assert log.succeed((job, first_ms), token) is ItemResult.ACCEPTED
 
@@ -296,26 +296,26 @@ def fields(verdict):
     return verdict.status, verdict.nominal_ms
 
 
-# The budget of runs of the past
+# The catch-up budget
 
 
 def test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills(log):
     log.settings(catch_up_per_s=2)
     job, at_ms = recurring(log, first_in_ms=0)
-    room = log.machine.catch_up_budget
-    assert room(log.now_ms) == 20
+    budget = log.machine.catch_up_budget
+    assert budget(log.now_ms) == 20
     assert advance(log, job, at_ms, [at_ms + step for step in range(1, 16)], caught_up=15)
-    assert room(log.now_ms) == 5
+    assert budget(log.now_ms) == 5
     item = Advance(job, 1, at_ms + 15, [at_ms + 16], at_ms + 16, caught_up=1)
     many = list(range(at_ms + 16, at_ms + 22))
     six = Advance(job, 1, at_ms + 15, many, at_ms + 21, caught_up=6)
     assert log.apply(AdvanceTimetables([six])) == [[AdvanceResult.NO_BUDGET]]
     assert log.machine.job(job).planned_ms == at_ms + 15
     assert log.apply(AdvanceTimetables([item])) == [[AdvanceResult.MOVED]]
-    assert room(log.now_ms) == 4
-    assert room(log.now_ms + 499) == 4
-    assert room(log.now_ms + 500) == 5
-    assert room(log.now_ms + 60_000) == 20
+    assert budget(log.now_ms) == 4
+    assert budget(log.now_ms + 499) == 4
+    assert budget(log.now_ms + 500) == 5
+    assert budget(log.now_ms + 60_000) == 20
     assert log.machine.counters.caught_up == 16
 
 
@@ -389,7 +389,7 @@ def test_recu_08_every_end_frees_the_slot(log, end):
         assert log.release(first, token) is ItemResult.ACCEPTED
         assert states(log, job) == ["cancelled"] * 3
         return
-    assert log.execution(second) in log.applied.touched, "it is to be made ready now"
+    assert log.execution(second) in log.applied.touched, "it must be made ready now"
     assert log.claim(second) != [0]
 
 
@@ -635,7 +635,7 @@ def test_paused_and_parked_schedule_counts_stay_right_through_changes_and_restor
     log.apply(ParkTimetables([(third, 1, "it fails")]))
     assert counted() == (2, 1)
     pause(log, third)
-    assert counted() == (3, 1), "one may stand still for two reasons"
+    assert counted() == (3, 1), "a schedule may be both paused and parked"
     log.apply(UpdateJob(third, 0, Change(payload=b"\x01")))
     assert counted() == (3, 0)
     resume(log, third)
@@ -741,10 +741,10 @@ def test_backfill_sorts_the_executions_of_a_job_only_once(log):
     moves = Counter()
 
     class Watched(dict):
-        """Counts what putting executions in order does with them."""
+        """Counts the operations that reorder the executions."""
 
         def clear(self):
-            moves["all anew"] += 1
+            moves["full sort"] += 1
             super().clear()
 
         def popitem(self):
@@ -761,7 +761,7 @@ def test_backfill_sorts_the_executions_of_a_job_only_once(log):
     assert trigger(log, job).status is TriggerStatus.CREATED
     nominals = [one.nominal_ms for one in log.machine.executions_of(record)]
     assert nominals == [*earlier, *latest, log.now_ms, first_ms], "in the order of nominal times"
-    assert moves == {"all anew": 2, "one step": 1}
+    assert moves == {"full sort": 2, "one step": 1}
 
 
 def test_backfilled_runs_are_leased_in_order_and_not_skipped_by_overlap(log):

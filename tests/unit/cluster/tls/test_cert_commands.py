@@ -66,9 +66,9 @@ def test_config_check_warns_of_an_unusable_certificate_without_being_given_its_n
     root = authority_of(settings)
     not_a_ca = Authority(*sign(root, x509.BasicConstraints(ca=False, path_length=None), name="x"))
     install(settings, "b", *not_a_ca.issue("test", settings.node("b")), not_a_ca.certificate)
-    said = timeball("config", "check", settings.path, "--strict", code=1)
-    assert "node b would not start" in said
-    assert "basicConstraints=CA:TRUE" in said
+    output = timeball("config", "check", settings.path, "--strict", code=1)
+    assert "node b would not start" in output
+    assert "basicConstraints=CA:TRUE" in output
 
 
 def test_config_check_examines_the_certificate_of_the_given_node(tmp_path):

@@ -30,11 +30,11 @@ def completion(hold, *jobs, lines=()):
 
 def test_follow_ups_exist_once_and_only_for_the_accepted_completion():
     driver = Driver()
-    zombie = leased_job(driver)
-    driver.apply(op.Expire([(*zombie, False)]))
+    stale_holder = leased_job(driver)
+    driver.apply(op.Expire([(*stale_holder, False)]))
     driver.now_ms += 60_000
-    holder = driver.lease(driver.machine.execution(*zombie[:2]))
-    holds = (zombie, holder, holder, zombie)
+    holder = driver.lease(driver.machine.execution(*stale_holder[:2]))
+    holds = (stale_holder, holder, holder, stale_holder)
     verdicts = [driver.apply(completion(hold, NEXT, lines=["a"])).name for hold in holds]
     assert verdicts == ["STALE", "ACCEPTED", "DUPLICATE", "STALE"]
     assert driver.machine.queues["next"].jobs == 1

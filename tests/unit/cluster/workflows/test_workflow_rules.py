@@ -69,7 +69,7 @@ def _is_edited_to_expire(driver):
 
 
 @pytest.mark.parametrize(
-    ("happens", "state", "reason"),
+    ("cause", "state", "reason"),
     [
         (lambda driver: driver.kill("a"), "dead", "non_retryable"),
         (_lease_expires, "dead", "attempts_exhausted:lease_expired"),
@@ -78,10 +78,10 @@ def _is_edited_to_expire(driver):
         (_is_edited_to_expire, "skipped", "expired"),
     ],
 )
-def test_a_failure_skips_descendants_and_runs_handlers(happens, state, reason):
+def test_a_failure_skips_descendants_and_runs_handlers(cause, state, reason):
     driver = Driver()
     driver.create(*HANDLED, a={"retry": RetryPolicy(1), "options": Options(expires_after_ms=900)})
-    happens(driver)
+    cause(driver)
     assert list(driver.states().values()) == [state, "skipped", "skipped", "scheduled", "waiting"]
     reasons = [driver.end_of(name).reason for name in "abc"]
     assert reasons == [reason, "parent_failed:a", "parent_failed:b"]

@@ -43,9 +43,9 @@ async def test_prefer_minimal_omits_created_jobs_from_the_batch_response(
     jobs = [{"idempotency_key": "k"}, {}, {"idempotency_key": "k"}]
     reply = await desk.ask("POST", BATCH, {"jobs": jobs}, prefer=prefer)
     assert reply.headers.get("Preference-Applied") == (MINIMAL if minimal else None)
-    told = [(result["status"], result.get("place")) for result in reply.body["results"]]
+    statuses = [(result["status"], result.get("place")) for result in reply.body["results"]]
     whole = [("created", None), ("created", None), ("duplicate", None)]
-    assert told == ([("duplicate", 2)] if minimal else whole)
+    assert statuses == ([("duplicate", 2)] if minimal else whole)
 
 
 async def test_heartbeat_response_ignores_prefer_minimal(desk) -> None:

@@ -15,8 +15,8 @@ def test_each_delivery_in_a_response_has_its_own_nominal_time_and_max_attempts()
     for job_id, at_ms, policy in rows:
         job = Job(job_id, "q", b"", 1, policy, 5, "", 0, "", {})
         leases.append(Lease(Execution(job, at_ms, at_ms, job_id), job_id, 1, 1_000, None, 0))
-    told = [
+    actual = [
         (one.execution_id, one.nominal_ms, one.max_attempts)
         for one in deliveries(leases, "json", {})
     ]
-    assert told == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]
+    assert actual == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]

@@ -62,7 +62,7 @@ async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(
 
 
 @pytest.mark.parametrize(
-    ("written", "says"),
+    ("written", "message"),
     [
         ("CRON_TZ=Asia/Tokyo 0 6 * * *", r"robfig.*'0 6 \* \* \*'.*time_zone to 'Asia/Tokyo'"),
         ("cron(0 12 ? * 2-6 *)", r"AWS.*use '0 12 \? \* mon-fri'"),
@@ -80,11 +80,11 @@ async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(
     ],
 )
 async def test_foreign_cron_dialect_is_rejected_with_its_name_and_an_equivalent(
-    desk, written, says
+    desk, written, message
 ):
     reply = await preview(desk, written)
     assert reply.field == "schedule.expression"
-    assert re.search(says, reply.body["detail"]), reply.body["detail"]
+    assert re.search(message, reply.body["detail"]), reply.body["detail"]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ async def test_time_zone_names_are_case_insensitive(desk, written, name):
 
 
 @pytest.mark.parametrize(
-    ("written", "says"),
+    ("written", "message"),
     [
         ("UTC+2", "'Etc/GMT-2' for always 2 h ahead of UTC"),
         ("-05:00", "'Etc/GMT+5' for always 5 h behind UTC"),
@@ -112,11 +112,11 @@ async def test_time_zone_names_are_case_insensitive(desk, written, name):
     ],
 )
 async def test_utc_offset_or_misspelled_time_zone_is_rejected_with_a_suggestion(
-    desk, written, says
+    desk, written, message
 ):
     reply = await preview(desk, zone=written)
     assert reply.field == "schedule.time_zone"
-    assert says in reply.body["detail"]
+    assert message in reply.body["detail"]
 
 
 async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_warns(desk):

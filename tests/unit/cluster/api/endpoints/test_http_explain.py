@@ -20,10 +20,10 @@ async def explain(desk, job: str, query: str = "") -> dict[str, Any]:
     return reply.body
 
 
-def fates(explained: dict[str, Any]) -> list[tuple[str, str, int, str]]:
+def outcomes(explained: dict[str, Any]) -> list[tuple[str, str, int, str]]:
     return [
-        (fate["first_at"][11:16], fate["fate"], fate["count"], fate["reason"])
-        for fate in explained["past"]
+        (outcome["first_at"][11:16], outcome["fate"], outcome["count"], outcome["reason"])
+        for outcome in explained["past"]
     ]
 
 
@@ -37,7 +37,7 @@ async def preview(desk, schedule: Any, after: Any = None, count: int = 5) -> lis
 async def test_explain_shows_one_planned_occurrence_for_a_new_recurring_job(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
     explained = await explain(desk, job)
-    assert fates(explained) == [("05:21", "planned", 1, "")]
+    assert outcomes(explained) == [("05:21", "planned", 1, "")]
     assert explained["past"][0]["state"] == "scheduled"
     assert [fire["nominal_at"][11:16] for fire in explained["next"]] == [
         "05:21", "05:22", "05:23", "05:24", "05:25",
@@ -59,7 +59,7 @@ async def test_explain_lists_fired_coalesced_and_triggered_occurrences_newest_fi
     body = {"start": "2025-11-30T05:19:00Z", "until": "2025-11-30T05:20:00Z"}
     await desk.ask("POST", f"/v1/jobs/{job}/backfill", body)
     explained = await explain(desk, job)
-    assert fates(explained) == [
+    assert outcomes(explained) == [
         ("05:32", "planned", 1, ""),
         ("05:31", "triggered", 1, ""),
         ("05:31", "fired", 1, ""),
@@ -68,12 +68,12 @@ async def test_explain_lists_fired_coalesced_and_triggered_occurrences_newest_fi
         ("05:21", "fired", 1, ""),
         ("05:20", "backfilled", 1, ""),
     ]
-    states = [fate["state"] for fate in explained["past"]]
+    states = [outcome["state"] for outcome in explained["past"]]
     assert states == [
         "scheduled", "scheduled", "scheduled", None, "skipped", "succeeded", "scheduled",
     ]  # fmt: skip
     assert explained["timetable"]["coalesced"] == 9
-    assert fates(await explain(desk, job, "?limit=2")) == fates(explained)[:2]
+    assert outcomes(await explain(desk, job, "?limit=2")) == outcomes(explained)[:2]
 
 
 async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reason(desk) -> None:
@@ -81,7 +81,7 @@ async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reaso
     desk.pass_ms(MINUTE_MS)
     desk.pass_ms(MINUTE_MS)
     explained = await explain(desk, job)
-    assert fates(explained) == [
+    assert outcomes(explained) == [
         ("05:23", "planned", 1, ""),
         ("05:22", "skipped", 1, "overlap"),
         ("05:21", "fired", 1, ""),
@@ -99,7 +99,7 @@ async def test_explain_shows_occurrences_during_a_pause_as_skipped(desk) -> None
     desk.pass_ms(3 * MINUTE_MS + 30_000)
     await desk.ask("POST", f"/v1/jobs/{job}/resume")
     desk.pass_ms(0)
-    assert fates(await explain(desk, job)) == [
+    assert outcomes(await explain(desk, job)) == [
         ("05:24", "planned", 1, ""),
         ("05:21", "skipped", 3, "paused"),
     ]
@@ -131,7 +131,7 @@ async def test_explain_includes_jitter_in_the_due_times(desk) -> None:
     (execution,) = (await desk.ask("GET", f"/v1/executions?job={job}")).body["executions"]
     assert explained["next"][0]["due_at"] == execution["due_at"]
     assert offset_ms > 0
-    desk.log.pass_ms(MINUTE_MS)  # its nominal time has come, and it is not due
+    desk.log.pass_ms(MINUTE_MS)  # the nominal time has come, but the due time has not
     again = await explain(desk, job, "?fires=2")
     assert (again["past"][0]["fate"], again["next"]) == ("planned", explained["next"])
 
@@ -145,8 +145,8 @@ async def test_explain_lists_excluded_times_without_counting_them_as_runs(desk) 
     }
     job = await desk.create(schedule)
     fires = (await explain(desk, job))["next"]
-    told = [(fire["nominal_at"][8:10], fire["excluded"]) for fire in fires]
-    assert told[:3] == [("30", False), ("01", True), ("02", False)]
+    days = [(fire["nominal_at"][8:10], fire["excluded"]) for fire in fires]
+    assert days[:3] == [("30", False), ("01", True), ("02", False)]
     (why,) = fires[1]["why"]
     assert why.startswith("excluded by exclude[0]")
 

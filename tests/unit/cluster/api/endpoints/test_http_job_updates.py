@@ -207,7 +207,7 @@ async def test_malformed_if_match_header_is_rejected(desk, condition: str) -> No
     job = await desk.create(EVERY_MINUTE)
     reply = await patch(desk, job, {"payload": 1}, if_match=condition)
     if condition == "":
-        assert reply.status == 412  # a list of nothing: no version matches
+        assert reply.status == 412  # an empty list: no version matches
     else:
         assert (reply.status, reply.field) == (400, "if-match")
 
@@ -215,11 +215,11 @@ async def test_malformed_if_match_header_is_rejected(desk, condition: str) -> No
 async def test_job_update_gets_412_when_a_concurrent_update_commits_first(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
 
-    def somebody_else(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(UpdateJob(int(job), 0, Change(payload=b"\x09")))
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     reply = await patch(desk, job, {"payload": 1}, if_match='"1"')
     assert (reply.status, (await view(desk, job))["payload"]) == (412, 9)
 
@@ -227,11 +227,11 @@ async def test_job_update_gets_412_when_a_concurrent_update_commits_first(desk) 
 async def test_if_match_on_a_version_not_yet_applied_is_decided_by_the_log(desk) -> None:
     job = await desk.create(EVERY_MINUTE)
 
-    def somebody_else(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(UpdateJob(int(job), 0, Change(payload=b"\x09")))
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     assert (await patch(desk, job, {"payload": 1}, if_match='"2"')).body["version"] == 3
 
 
@@ -277,7 +277,7 @@ async def test_repeated_puts_do_not_postpone_an_interval_job(desk) -> None:
     named = (await desk.ask("GET", "/v1/jobs/by-name/nightly")).body
     assert named["next_fires"][0] == "2025-12-01T05:20:00.000Z"
     desk.pass_ms(DAY_MS)
-    assert len(await executions(desk, named["job_id"])) == 2  # that one, and the next
+    assert len(await executions(desk, named["job_id"])) == 2  # the due one and the next
 
 
 async def test_put_after_cancellation_creates_a_fresh_job(desk) -> None:
@@ -335,22 +335,22 @@ async def test_put_with_if_none_match_succeeds_only_if_the_job_is_new(desk) -> N
 
 
 async def test_only_one_of_two_concurrent_puts_with_if_none_match_creates_the_job(desk) -> None:
-    def somebody_else(operation: Any) -> None:
+    def concurrent_write(operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(operation)
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     assert (await desk.put("nightly", DAILY, if_none_match="*")).status == 412
 
 
 async def test_put_with_if_match_gets_412_if_the_job_is_cancelled_concurrently(desk) -> None:
     job = (await desk.put("nightly", DAILY)).body["job_id"]
 
-    def somebody_else(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(CancelJobs([int(job)]))
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     assert (await desk.put("nightly", DAILY, payload=2, if_match="*")).status == 412
 
 
@@ -532,12 +532,12 @@ async def test_backfill_recomputes_its_times_after_a_concurrent_job_edit(desk) -
 
     edits = [edit()]
 
-    def somebody_else(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         if edits:
             with pytest.raises(StopIteration):
                 edits.pop().send(None)
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     body = {"start": 0, "until": 2 * HOUR_MS}
     reply = await desk.ask("POST", f"/v1/jobs/{job}/backfill", body)
     assert reply.body["created"] == [f"{job}-{hour * HOUR_MS}" for hour in range(3)]
@@ -546,11 +546,11 @@ async def test_backfill_recomputes_its_times_after_a_concurrent_job_edit(desk) -
 async def test_backfill_gives_up_with_503_when_the_job_is_edited_continuously(desk) -> None:
     job = await desk.create({**EVERY_MINUTE, "anchor": 0})
 
-    def somebody_else(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         payload = len(desk.proposed) % 100
         desk.log.apply(UpdateJob(int(job), 0, Change(payload=bytes([payload]))))
 
-    desk.before = somebody_else
+    desk.before = concurrent_write
     reply = await desk.ask("POST", f"/v1/jobs/{job}/backfill", {"start": 0, "until": 1})
     assert (reply.status, reply.body["type"]) == (503, "urn:timeball:problem:overloaded")
 

@@ -32,7 +32,7 @@ async def view(desk: Any, job_id: str) -> Any:
     return (await desk.ask("GET", f"/v1/jobs/{job_id}")).body
 
 
-# --- what may be asked ---------------------------------------------------------------------------
+# --- valid options -------------------------------------------------------------------------------
 
 
 async def test_job_view_shows_idempotency_settings_until_the_key_is_released(desk) -> None:
@@ -113,7 +113,7 @@ async def test_dead_letter_replay_reports_that_another_job_holds_its_key(desk) -
     assert [one["status"] for one in answer.body["results"]] == ["replayed"]
 
 
-# --- what is refused -----------------------------------------------------------------------------
+# --- invalid options -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -151,20 +151,20 @@ async def test_put_by_name_rejects_idempotency_keys(desk) -> None:
 
 
 BAD_KEYS = {
-    "IDEM-05 no characters": b'""',
-    "IDEM-05 256 characters": b'"%s"' % (b"k" * 256),
-    "IDEM-05 10^6 characters": b'"%s"' % (b"k" * 10**6),
-    "IDEM-05 a lone surrogate": b'"\\ud800"',
-    "IDEM-05 a lone low surrogate": b'"a\\udfff"',
-    "IDEM-05 no UTF-8": b'"\xed\xa0\x80"',
-    "IDEM-05 a number": b"5",
+    "no characters": b'""',
+    "256 characters": b'"%s"' % (b"k" * 256),
+    "10^6 characters": b'"%s"' % (b"k" * 10**6),
+    "a lone surrogate": b'"\\ud800"',
+    "a lone low surrogate": b'"a\\udfff"',
+    "no UTF-8": b'"\xed\xa0\x80"',
+    "a number": b"5",
 }
 
 
 @pytest.mark.parametrize("key", BAD_KEYS.values(), ids=BAD_KEYS)
 async def test_invalid_idempotency_key_in_the_body_is_rejected(desk, key) -> None:
     refused = await desk.ask("POST", "/v1/jobs", b'{"idempotency_key": %s}' % key)
-    # Half of a pair is no JSON either, and then no field can be blamed.
+    # An unpaired surrogate is not valid JSON, so the error cannot name a field.
     malformed = key.startswith((b'"\\u', b'"a\\u'))
     assert (refused.status, refused.field) == (400, "body" if malformed else "idempotency_key")
     assert desk.proposed == []
@@ -181,26 +181,26 @@ async def test_invalid_idempotency_key_in_the_header_is_rejected(desk, key) -> N
     assert desk.proposed == []
 
 
-SOUND_KEYS = ["k", "k" * 255, "\U0001f553" * 255, "a\0b", "a\nb", "\u00e9", "e\u0301", "K"]
+VALID_KEYS = ["k", "k" * 255, "\U0001f553" * 255, "a\0b", "a\nb", "\u00e9", "e\u0301", "K"]
 
 
 async def test_similar_looking_unicode_idempotency_keys_stay_distinct(desk) -> None:
-    """Look-alikes are not folded: é in one character or two, k or K, are keys of their own."""
+    """Keys are not normalised: composed and decomposed é, or k and K, are different keys."""
     jobs = []
-    for key in SOUND_KEYS:
+    for key in VALID_KEYS:
         first, again = [await create(desk, keyed(key)) for _ in range(2)]
         assert (first.status, again.status) == (201, 200)
         assert first.body["job_id"] == again.body["job_id"]
         jobs.append(first.body["job_id"])
         assert (await view(desk, jobs[-1]))["idempotency_key"] == key
-    assert len(set(jobs)) == len(SOUND_KEYS)
+    assert len(set(jobs)) == len(VALID_KEYS)
 
 
 # --- repeats after an unknown outcome ------------------------------------------------------------
 
 
-class Broken:
-    """A transport to the desk. The leader dies at a random point of a request, or does not."""
+class FaultyTransport:
+    """A transport to the handlers, whose leader may die at a random point of a request."""
 
     def __init__(self, desk: Any, seed: int) -> None:
         self.desk, self.rng = desk, Random(seed)
@@ -218,20 +218,20 @@ class Broken:
         pass
 
     async def send(self, send: Send) -> Reply | NoReply:
-        fates = ["", "", "unreachable", "before", "after", "refused", "lost", "committed"]
-        fate = self.rng.choice(fates)
-        self.seen[fate] += 1
-        if fate == "unreachable":
+        faults = ["", "", "unreachable", "before", "after", "refused", "lost", "committed"]
+        fault = self.rng.choice(faults)
+        self.seen[fault] += 1
+        if fault == "unreachable":
             return NoReply(FailureKind.UNREACHABLE, "connection refused")
-        if fate == "before":  # it died with the request in its hands
+        if fault == "before":  # it died before it proposed
             return NoReply(FailureKind.BROKEN, "connection reset")
 
         def dies(operation: Any) -> None:
-            if fate == "refused":
+            if fault == "refused":
                 raise NotLeader
-            if fate == "committed":  # it ceased to lead, and the next has the entry
+            if fault == "committed":  # it lost leadership, and the next leader has the entry
                 self.desk.log.apply(operation)
-            if fate in ("committed", "lost"):
+            if fault in ("committed", "lost"):
                 raise OutcomeUnknown("leadership changed")
 
         self.desk.before = dies
@@ -242,9 +242,9 @@ class Broken:
         response = await self.desk.application.handle(request)
         if response.status == 503:
             problem = msgspec.msgpack.decode(response.body)
-            certain = fate == "refused"
+            certain = fault == "refused"
             assert problem["outcome"] == ("not_applied" if certain else "unknown")
-        if fate == "after":  # it died with the answer in its hands
+        if fault == "after":  # it died before it responded
             return NoReply(FailureKind.BROKEN, "connection reset")
         return Reply(response.status, response.content_type, response.body)
 
@@ -263,12 +263,12 @@ RULES = {
 
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
 async def test_creates_retried_across_leader_failures_make_exactly_one_job_each(desk, rule) -> None:
-    broken = Broken(desk, 4)
+    transport = FaultyTransport(desk, 4)
     made: dict[int, str] = {}
     now = iter(range(10**9))
     async with Client(
         ["http://a", "http://b", "http://c"],
-        transport=broken,
+        transport=transport,
         rng=Random(1),
         now_ms=lambda: next(now),
     ) as client:
@@ -283,11 +283,11 @@ async def test_creates_retried_across_leader_failures_make_exactly_one_job_each(
     kept = desk.log.machine.list_jobs(limit=10_000).items
     assert {msgspec.msgpack.decode(job.payload): str(job.id) for job in kept} == made
     assert len(kept) == 500
-    assert all(broken.seen[fate] > 50 for fate in broken.seen)
+    assert all(transport.seen[fault] > 50 for fault in transport.seen)
 
 
 async def test_idempotency_key_without_a_request_id_makes_a_retry_safe(desk) -> None:
-    """No request id, as from curl: a refused duplicate names the job that the first try made."""
+    """Without a request id, as from curl, a rejected duplicate names the first attempt's job."""
 
     def dies(operation: CreateJobs) -> None:
         desk.before = lambda _operation: None
@@ -317,9 +317,9 @@ async def test_client_raises_duplicate_job_and_key_reused_for_key_conflicts(desk
             await client.create(idempotency_key="k", idempotency=once, payload="other")
 
 
-class _Direct(Broken):
-    """A transport without troubles."""
+class _Direct(FaultyTransport):
+    """A transport without faults."""
 
     def __init__(self, desk: Any) -> None:
         super().__init__(desk, 0)
-        self.rng.choice = lambda fates: fates[0]  # type: ignore[method-assign]
+        self.rng.choice = lambda faults: faults[0]  # type: ignore[method-assign]

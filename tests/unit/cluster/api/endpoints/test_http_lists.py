@@ -8,7 +8,7 @@ from timeball.cluster.state import queries
 
 
 async def pages(desk, path: str, name: str) -> tuple[list[str], int]:
-    """What all pages show, and how many there were."""
+    """Return the items of all pages, and the number of pages."""
     shown: list[str] = []
     count, cursor = 0, ""
     while True:
@@ -23,7 +23,7 @@ async def pages(desk, path: str, name: str) -> tuple[list[str], int]:
 
 @pytest.fixture
 async def five(desk, log) -> list[str]:
-    """Jobs that are created, and due, a second after the other."""
+    """Jobs that are created, and due, one second apart."""
     made = []
     for _ in range(5):
         made.append(await desk.create())
@@ -81,7 +81,7 @@ async def test_executions_can_be_filtered_by_job_and_due_time_together(desk, log
 async def test_filtered_list_page_scans_a_bounded_number_and_returns_a_cursor(
     desk, five, monkeypatch
 ) -> None:
-    """Though its filter lets nothing through, or only the last that it comes to."""
+    """Even if the filter matches nothing, or only the last record."""
     monkeypatch.setattr(queries, "MAX_SCANNED", 2)
     for path, what in (("jobs", "created"), ("executions", "due")):
         shown, count = await pages(desk, f"/v1/{path}?{what}_before=2025-11-30T05:20:01Z", "job_id")

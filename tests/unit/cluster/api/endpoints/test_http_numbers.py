@@ -18,8 +18,8 @@ from timeball.cluster.api.routes import ENDPOINTS
 
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"
-"""Stands for the number in a document."""
-NUMBERS_OF_NO_FIELD = [
+"""The placeholder for the number in a document."""
+INVALID_NUMBERS = [
     *("NaN", "Infinity", "-Infinity", "1e999", "-1e999", "-0.0", "0.0", "1.0", "1.5", "5e0", "1e3"),
     *("true", "false", '"5"', '""', '"NaN"', "[]", "[5]", "{}"),
     *(str(2**63), str(2**64), str(10**30), str(-(10**30))),
@@ -31,7 +31,7 @@ BODIES: list[type[Request]] = sorted(
 
 
 def alternatives(kind: inspect.Type) -> list[inspect.Type]:
-    """What a type may be, without what is only said of it."""
+    """The alternatives of a type, without its metadata."""
     bare = kind.type if isinstance(kind, inspect.Metadata) else kind
     if not isinstance(bare, inspect.UnionType):
         return [bare]
@@ -39,7 +39,7 @@ def alternatives(kind: inspect.Type) -> list[inspect.Type]:
 
 
 def example(kind: inspect.Type) -> Any:
-    """The least document of a type."""
+    """The smallest valid document of a type."""
     first = alternatives(kind)[0]
     if isinstance(first, inspect.StructType):
         document = {each.encode_name: example(each.type) for each in first.fields if each.required}
@@ -58,7 +58,7 @@ def example(kind: inspect.Type) -> Any:
 def slots(kind: inspect.Type) -> Iterator[tuple[Any, inspect.IntType, bool]]:
     """Documents with a slot for one integer: its type, and whether it may be null.
 
-    Fields that take text too are instants: a different parser reads them.
+    Fields that also accept text are timestamps, which have a different parser.
     """
     kinds = alternatives(kind)
     if any(isinstance(inner, inspect.StrType) for inner in kinds):
@@ -83,7 +83,7 @@ def all_slots() -> list[Any]:
     ]
 
 
-def blamed(body: type[Request], raw: bytes, form: Any = "json") -> str:
+def error_field(body: type[Request], raw: bytes, form: Any = "json") -> str:
     with pytest.raises(InvalidRequest) as caught:
         BodyDecoder(body).decode(raw, form)
     assert caught.value.status == 400
@@ -112,9 +112,9 @@ def test_json_integer_fields_accept_only_integers_within_their_range(
     assert number.ge is not None, f"{name} has no least value"
     assert number.le is not None, f"{name} has no greatest value"
     outside = [str(number.ge - 1), str(number.le + 1), str(-(10**9))]
-    for text in (*NUMBERS_OF_NO_FIELD, *outside, *([] if nullable else ["null"])):
+    for text in (*INVALID_NUMBERS, *outside, *([] if nullable else ["null"])):
         raw = template.replace(b'"@"', text.encode())
-        assert blamed(body, raw) == name, text
+        assert error_field(body, raw) == name, text
     for value in (number.ge, number.le):
         BodyDecoder(body).decode(template.replace(b'"@"', b"%d" % value), "json")
 
@@ -129,7 +129,7 @@ def test_msgpack_integer_fields_reject_other_types_and_out_of_range_values(
     assert number.le is not None
     for value in (math.nan, math.inf, -math.inf, -0.0, 1.0, 1.5, True, "5", [], {}, number.le + 1):
         raw = template.replace(slot, msgspec.msgpack.encode(value))
-        assert blamed(body, raw, "msgpack") == name, value
+        assert error_field(body, raw, "msgpack") == name, value
 
 
 def test_integer_field_discovery_finds_nested_request_fields() -> None:

@@ -81,7 +81,7 @@ async def test_job_update_changes_only_the_given_options(desk) -> None:
         {"type": "at", "time": "2030-01-01T00:00:00Z"},
         concurrency_key="ann", requires=["gpu"], tags=["a"], expires_at=NOON, expires_after_ms=9,
     )  # fmt: skip
-    for body, told in (
+    for body, expected in (
         ({"requires": []}, {"requires": [], "tags": ["a"]}),
         ({"tags": ["c", "b"]}, {"tags": ["b", "c"], "expires_at": NOON}),
         ({"expires_at": None}, {"expires_at": None, "expires_after_ms": 9}),
@@ -89,7 +89,7 @@ async def test_job_update_changes_only_the_given_options(desk) -> None:
     ):
         assert (await desk.ask("PATCH", f"/v1/jobs/{job}", body)).body["status"] == "changed"
         shown = await view(desk, job)
-        assert {name: shown[name] for name in told} == told
+        assert {name: shown[name] for name in expected} == expected
         again = await desk.ask("PATCH", f"/v1/jobs/{job}", body)
         assert again.body["status"] == "unchanged"
     assert (await view(desk, job))["version"] == 5

@@ -61,7 +61,7 @@ async def test_queue_patch_changes_the_given_fields_and_null_removes_a_limit(des
     limit = {"executions": 10, "per_ms": 500}
     reply = await patch(desk, {"max_concurrency": 4, "rate_limit": limit})
     assert (reply.status, reply.headers["ETag"]) == (200, '"1"')
-    assert reply.body["rate_limit"] == {**limit, "burst": 10}, "as many as the rate says"
+    assert reply.body["rate_limit"] == {**limit, "burst": 10}, "the burst defaults to the rate"
     await patch(desk, {"max_concurrency_per_key": 2, "state": "paused"})
     reply = await patch(desk, {"max_concurrency": None, "rate_limit": None})
     assert reply.body == {
@@ -108,11 +108,11 @@ async def test_queue_update_with_if_match_succeeds_only_for_the_current_version(
 
 
 async def test_queue_update_gets_412_when_a_concurrent_update_commits_first(desk) -> None:
-    def meanwhile(_operation: Any) -> None:
+    def concurrent_write(_operation: Any) -> None:
         desk.before = lambda _operation: None
         desk.log.apply(type(_operation)("mail", -1, _operation.change.__class__("draining")))
 
-    desk.before = meanwhile
+    desk.before = concurrent_write
     assert (await patch(desk, {"state": "paused"}, if_match='"0"')).status == 412
     assert desk.log.machine.configured["mail"].settings.state == "draining"
 

@@ -8,7 +8,7 @@ import pytest
 from support.fixtures import call_handler
 from timeball.cluster.http.messages import Request
 
-NAMES_NOTHING = "no execution"
+INVALID_ID = "no execution"
 
 
 def items(*execution_ids):
@@ -18,23 +18,23 @@ def items(*execution_ids):
 async def test_report_batch_results_are_in_the_order_of_the_items(desk, log) -> None:
     hold, token = log.claimed()
     real = f"{hold[0]}-{hold[1]}"
-    batch = items(NAMES_NOTHING, real, "7-7", NAMES_NOTHING)
+    batch = items(INVALID_ID, real, "7-7", INVALID_ID)
     batch["items"][1]["token"] = token
     reply = await desk.ask("POST", "/v1/executions/start", batch)
-    told = [(one["execution_id"], one["verdict"]) for one in reply.body["results"]]
-    assert told == [
-        (NAMES_NOTHING, "unknown"),
+    verdicts = [(one["execution_id"], one["verdict"]) for one in reply.body["results"]]
+    assert verdicts == [
+        (INVALID_ID, "unknown"),
         (real, "accepted"),
         ("7-7", "unknown"),
-        (NAMES_NOTHING, "unknown"),
+        (INVALID_ID, "unknown"),
     ]
 
 
-@pytest.mark.parametrize("others", [(), (NAMES_NOTHING,)])
+@pytest.mark.parametrize("others", [(), (INVALID_ID,)])
 async def test_report_batch_raises_if_the_state_machine_returns_too_few_results(
     others, services_with
 ) -> None:
-    """A defect, to be told: a `next` that finds nothing would end what is compiled in silence."""
+    """The bug must surface: in compiled code, an exhausted `next` would end silently."""
     services = services_with(decide=lambda _operation: [])
     target, body = "/v1/executions/start", msgspec.json.encode(items("1-1", *others))
     request = Request("POST", target, "", {}, body, body_format="json")

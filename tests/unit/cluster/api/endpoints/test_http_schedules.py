@@ -114,14 +114,16 @@ async def test_patching_a_job_with_its_displayed_schedule_changes_nothing(desk) 
         assert (reply.status, reply.body["status"]) == (200, "unchanged")
 
 
-def meaning(schedule: Any, now_ms: int) -> tuple[Any, ...]:
+def fingerprint_of(schedule: Any, now_ms: int) -> tuple[Any, ...]:
     return parse_schedule(schedule, "", now_ms).meaning
 
 
 def test_schedule_fingerprint_does_not_depend_on_the_request_time() -> None:
     every = messages.Every(interval_ms=1_000)
-    assert meaning(every, 1_000_000) == meaning(every, 2_000_000)
-    assert meaning(every, 1_000_000) != meaning(messages.Every(interval_ms=1_001), 1_000_000)
+    assert fingerprint_of(every, 1_000_000) == fingerprint_of(every, 2_000_000)
+    assert fingerprint_of(every, 1_000_000) != fingerprint_of(
+        messages.Every(interval_ms=1_001), 1_000_000
+    )
 
 
 def test_schedule_fingerprint_ignores_how_a_timestamp_is_written() -> None:
@@ -129,7 +131,7 @@ def test_schedule_fingerprint_ignores_how_a_timestamp_is_written() -> None:
     other = messages.Every(
         interval_ms=1_000, anchor="1970-01-01T01:00:00+01:00", until=1_893_456_000_000
     )
-    assert meaning(one, 1) == meaning(other, 5)
+    assert fingerprint_of(one, 1) == fingerprint_of(other, 5)
 
 
 @pytest.mark.parametrize(
@@ -149,7 +151,7 @@ def test_schedule_fingerprint_ignores_how_a_timestamp_is_written() -> None:
 )
 def test_every_schedule_field_affects_the_fingerprint(rest: dict[str, Any]) -> None:
     plain = messages.Cron("* * * * *")
-    assert meaning(messages.Cron("* * * * *", **rest), 1) != meaning(plain, 1)
+    assert fingerprint_of(messages.Cron("* * * * *", **rest), 1) != fingerprint_of(plain, 1)
 
 
 async def test_idempotency_key_recognises_a_recurring_job_resent_later(desk) -> None:
@@ -172,7 +174,7 @@ def test_union_of_one_interval_is_shown_as_a_plain_interval() -> None:
     )
 
 
-# --- what is refused -----------------------------------------------------------------------------
+# --- invalid schedules ---------------------------------------------------------------------------
 
 ZONES = (
     "localtime", "right/UTC", "posix/UTC", "Factory", "posixrules", "../../etc/passwd",
@@ -207,11 +209,11 @@ async def test_preview_of_an_etc_gmt_zone_explains_its_inverted_offset(desk) -> 
 
 
 EXPRESSIONS = (
-    "0 0 30 2 *", "0 0 31 2 *", "0 0 31 4,6,9,11 *",  # CRON-16: never
-    "0 0 1 1 * 0 2099", "* * * *", "* * * * * * *",  # CRON-17: neither five fields nor six
+    "0 0 30 2 *", "0 0 31 2 *", "0 0 31 4,6,9,11 *",  # never matches
+    "0 0 1 1 * 0 2099", "* * * *", "* * * * * * *",  # neither five fields nor six
     "0 0 25-5/2 * *", "*/90 * * * *", "0 */25 * * *", "*/0 * * * *",
     "1,,2 * * * *", ",1 * * * *", "1, * * * *", "-5 * * * *", "1.5 * * * *", "60 * * * *",
-    "0 24 * * *", "0 0 0 * *", "0 0 * * 8",  # CRON-18
+    "0 24 * * *", "0 0 0 * *", "0 0 * * 8",  # invalid values and syntax
     "", " ", "\0", "0 0 * * *\0", "\u0660 * * * *", "1" * 256, "*," * 128,
     "@never", "@", "0 0 ? ? *", "0 0 * * 1#6", "0 0 0L * *", "L" * 200,
 )  # fmt: skip
@@ -390,7 +392,7 @@ async def test_repeated_create_gets_the_first_response_after_its_schedule_has_en
     reply, again = await ask(body, headers)
     assert reply.status == 200
     assert again["job_id"] == first["job_id"]
-    # And what was never asked before is refused by its name, and makes nothing.
+    # A new request with the same schedule is rejected, and creates nothing.
     other = {**job, "idempotency_key": "new"} if known_by == "key" else job
     body = {"jobs": [other]} if batch else other
     reply, refused = await ask(body, headers and {"timeball_request_id": "other"})

@@ -25,25 +25,25 @@ def test_prefer_wait_header_is_parsed_or_ignored_if_invalid(header: str, seconds
     assert preferred_wait_s(header) == seconds
 
 
-async def asking(desk, hold, prefer: str = "wait=60"):
-    """A request under way, which waits for an execution by now."""
+async def start_waiting_read(desk, hold, prefer: str = "wait=60"):
+    """Start a request, and return its task once it waits for the execution."""
     path = f"/v1/executions/{hold[0]}-{hold[1]}"
-    asked = asyncio.ensure_future(desk.ask("GET", path, prefer=prefer))
+    pending = asyncio.ensure_future(desk.ask("GET", path, prefer=prefer))
     for _ in range(3):
         await asyncio.sleep(0)
-    return asked
+    return pending
 
 
 async def test_waiting_read_returns_as_soon_as_the_execution_completes(desk, log) -> None:
     hold, token = log.claimed()
-    asked = await asking(desk, hold)
+    pending = await start_waiting_read(desk, hold)
     log.claimed()
     await desk.ask("POST", f"/v1/executions/{hold[0]}-{hold[1]}/start", {"token": token})
     await asyncio.sleep(0)
-    assert not asked.done()
+    assert not pending.done()
     done = {"token": token, "result": 5}
     await desk.ask("POST", f"/v1/executions/{hold[0]}-{hold[1]}/complete", done)
-    reply = await asked
+    reply = await pending
     assert (reply.status, reply.body["state"], reply.body["result"]) == (200, "succeeded", 5)
     assert reply.headers["Preference-Applied"] == "wait=60"
     assert desk.completion_waiters._waiting == {}
@@ -51,22 +51,22 @@ async def test_waiting_read_returns_as_soon_as_the_execution_completes(desk, log
 
 async def test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end(desk, log) -> None:
     hold, token = log.claimed()
-    asked = await asking(desk, hold)
+    pending = await start_waiting_read(desk, hold)
     fail = {"token": token, "error_type": "Boom"}
     await desk.ask("POST", f"/v1/executions/{hold[0]}-{hold[1]}/fail", fail)
     await asyncio.sleep(0)
-    assert not asked.done()
+    assert not pending.done()
     await desk._propose(CancelJobs([hold[0]]))
-    assert (await asked).body["state"] == "cancelled"
-    again = await asking(desk, hold)
+    assert (await pending).body["state"] == "cancelled"
+    again = await start_waiting_read(desk, hold)
     assert again.done()
 
 
 async def test_waiting_read_gets_404_when_its_execution_is_removed(desk, log) -> None:
     hold = log.create(first_ms=log.now_ms + 5_000)
-    asked = await asking(desk, hold)
+    pending = await start_waiting_read(desk, hold)
     await desk._propose(UpdateJob(hold[0], 0, Change(first_ms=log.now_ms + 9_000)))
-    assert (await asked).status == 404
+    assert (await pending).status == 404
 
 
 async def test_waiting_read_returns_the_current_state_at_its_timeout(
@@ -76,14 +76,14 @@ async def test_waiting_read_returns_the_current_state_at_its_timeout(
     monkeypatch.setattr(
         desk.completion_waiters, "wait", lambda one, seconds: wait(one, seconds / 1_000)
     )
-    reply = await (await asking(desk, log.create()))
+    reply = await (await start_waiting_read(desk, log.create()))
     assert reply.body["state"] == "scheduled"
     assert desk.completion_waiters._waiting == {}
 
 
 async def test_disconnected_waiting_read_leaves_no_waiter_behind(desk, log) -> None:
     hold = log.create()
-    first, second = await asking(desk, hold), await asking(desk, hold)
+    first, second = await start_waiting_read(desk, hold), await start_waiting_read(desk, hold)
     first.cancel()
     await asyncio.gather(first, return_exceptions=True)
     assert desk.completion_waiters._count == 1
@@ -97,23 +97,23 @@ async def test_read_does_not_wait_beyond_the_waiter_limit_or_on_a_stopping_node(
 ) -> None:
     hold = log.create()
     monkeypatch.setattr(waiting, "MAX_WAITING", 1)
-    asked = await asking(desk, hold)
-    other = await asking(desk, hold)
+    pending = await start_waiting_read(desk, hold)
+    other = await start_waiting_read(desk, hold)
     assert other.done()
     assert "Preference-Applied" not in other.result().headers
     desk.completion_waiters.close()
-    assert (await asked).body["state"] == "scheduled"
-    assert (await asking(desk, hold)).done()
+    assert (await pending).body["state"] == "scheduled"
+    assert (await start_waiting_read(desk, hold)).done()
 
 
 async def test_installing_a_snapshot_wakes_all_waiting_reads(desk, log) -> None:
-    asked = await asking(desk, log.create())
+    pending = await start_waiting_read(desk, log.create())
     desk.completion_waiters.on_installed(9)
-    assert (await asked).body["state"] == "scheduled"
+    assert (await pending).body["state"] == "scheduled"
 
 
 async def test_applied_entry_is_not_inspected_when_no_read_is_waiting() -> None:
     class Untouched:
-        """Something that nobody may look at."""
+        """An object that has no attributes to read."""
 
     CompletionWaiters().on_applied(1, 1, b"", Untouched())
