@@ -32,7 +32,7 @@ def test_released_commands_routes_settings_and_stored_fields_still_exist(release
 
 
 @each_release
-def test_a_newer_request_field_is_sent_only_when_it_is_set(release):
+def test_request_field_added_after_a_release_is_sent_only_when_it_is_set(release):
     """A server of that release rejects a field that it does not know, even if it is null."""
     released = facts.read(release / "http.json")
     always_sent = [

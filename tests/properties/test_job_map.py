@@ -45,7 +45,7 @@ def test_job_map_behaves_like_a_dict(entries: list[int], data: st.DataObject) ->
     assert list(jobs.newest_first(upto)) == newest
 
 
-def test_an_entry_whose_jobs_are_gone_may_go_on() -> None:
+def test_job_map_accepts_more_jobs_for_an_entry_whose_jobs_were_removed() -> None:
     jobs, first = JobMap(), 7 * NUMBERED_PER_ENTRY
     there = [job(first + place) for place in range(3)]
     for one in there[:2]:

@@ -112,7 +112,7 @@ TestReadySetsMatchListModel = SetsAgainstPlainList.TestCase
 TestReadySetsMatchListModel.settings = settings(stateful_step_count=40)
 
 
-def test_sets_that_ran_empty_make_room_and_those_that_did_not_stay() -> None:
+def test_empty_ready_sets_are_evicted_and_nonempty_ones_are_kept() -> None:
     sets = ReadySets[int](1)
     sets.of(("kept",)).push(-1, 0, 5, 0, 0)
     for number in range(1_000):

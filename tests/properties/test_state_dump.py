@@ -354,7 +354,7 @@ def test_fifo_behaves_like_a_list_and_iterators_see_its_earlier_content(moves):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_dumps_that_overlap_each_tell_the_state_at_their_beginning(seed):
+def test_overlapping_snapshots_each_show_the_state_at_their_own_start(seed):
     driver, rng = RandomState(seed), random.Random(seed)
     in_progress = []
     for _ in range(3):

@@ -532,7 +532,7 @@ TestStateAgainstModel.settings = hypothesis_settings(
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_long_random_lives(seed):
+def test_state_machine_matches_the_reference_model_over_long_random_runs(seed):
     """Much longer runs than Hypothesis makes, which a seed repeats."""
     driver = Driver(random.Random(seed).choice)
     driver.lead()

@@ -148,7 +148,9 @@ class Conversation:
 @pytest.mark.parametrize("asked", ["leader", "follower"])
 @pytest.mark.parametrize("form", ["json", "msgpack"])
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
-async def test_transcript(shared_cluster: LocalCluster, path: Path, form: str, asked: str) -> None:
+async def test_recorded_http_transcript_replays_with_the_same_responses(
+    shared_cluster: LocalCluster, path: Path, form: str, asked: str
+) -> None:
     leader = await shared_cluster.leader()
     follower = next(name for name in shared_cluster.names if name != leader)
     url = shared_cluster.url(leader if asked == "leader" else follower)

@@ -7,7 +7,7 @@ LEASES = "cluster/dispatch/leases/tracker.py"
 FETCHER = "client/worker/fetcher.py"
 KILLED = "test_the_unstarted_jobs_of_a_killed_worker_all_run"
 POISON = "test_a_job_that_kills_its_workers_runs_max_attempts_times_and_dies"
-FAILOVER = "test_a_reservation_survives_a_snapshot_and_a_change_of_leader"
+FAILOVER = "test_reserved_lease_survives_a_snapshot_and_a_leader_change"
 OUTLASTS = "test_a_timed_out_attempt_keeps_its_lease_until_its_thread_ends"
 
 RULES = (
@@ -121,7 +121,7 @@ RULES = (
         "cluster/dispatch/claims/matcher.py::ClaimMatcher._bind_claim",
         "request.prefetch and self._state.level >= feature_levels.RESERVED_LEASES",
         "request.prefetch",
-        ["test_leases_are_reserved_only_from_level_two_on"],
+        ["test_reserved_leases_need_feature_level_2"],
     ),
     Mutant(
         "a-reported-timeout-ends-the-lease",

@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 FORMAT = "client/messages/backup.py::BackupDecoder"
 RESTORE = "cluster/backup/restore.py"
 BOOTSTRAP = "cluster/raft/core/bootstrap.py::Membership"
-OLD_TOKENS = "test_old_tokens_are_refused_and_their_executions_run_again"
+OLD_TOKENS = "test_restore_invalidates_old_tokens_and_reruns_their_executions"
 
 RULES = (
     Mutant(
@@ -22,7 +22,7 @@ RULES = (
         "cluster/backup/export.py::export_state",
         "state.is_source_of(snapshot)",
         "True",
-        ["test_a_backup_ends_when_the_node_installs_another_state"],
+        ["test_backup_is_aborted_when_the_node_installs_a_snapshot"],
     ),
     Mutant(
         "backup-checksum-is-ignored",
@@ -30,7 +30,7 @@ RULES = (
         f"{FORMAT}._read_end",
         "self._take(length) != expected",
         "not self._take(length)",
-        ["test_every_changed_byte_of_a_backup_is_refused"],
+        ["test_backup_with_any_changed_byte_is_rejected"],
     ),
     Mutant(
         "backup-needs-no-end",
@@ -38,7 +38,7 @@ RULES = (
         f"{FORMAT}.finish",
         "not self._ended or ",
         "",
-        ["test_every_truncated_backup_is_refused"],
+        ["test_every_truncated_backup_is_rejected"],
     ),
     Mutant(
         "failed-backup-replaces-the-file",
@@ -46,7 +46,7 @@ RULES = (
         "client/api/backup.py::_atomic_file",
         "Path(partial).unlink(missing_ok=True)",
         "Path(partial).replace(path)",
-        ["test_a_failed_download_leaves_the_previous_backup"],
+        ["test_failed_backup_download_keeps_the_previous_file"],
     ),
     Mutant(
         "restore-skips-no-indexes",
@@ -54,7 +54,7 @@ RULES = (
         f"{RESTORE}::fence_old_cluster",
         "generation * INDEX_GAP",
         "generation",
-        ["test_ids_and_tokens_exceed_all_that_the_old_cluster_issues_within_the_gap"],
+        ["test_restored_cluster_issues_ids_and_tokens_above_those_of_the_old_cluster"],
     ),
     Mutant(
         "restore-exceeds-json-integers",
@@ -62,7 +62,7 @@ RULES = (
         f"{RESTORE}::fence_old_cluster",
         "index + INDEX_GAP > MAX_LOG_INDEX",
         "False",
-        ["test_a_restore_keeps_ids_exact_in_json"],
+        ["test_ids_after_a_restore_stay_exactly_representable_in_json"],
     ),
     Mutant(
         "restore-keeps-leases",

@@ -105,7 +105,7 @@ RULES = (
         f"{AHEAD}::LeaseAhead.still_wanted",
         "if execution.cancel_requested:",
         "if False:",
-        ["test_what_is_cancelled_before_it_is_due_goes_to_nobody"],
+        ["test_job_cancelled_after_lease_ahead_is_not_delivered"],
     ),
     Mutant(
         "client-gone-with-its-answer",

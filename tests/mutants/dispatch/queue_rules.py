@@ -11,9 +11,9 @@ QUEUES = "cluster/state/apply/queues.py"
 RESTORE = "cluster/state/snapshot/job_loader.py"
 STORE = "cluster/state/store.py"
 
-RANDOM = "test_no_more_than_the_settings_allow_and_no_wake_up_lost"
-BY_COUNT = "test_a_queue_has_so_many_leases_at_a_time"
-BY_KEY = "test_a_key_has_so_many_leases_at_a_time"
+RANDOM = "test_random_operations_never_exceed_queue_limits_or_lose_a_wakeup"
+BY_COUNT = "test_max_concurrency_limits_the_leases_of_a_queue"
+BY_KEY = "test_max_concurrency_per_key_limits_the_leases_of_each_key"
 
 LIMITS = (
     Mutant(
@@ -22,7 +22,7 @@ LIMITS = (
         f"{LEASES}::_lease",
         "if store.configured and not admit(store, execution):",
         "if False:",
-        [BY_COUNT, BY_KEY, "test_a_paused_queue_leases_nothing_and_takes_jobs"],
+        [BY_COUNT, BY_KEY, "test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
     Mutant(
         "a-paused-queue-goes-on",
@@ -30,7 +30,7 @@ LIMITS = (
         f"{QUEUES}::admit",
         "if settings.state == PAUSED:",
         "if False:",
-        ["test_a_paused_queue_leases_nothing_and_takes_jobs"],
+        ["test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
     Mutant(
         "concurrency-is-one-too-many",
@@ -38,7 +38,7 @@ LIMITS = (
         f"{QUEUES}::admit",
         "counts.leased_to_workers >= settings.max_concurrency",
         "counts.leased_to_workers > settings.max_concurrency",
-        [BY_COUNT, "test_limits_within_one_entry_and_one_claim_count_what_was_granted_before"],
+        [BY_COUNT, "test_concurrency_limit_counts_leases_granted_earlier_in_the_same_entry"],
     ),
     Mutant(
         "keys-have-no-limit",
@@ -62,7 +62,7 @@ LIMITS = (
         "cluster/state/apply/executions.py::_leave",
         "count_key(counts, execution.job, -1)",
         "pass",
-        [BY_KEY, "test_a_lease_that_expired_is_not_counted_off_twice"],
+        [BY_KEY, "test_late_success_of_an_expired_lease_does_not_free_a_second_slot"],
     ),
     Mutant(
         "keys-are-counted-with-their-limit",
@@ -70,7 +70,7 @@ LIMITS = (
         "cluster/state/apply/executions.py::lease_execution",
         "if job.options is not NO_OPTIONS:",
         "if job.options is not NO_OPTIONS and job.queue in store.configured:",
-        ["test_keys_are_counted_before_there_is_a_limit"],
+        ["test_new_per_key_limit_counts_leases_granted_before_it"],
     ),
     Mutant(
         "restored-leases-have-no-key",
@@ -78,7 +78,7 @@ LIMITS = (
         f"{RESTORE}::JobLoader._index",
         "count_key(counts, execution.job, 1)",
         "pass",
-        ["test_counts_are_those_of_a_state_that_was_restored"],
+        ["test_concurrency_counts_survive_a_snapshot"],
     ),
     Mutant(
         "a-draining-queue-takes-jobs",
@@ -86,7 +86,7 @@ LIMITS = (
         "cluster/state/apply/budget.py::capacity_refusal_of_all",
         "if is_draining(store, queue):",
         "if False:",
-        ["test_a_draining_queue_takes_no_job_and_works_off_what_is_there"],
+        ["test_draining_queue_rejects_new_jobs_and_still_leases_existing_ones"],
     ),
 )
 
@@ -97,7 +97,7 @@ RATES = (
         f"{QUEUES}::admit",
         "_charge(configured, rate, now_ms) + rate.per_ms",
         "_charge(configured, rate, now_ms)",
-        ["test_a_rate_limit_allows_a_burst_and_then_its_rate_by_log_time"],
+        ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
         "the-bucket-is-not-refilled",
@@ -105,7 +105,7 @@ RATES = (
         f"{QUEUES}::_charge",
         "configured.charged - passed_ms * rate.executions",
         "configured.charged",
-        ["test_a_rate_limit_allows_a_burst_and_then_its_rate_by_log_time"],
+        ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
         "the-bucket-overflows",
@@ -113,7 +113,7 @@ RATES = (
         f"{QUEUES}::_charge",
         "return max(configured.charged - passed_ms * rate.executions, 0)",
         "return configured.charged - passed_ms * rate.executions",
-        ["test_a_rate_limit_allows_a_burst_and_then_its_rate_by_log_time"],
+        ["test_rate_limit_allows_a_burst_and_then_its_steady_rate"],
     ),
     Mutant(
         "refusals-are-charged",
@@ -123,7 +123,7 @@ RATES = (
         "counts.leased_to_workers >= settings.max_concurrency:\n"
         "        configured.charged += 1_000\n"
         "        return False\n",
-        ["test_what_is_refused_or_given_back_charges_nothing_or_stays_charged"],
+        ["test_rate_limit_charges_released_leases_but_not_rejected_claims"],
     ),
     Mutant(
         "a-change-fills-the-bucket",
@@ -131,7 +131,7 @@ RATES = (
         f"{QUEUES}::configure_queue",
         "if known is not None:",
         "if False:",
-        ["test_a_change_of_the_settings_does_not_fill_the_bucket_again"],
+        ["test_changing_queue_settings_does_not_refill_the_rate_limit"],
     ),
 )
 
@@ -142,7 +142,7 @@ CHANGES = (
         f"{QUEUES}::configure_queue",
         "if operation.version not in (-1, version):",
         "if False:",
-        ["test_settings_change_in_part_and_each_change_has_a_version"],
+        ["test_queue_settings_update_is_partial_and_increments_the_version"],
     ),
     Mutant(
         "defaults-pile-up",
@@ -150,7 +150,7 @@ CHANGES = (
         f"{QUEUES}::configure_queue",
         "if settings == DEFAULT_QUEUE_SETTINGS:",
         "if False:",
-        ["test_defaults_are_not_kept_and_a_version_never_comes_again"],
+        ["test_default_queue_settings_are_not_stored_and_versions_are_never_reused"],
     ),
     Mutant(
         "settings-without-end",
@@ -158,7 +158,7 @@ CHANGES = (
         f"{QUEUES}::configure_queue",
         "if known is None and len(store.configured) >= limits.max_configured_queues(store.level):",
         "if False:",
-        ["test_so_many_queues_can_be_configured_and_no_more"],
+        ["test_number_of_configured_queues_is_limited"],
     ),
     Mutant(
         "unsound-settings",
@@ -166,7 +166,7 @@ CHANGES = (
         f"{QUEUES}::configure_queue",
         "if not is_valid_queue(name, settings):",
         "if False:",
-        ["test_settings_beyond_the_limits_are_refused"],
+        ["test_out_of_range_queue_settings_are_rejected"],
     ),
 )
 
@@ -177,7 +177,7 @@ FORESIGHT = (
         f"{ADMISSION}::QueueLimiter.room",
         "self._leased() - self.bound",
         "self._leased()",
-        ["test_what_is_bound_and_not_committed_counts", RANDOM],
+        ["test_uncommitted_claims_count_toward_max_concurrency", RANDOM],
     ),
     Mutant(
         "bound-keys-are-forgotten",
@@ -195,8 +195,8 @@ FORESIGHT = (
         "            self._recheck(limiter, executions)\n",
         "",
         [
-            "test_as_many_as_the_queue_may_have_and_the_next_when_one_ends",
-            "test_who_finds_its_key_full_stands_aside_for_others_and_comes_back_in_order",
+            "test_max_concurrency_holds_back_a_job_until_another_lease_ends",
+            "test_jobs_blocked_on_a_concurrency_key_let_others_pass_and_resume_in_order",
             RANDOM,
         ],
     ),
@@ -207,8 +207,8 @@ FORESIGHT = (
         "if limiter is not None:",
         "if False:",
         [
-            "test_a_paused_queue_keeps_its_claims_waiting_and_a_resumed_one_answers_them",
-            "test_a_limit_that_is_taken_away_lets_all_go",
+            "test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed",
+            "test_removing_concurrency_limits_releases_all_blocked_jobs",
         ],
     ),
     Mutant(
@@ -225,7 +225,7 @@ FORESIGHT = (
         f"{ADMISSION}::QueueLimits._hold",
         "if at_ms is not None:",
         "if False:",
-        ["test_a_rate_limited_queue_is_looked_at_when_there_is_room_and_not_before", RANDOM],
+        ["test_rate_limited_queue_wakes_only_when_a_token_is_available", RANDOM],
     ),
     Mutant(
         "a-held-queue-wakes-the-log",
@@ -233,7 +233,7 @@ FORESIGHT = (
         f"{CLAIMS}::ClaimMatcher._match",
         "if limiter is not None and limiter.held:",
         "if False:",
-        ["test_what_a_queue_holds_back_costs_the_log_nothing"],
+        ["test_jobs_in_a_paused_queue_cause_no_log_activity"],
     ),
     Mutant(
         "withdrawn-seats-stay-taken",
@@ -241,7 +241,7 @@ FORESIGHT = (
         f"{DUTY}::Scheduler._remove",
         "self.limits.left(item)",
         "pass",
-        ["test_one_that_came_back_and_is_cancelled_makes_room_for_the_next"],
+        ["test_cancelling_an_unblocked_job_unblocks_the_next_of_its_key"],
     ),
     Mutant(
         "the-first-kind-takes-all-seats",
@@ -249,7 +249,7 @@ FORESIGHT = (
         f"{ASIDE}::KeyBlockedSet.take",
         "room - lane.back",
         "room - len(taken)",
-        ["test_those_that_want_other_workers_are_not_waited_for"],
+        ["test_job_that_requires_other_tags_does_not_hold_up_its_concurrency_key"],
     ),
     Mutant(
         "who-went-takes-room-for-ever",
@@ -257,7 +257,7 @@ FORESIGHT = (
         "cluster/dispatch/claims/ready.py::ReadyWork.take",
         "self.blocked.left(taken)",
         "pass",
-        ["test_those_who_went_while_there_was_no_limit_take_no_room_of_a_later_one"],
+        ["test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit"],
     ),
     Mutant(
         "what-stands-aside-is-not-withdrawn",
@@ -265,7 +265,7 @@ FORESIGHT = (
         f"{ASIDE}::KeyBlockedSet.discard",
         "        self._remove_entry(lane, execution)\n",
         "",
-        ["test_one_that_is_cancelled_while_it_stands_aside_goes_to_nobody"],
+        ["test_job_cancelled_while_blocked_on_its_key_is_not_delivered"],
     ),
     Mutant(
         "ahead-of-time-there-are-no-limits",
@@ -273,7 +273,7 @@ FORESIGHT = (
         "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.assign",
         "if limiter is not None:\n                    executions",
         "if False:\n                    executions",
-        ["test_what_is_leased_ahead_of_time_keeps_to_the_settings"],
+        ["test_lease_ahead_respects_queue_limits"],
     ),
     Mutant(
         "looks-without-end",
@@ -281,7 +281,7 @@ FORESIGHT = (
         f"{ADMISSION}::QueueLimits.take",
         "min(limit - len(taken), looks - looked)",
         "limit - len(taken)",
-        ["test_many_that_stand_aside_are_met_a_bounded_number_at_a_time"],
+        ["test_each_entry_scans_a_bounded_number_of_key_blocked_jobs"],
     ),
 )
 

@@ -17,7 +17,7 @@ STEPS = (
         f"{TIMETABLES}::_advance",
         "(item.version, item.after_ms) != (job.version, recurrence.planned_ms)",
         "item.version != job.version",
-        ["test_recu_03_an_advance_counts_once_whoever_repeats_it"],
+        ["test_repeated_schedule_advance_has_no_effect"],
     ),
     Mutant(
         "step-of-an-earlier-version-counts",
@@ -25,7 +25,7 @@ STEPS = (
         f"{TIMETABLES}::_advance",
         "(item.version, item.after_ms) != (job.version, recurrence.planned_ms)",
         "item.after_ms != recurrence.planned_ms",
-        ["test_recu_06_a_step_planned_under_an_earlier_version_counts_no_more"],
+        ["test_schedule_advance_planned_for_an_earlier_job_version_is_stale"],
     ),
     Mutant(
         "timetable-stands-still",
@@ -33,7 +33,7 @@ STEPS = (
         f"{TIMETABLES}::_is_valid_advance",
         "moves = item.planned_ms > item.after_ms or item.ended",
         "moves = True",
-        ["test_an_unsound_advance_changes_nothing"],
+        ["test_invalid_schedule_advance_changes_nothing"],
     ),
     Mutant(
         "paused-timetable-moves",
@@ -42,8 +42,8 @@ STEPS = (
         "not recurrence.moves",
         "recurrence.ended",
         [
-            "test_a_pause_takes_back_what_is_not_due_and_lets_the_rest_go_on",
-            "test_recu_09_a_timetable_that_fails_stands_still_and_says_why",
+            "test_pause_withdraws_future_occurrences_and_keeps_due_ones",
+            "test_parked_schedule_stops_with_its_reason_until_it_is_resumed",
         ],
     ),
     Mutant(
@@ -52,7 +52,7 @@ STEPS = (
         f"{TIMETABLES}::_create_occurrences",
         "pending = None",
         "pass",
-        ["test_a_backfill_is_not_skipped_when_the_timetable_passes_its_time"],
+        ["test_backfilled_run_is_not_skipped_when_the_schedule_passes_its_time"],
     ),
     Mutant(
         "withdrawn-though-leased",
@@ -60,7 +60,7 @@ STEPS = (
         f"{TIMETABLES}::_create_occurrences",
         "if pending is not None and pending.state is _SCHEDULED and not pending.token:",
         "if pending is not None:",
-        ["test_an_occurrence_that_is_leased_already_is_not_withdrawn"],
+        ["test_catch_up_does_not_withdraw_a_leased_occurrence"],
     ),
     Mutant(
         "asked-for-and-planned-are-two",
@@ -68,7 +68,7 @@ STEPS = (
         f"{TIMETABLES}::_create_occurrences",
         "if present is None:",
         "if True:",
-        ["test_an_occurrence_at_the_very_instant_of_a_trigger_is_that_one"],
+        ["test_trigger_at_a_nominal_time_becomes_that_scheduled_occurrence"],
     ),
     Mutant(
         "past-runs-without-budget",
@@ -76,7 +76,7 @@ STEPS = (
         f"{TIMETABLES}::_advance",
         "if item.caught_up > catchup_budget.available(store, store.log_time_ms):",
         "if False:",
-        ["test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills"],
+        ["test_catch_up_runs_use_a_budget_that_refills_with_log_time"],
     ),
     Mutant(
         "budget-is-never-spent",
@@ -84,7 +84,7 @@ STEPS = (
         f"{BUDGET}::spend",
         "if rate and runs:",
         "if False:",
-        ["test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills"],
+        ["test_catch_up_runs_use_a_budget_that_refills_with_log_time"],
     ),
     Mutant(
         "dropped-without-a-line",
@@ -92,7 +92,7 @@ STEPS = (
         "cluster/state/apply/retention.py::_drop_execution",
         "record_outcome(recurrence, outcome_of(execution))",
         "pass",
-        ["test_what_retention_drops_of_a_timetable_goes_to_its_ledger"],
+        ["test_occurrences_deleted_by_retention_are_summarised_in_the_schedule_history"],
     ),
     Mutant(
         "ledger-grows-for-ever",
@@ -100,7 +100,7 @@ STEPS = (
         f"{LEDGER}::record_outcome",
         "if len(history) >= HISTORY_KEPT:",
         "if False:",
-        ["test_the_ledger_joins_neighbours_of_one_fate_and_forgets_the_oldest"],
+        ["test_schedule_history_merges_adjacent_equal_outcomes_and_drops_the_oldest"],
     ),
 )
 
@@ -111,7 +111,7 @@ ONE_AT_A_TIME = (
         f"{LEASES}::_lease",
         "execution.state is not _SCHEDULED or waits(execution)",
         "execution.state is not _SCHEDULED",
-        ["test_recu_08_never_two_of_a_job_are_leased_at_a_time"],
+        ["test_exclusive_overlap_policies_never_lease_two_occurrences_at_once"],
     ),
     Mutant(
         "due-alone-makes-the-line",
@@ -119,7 +119,7 @@ ONE_AT_A_TIME = (
         f"{OVERLAP}::place_in_line",
         "began = 1 if execution.token else 2",
         "began = 2",
-        ["test_recu_08_a_retry_keeps_the_slot_while_it_waits"],
+        ["test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot"],
     ),
     Mutant(
         "slot-is-not-handed-on",
@@ -127,7 +127,7 @@ ONE_AT_A_TIME = (
         "cluster/state/apply/executions.py::_touch_first_in_line",
         "store.touched.append(first)",
         "pass",
-        ["test_recu_08_every_end_frees_the_slot"],
+        ["test_overlap_slot_is_freed_however_the_active_run_ends"],
     ),
     Mutant(
         "skip-lets-wait",
@@ -135,7 +135,7 @@ ONE_AT_A_TIME = (
         f"{TIMETABLES}::apply_overlap_rule",
         "if rule == SKIP:",
         "if False:",
-        ["test_recu_08_skip_leaves_out_what_comes_due_while_another_is_active"],
+        ["test_overlap_skip_skips_occurrences_while_another_is_active"],
     ),
     Mutant(
         "buffer-without-bound",
@@ -143,7 +143,7 @@ ONE_AT_A_TIME = (
         f"{TIMETABLES}::apply_overlap_rule",
         "if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):",
         "if False:",
-        ["test_recu_08_buffer_one_lets_one_wait_and_no_more"],
+        ["test_overlap_buffer_one_keeps_one_waiting_occurrence_and_skips_the_rest"],
     ),
     Mutant(
         "running-is-not-cancelled",
@@ -151,7 +151,7 @@ ONE_AT_A_TIME = (
         f"{TIMETABLES}::_supersede",
         "request_cancel(store, execution, SUPERSEDED)",
         "pass",
-        ["test_recu_08_cancel_running_asks_the_holder_and_lets_the_newest_wait"],
+        ["test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting"],
     ),
     Mutant(
         "backfill-gives-way",
@@ -159,7 +159,7 @@ ONE_AT_A_TIME = (
         f"{TIMETABLES}::_supersede",
         "if origin_of(execution) is Origin.BACKFILL:",
         "if False:",
-        ["test_a_backfill_that_waits_loses_nothing_to_what_comes_due"],
+        ["test_waiting_backfilled_runs_are_not_displaced_by_a_due_occurrence"],
     ),
 )
 
@@ -170,7 +170,7 @@ EDITS = (
         f"{TIMETABLES}::reset_to_present",
         "withdraw(store, pending)",
         "pass",
-        ["test_a_pause_takes_back_what_is_not_due_and_lets_the_rest_go_on"],
+        ["test_pause_withdraws_future_occurrences_and_keeps_due_ones"],
     ),
     Mutant(
         "edit-takes-back-what-is-due",
@@ -178,7 +178,7 @@ EDITS = (
         f"{TIMETABLES}::reset_to_present",
         "and pending.due_ms > store.log_time_ms",
         "",
-        ["test_recu_06_what_is_due_already_is_not_taken_back"],
+        ["test_schedule_update_keeps_an_occurrence_that_is_already_due"],
     ),
     Mutant(
         "edit-goes-back-in-time",
@@ -186,7 +186,7 @@ EDITS = (
         f"{TIMETABLES}::reset_to_present",
         "max(recurrence.passed_ms, before_ms)",
         "before_ms",
-        ["test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none"],
+        ["test_jitter_update_neither_loses_nor_repeats_an_occurrence"],
     ),
     Mutant(
         "edit-forgets-the-pending-one",
@@ -194,7 +194,7 @@ EDITS = (
         f"{TIMETABLES}::reset_to_present",
         "min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)",
         "store.log_time_ms - offset_ms",
-        ["test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none"],
+        ["test_jitter_update_neither_loses_nor_repeats_an_occurrence"],
     ),
     Mutant(
         "times-before-the-creation",
@@ -202,7 +202,7 @@ EDITS = (
         "cluster/state/apply/jobs.py::_add_job",
         "min(store.log_time_ms, nominal_ms - 1)",
         "0",
-        ["test_a_job_that_is_paused_before_its_first_run_goes_no_further_back_than_its_creation"],
+        ["test_pause_before_the_first_run_resets_the_planned_time_to_the_creation_time"],
     ),
     Mutant(
         "version-is-not-looked-at",
@@ -210,7 +210,7 @@ EDITS = (
         f"{CHANGES}::update_job",
         "if operation.version and operation.version != job.version:",
         "if False:",
-        ["test_a_change_may_be_conditional_on_the_version"],
+        ["test_conditional_job_update_applies_only_at_the_expected_version"],
     ),
     Mutant(
         "running-gets-the-new-definition",
@@ -218,7 +218,7 @@ EDITS = (
         f"{CHANGES}::_change_recurring",
         "_pin_started_definitions(store, job, recurrence, definition)",
         "pass",
-        ["test_recu_06_what_began_keeps_its_definition_to_its_end"],
+        ["test_started_occurrence_keeps_its_definition_after_a_job_update"],
     ),
     Mutant(
         "begun-job-is-planned-anew",
@@ -226,7 +226,7 @@ EDITS = (
         f"{CHANGES}::_change_one_shot",
         "if execution.state is not _SCHEDULED or execution.token:",
         "if False:",
-        ["test_a_one_shot_job_that_began_or_ended_does_not_change"],
+        ["test_one_time_job_cannot_be_updated_once_claimed_or_finished"],
     ),
     Mutant(
         "name-outlives-its-job",
@@ -234,7 +234,7 @@ EDITS = (
         f"{STORE}::Store.end_timetable",
         "self.names.pop(recurrence.name, None)",
         "pass",
-        ["test_recu_06_deleted_and_put_again_it_is_a_new_job"],
+        ["test_put_after_cancel_creates_a_job_with_a_new_id"],
     ),
     Mutant(
         "death-does-not-pause",
@@ -242,7 +242,7 @@ EDITS = (
         f"{TIMETABLES}::died",
         "recurrence.timetable.pause_on_failure",
         "False",
-        ["test_a_death_pauses_a_timetable_that_wants_it"],
+        ["test_dead_letter_pauses_a_schedule_with_pause_on_failure"],
     ),
     Mutant(
         "trigger-is-not-repeatable",
@@ -250,7 +250,7 @@ EDITS = (
         f"{TIMETABLES}::trigger_job",
         "if known is not None:",
         "if False:",
-        ["test_a_trigger_is_repeatable_by_its_request_id"],
+        ["test_trigger_repeated_with_its_request_id_returns_the_first_occurrence"],
     ),
     Mutant(
         "backfill-makes-doubles",
@@ -258,7 +258,7 @@ EDITS = (
         f"{TIMETABLES}::backfill_job",
         "if nominal_ms in job.executions:",
         "if False:",
-        ["test_a_backfill_makes_what_is_not_there"],
+        ["test_backfill_creates_only_missing_occurrences"],
     ),
 )
 

@@ -208,7 +208,7 @@ RULES = (
         f"{REWIND}::rewind_log_time",
         "store.dump.read_ahead()",
         "pass",
-        ["test_a_snapshot_under_way_keeps_the_state_before_the_repair"],
+        ["test_snapshot_in_progress_keeps_the_state_from_before_a_rewind"],
     ),
     Mutant(
         "rewind-leaves-keys",
@@ -216,7 +216,7 @@ RULES = (
         f"{REWIND}::rewind_log_time",
         "store.keys.rewind(now_ms)",
         "pass",
-        ["test_keys_requests_retention_and_instructions_end_after_their_own_time"],
+        ["test_keys_request_ids_retention_and_instructions_expire_on_time_after_a_rewind"],
     ),
     Mutant(
         "rewind-revives-a-replaced-key",
@@ -224,7 +224,7 @@ RULES = (
         f"{KEYS}::IdempotencyKeys.rewind",
         "now_ms if counts else now_ms - record.window_ms",
         "now_ms",
-        ["test_a_key_that_was_used_again_does_not_come_back_for_its_first_job"],
+        ["test_rewind_does_not_revive_a_reused_idempotency_key_for_its_first_job"],
     ),
     Mutant(
         "rewind-moves-instants",
@@ -232,7 +232,7 @@ RULES = (
         f"{REWIND}::_delay_while_ahead",
         " or job.delay_ms == AT_INSTANT",
         "",
-        ["test_an_instant_just_after_the_wrong_log_time_is_not_taken_for_a_delay"],
+        ["test_rewind_does_not_mistake_a_near_absolute_due_time_for_a_delay"],
     ),
     Mutant(
         "rewind-ends-delays",
@@ -240,7 +240,7 @@ RULES = (
         f"{REWIND}::_due_ms",
         "now_ms + delay_ms if",
         "now_ms if",
-        ["test_delays_start_again_and_instants_stay"],
+        ["test_rewind_restarts_relative_delays_and_keeps_absolute_due_times"],
     ),
     Mutant(
         "rewind-leaves-backoffs",
@@ -248,7 +248,7 @@ RULES = (
         f"{REWIND}::_due_ms",
         " - max(failed_ms - now_ms, 0)",
         "",
-        ["test_leases_retries_and_dead_letters_go_on"],
+        ["test_leases_retries_and_dead_letters_still_work_after_a_rewind"],
     ),
     Mutant(
         "rewind-leaves-rate-limits",
@@ -256,7 +256,7 @@ RULES = (
         f"{REWIND}::_rewind_the_rest",
         "min(queue.charged_ms, now_ms)",
         "queue.charged_ms",
-        ["test_rate_limits_and_the_catch_up_budget_refill"],
+        ["test_rate_limits_and_the_catch_up_budget_refill_after_a_rewind"],
     ),
     Mutant(
         "rewind-doubles-occurrences",
@@ -264,7 +264,7 @@ RULES = (
         f"{TIMETABLES}::rewind_timetable",
         "_merged(recurrence.ran_early + ran)",
         "[]",
-        ["test_each_nominal_time_runs_once_across_a_repair"],
+        ["test_each_nominal_time_runs_once_across_a_time_repair"],
     ),
     Mutant(
         "rewind-loses-skipped-occurrences",
@@ -272,7 +272,7 @@ RULES = (
         f"{TIMETABLES}::rewind_timetable",
         "forgotten.append(execution)",
         "pass",
-        ["test_each_nominal_time_runs_once_across_a_repair"],
+        ["test_each_nominal_time_runs_once_across_a_time_repair"],
     ),
     Mutant(
         "rewind-trusts-every-ledger-line",
@@ -280,7 +280,7 @@ RULES = (
         f"{TIMETABLES}::_runs_in_history",
         "if complete and not spans else",
         "if True else",
-        ["test_a_second_repair_does_not_silence_a_schedule"],
+        ["test_schedule_keeps_firing_after_a_second_time_repair"],
     ),
     Mutant(
         "rewind-reopens-a-replaced-job",
@@ -288,6 +288,6 @@ RULES = (
         f"{TIMETABLES}::_reopen",
         "recurrence.name in store.names or ",
         "",
-        ["test_a_schedule_that_was_replaced_or_cancelled_stays_ended"],
+        ["test_time_repair_does_not_reopen_a_replaced_or_cancelled_schedule"],
     ),
 )

@@ -17,7 +17,7 @@ RULES = (
         "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.lookahead_ms",
         "(1 + growth)",
         "1",
-        ["test_the_busier_the_log_the_longer_the_lead"],
+        ["test_lookahead_grows_with_log_load"],
     ),
     Mutant(
         "leader-never-syncs",
@@ -121,7 +121,7 @@ RULES = (
         f"{TIMERS}._fire",
         "self._realign()",
         "pass",
-        ["test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back"],
+        ["test_aligned_timers_realign_after_a_clock_step_without_going_back"],
     ),
     Mutant(
         "hold-up-counts-as-a-step",
@@ -129,6 +129,6 @@ RULES = (
         f"{TIMERS}._realign",
         "2 * (after_ns - before_ns) < _MARGIN_NS",
         "True",
-        ["test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step"],
+        ["test_delay_between_two_clock_reads_is_not_mistaken_for_a_clock_step"],
     ),
 )

@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 APPLY = "cluster/state/apply/api_keys.py"
 ENDPOINTS = "cluster/api/endpoints/api_keys.py"
-EVENTS = ["test_every_node_reports_admin_actions_with_the_key_s_name"]
+EVENTS = ["test_every_node_reports_admin_actions_with_the_api_key_name"]
 
 RULES = (
     Mutant(
@@ -13,7 +13,7 @@ RULES = (
         f"{APPLY}::revoke_api_key",
         "store.api_keys.put(key)",
         "pass",
-        ["test_a_created_key_works_until_it_is_revoked_or_expires"],
+        ["test_created_api_key_works_until_it_is_revoked_or_expires"],
     ),
     Mutant(
         "api-key-revived-by-create",
@@ -21,7 +21,7 @@ RULES = (
         f"{APPLY}::create_api_key",
         "(same := keys.with_digest(key.digest)) is not None",
         "same := None",
-        ["test_a_revoked_key_stays_revoked"],
+        ["test_revoked_api_key_cannot_be_created_again"],
     ),
     Mutant(
         "api-key-overwritten-by-name",
@@ -29,7 +29,7 @@ RULES = (
         f"{APPLY}::create_api_key",
         "named is not None and named.is_active(now_ms)",
         "False",
-        ["test_a_key_s_name_is_free_only_after_it_has_expired_or_been_revoked"],
+        ["test_api_key_name_is_reusable_only_after_expiry_or_revocation"],
     ),
     Mutant(
         "active-api-key-evicted",
@@ -37,7 +37,7 @@ RULES = (
         f"{APPLY}::create_api_key",
         " if not each.is_active(now_ms)",
         "",
-        ["test_only_inactive_keys_make_room_for_new_ones"],
+        ["test_only_inactive_api_keys_are_evicted_for_new_ones"],
     ),
     Mutant(
         "api-keys-left-out-of-snapshots",
@@ -45,7 +45,7 @@ RULES = (
         "cluster/state/snapshot/writer.py::SnapshotWriter.__init__",
         "iter(store.api_keys)",
         "iter(())",
-        ["test_a_snapshot_has_the_keys_of_its_position"],
+        ["test_snapshot_has_the_api_keys_as_of_its_start"],
     ),
     Mutant(
         "repeated-create-shows-a-dead-secret",
@@ -53,7 +53,7 @@ RULES = (
         f"{ENDPOINTS}::create_api_key",
         "secret if result.key.digest == digest else None",
         "secret",
-        ["test_a_repeated_create_makes_one_key_and_no_node_keeps_its_secret"],
+        ["test_repeated_api_key_create_makes_one_key_and_no_node_stores_its_secret"],
     ),
     Mutant(
         "static-key-seems-revoked",
@@ -61,7 +61,7 @@ RULES = (
         f"{ENDPOINTS}::revoke_api_key",
         "static.name == name",
         "False",
-        ["test_revoking_explains_unknown_static_and_pasted_keys"],
+        ["test_revoking_an_unknown_static_or_pasted_api_key_explains_the_error"],
     ),
     Mutant(
         "admin-action-not-recorded",
@@ -85,6 +85,6 @@ RULES = (
         "cluster/api/audit.py::audited",
         " or call.services.state.level < feature_levels.ADMIN_EVENTS",
         "",
-        ["test_before_all_nodes_are_upgraded_admin_actions_work_and_keys_wait"],
+        ["test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work"],
     ),
 )

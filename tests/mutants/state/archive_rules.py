@@ -7,7 +7,7 @@ GAPS = "cluster/archive/gaps.py::GapFiller"
 RETENTION = "cluster/archive/storage/retention.py::Retention"
 SERVICE = "cluster/archive/service.py::ArchiveService"
 WRITER = "cluster/archive/storage/writer.py::Writer"
-FLOOD = "test_a_nightly_jobs_last_30_runs_survive_a_flood_that_fills_the_size_limit"
+FLOOD = "test_archive_keeps_the_last_30_runs_of_a_nightly_job_despite_a_flood_of_others"
 
 RULES = (
     Mutant(
@@ -16,7 +16,7 @@ RULES = (
         f"{WRITER}._write",
         "if rows and rows[0].position <= stored:",
         "if False:",
-        ["test_a_write_that_is_repeated_changes_nothing"],
+        ["test_repeated_archive_write_changes_nothing"],
     ),
     Mutant(
         "archive-overlooks-a-gap",
@@ -24,7 +24,7 @@ RULES = (
         f"{WRITER}._write",
         "if write.after > progress.index:",
         "if False:",
-        ["test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills"],
+        ["test_archive_buffer_overflow_leaves_a_gap_that_a_peer_fills"],
     ),
     Mutant(
         "archive-claims-replayed-entries",
@@ -32,7 +32,7 @@ RULES = (
         f"{FEED}._capture",
         "self.bytes, self._taken = 0, (index, time_ms)",
         "self.bytes = 0",
-        ["test_an_archive_that_is_lost_while_the_log_is_replayed_is_refilled_whole"],
+        ["test_archive_lost_during_log_replay_is_refilled_completely"],
     ),
     Mutant(
         "snapshot-overtakes-the-archive",
@@ -48,7 +48,7 @@ RULES = (
         f"{FEED}._capture",
         "if self.bytes > self.max_bytes + self._allowance:",
         "if False:",
-        ["test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills"],
+        ["test_archive_buffer_overflow_leaves_a_gap_that_a_peer_fills"],
     ),
     Mutant(
         "archive-read-does-not-wait",
@@ -64,7 +64,7 @@ RULES = (
         f"{WRITER}._add",
         "if not self._removed(row)",
         "",
-        ["test_a_piece_does_not_undo_a_later_purge"],
+        ["test_archive_data_copied_from_a_peer_does_not_undo_a_later_purge"],
     ),
     Mutant(
         "purged-bytes-stay-in-the-wal",
@@ -80,7 +80,7 @@ RULES = (
         f"{WRITER}._fill",
         "progress.adopting = FIRST_CELL",
         "pass",
-        ["test_statistics_add_up_although_the_peers_have_deleted_records"],
+        ["test_archive_statistics_add_up_although_peers_have_deleted_records"],
     ),
     Mutant(
         "gap-is-given-up-at-once",
@@ -88,7 +88,7 @@ RULES = (
         f"{GAPS}._best_piece",
         "all_answered or self._overdue",
         "True",
-        ["test_a_gap_waits_for_an_absent_peer_but_not_for_ever"],
+        ["test_archive_gap_waits_a_limited_time_for_an_absent_peer"],
     ),
     Mutant(
         "aside-to-an-older-release",
@@ -120,7 +120,7 @@ RULES = (
         f"{WRITER}.apply",
         "self._shrink(disk.plan)",
         "False",
-        ["test_the_archive_gives_up_its_space_before_the_journal_runs_out"],
+        ["test_archive_frees_disk_space_before_the_journal_runs_out"],
     ),
     Mutant(
         "short-full-disk-costs-dead-letters",
@@ -128,7 +128,7 @@ RULES = (
         "cluster/archive/storage/disk.py::Disk._new_plan",
         "_WRITING in lasting",
         "_WRITING in below",
-        ["test_dead_letters_go_last_with_a_warning_and_come_back"],
+        ["test_low_disk_evicts_dead_letters_last_with_a_warning_and_restores_them"],
     ),
     Mutant(
         "evicted-record-is-not-found",
@@ -136,7 +136,7 @@ RULES = (
         "cluster/api/archive/lookups.py::not_found",
         " or status.partial",
         "",
-        ["test_a_node_defers_to_its_peers_and_copies_evicted_records_back"],
+        ["test_node_low_on_disk_relies_on_peers_and_copies_evicted_records_back"],
     ),
     Mutant(
         "restarted-node-serves-its-snapshot",
@@ -160,6 +160,6 @@ RULES = (
         f"{WRITER}.adopt",
         "progress.incarnation not in (0, incarnation)",
         "False",
-        ["test_entries_that_a_recovery_has_cut_are_forgotten"],
+        ["test_archive_is_reset_when_a_recovery_has_cut_its_entries_from_the_log"],
     ),
 )

@@ -4,10 +4,10 @@ from mutants.mutant import Mutant
 
 LETTERS = "cluster/state/archived_letters.py"
 MOVES = "cluster/api/archive/dead_moves.py"
-FOREIGN = ["test_another_queues_key_finds_nothing_in_the_archive"]
-ONCE = ["test_a_second_replay_from_the_same_read_does_nothing"]
-REPLAY_RULES = ["test_the_rules_of_a_replay_hold_for_archived_letters"]
-SNAPSHOT = ["test_a_snapshot_in_progress_leaves_out_what_is_put_back"]
+FOREIGN = ["test_api_key_for_another_queue_finds_nothing_in_the_archive"]
+ONCE = ["test_second_replay_of_the_same_archived_record_does_nothing"]
+REPLAY_RULES = ["test_replay_restrictions_also_apply_to_archived_dead_letters"]
+SNAPSHOT = ["test_snapshot_in_progress_excludes_dead_letters_restored_from_the_archive"]
 OUTDATED = "operation.moved != letters_moved(store.counters)"
 
 RULES = (
@@ -33,7 +33,7 @@ RULES = (
         f"{LETTERS}::purge_archived",
         "store.counters.purged += 1",
         "pass",
-        ["test_a_purged_letter_is_not_replayed_from_an_earlier_read"],
+        ["test_purged_dead_letter_is_not_replayed_from_an_earlier_archive_read"],
     ),
     Mutant(
         "outdated-read-has-a-receipt",
@@ -41,7 +41,7 @@ RULES = (
         "cluster/state/apply/receipts.py::_is_final",
         "not in _RETRYABLE",
         "is not ChangeStatus.FULL",
-        ["test_an_outdated_read_leaves_no_receipt"],
+        ["test_replay_from_an_outdated_archive_read_leaves_no_receipt"],
     ),
     Mutant(
         "archived-letter-revives-a-job",
@@ -49,7 +49,7 @@ RULES = (
         f"{LETTERS}::replay_archived",
         "letter.execution.job.state is JobState.ACTIVE",
         "False",
-        ["test_a_job_that_was_cancelled_after_the_read_is_not_brought_back"],
+        ["test_archived_dead_letter_is_not_replayed_if_its_job_was_cancelled_since"],
     ),
     Mutant(
         "refused-letter-is-put-back",
@@ -73,7 +73,7 @@ RULES = (
         f"{LETTERS}::_has_capacity",
         "len(store.pending) < store.settings.max_pending",
         "True",
-        ["test_a_full_cluster_takes_no_letter_back"],
+        ["test_archived_dead_letter_is_not_replayed_into_a_full_cluster"],
     ),
     Mutant(
         "reopened-job-is-removed",
@@ -81,7 +81,7 @@ RULES = (
         f"{LETTERS}::_put_back",
         "_keep_from_retention(store, stored)",
         "pass",
-        ["test_a_schedule_that_has_ended_since_is_reopened_and_ends_again"],
+        ["test_replaying_an_archived_run_reopens_its_ended_job_until_the_run_finishes"],
     ),
     Mutant(
         "snapshot-has-a-later-job",
@@ -121,7 +121,7 @@ RULES = (
         f"{MOVES}::_may_replay",
         "job or dead.job",
         "dead.job",
-        ["test_replaying_an_archived_run_needs_the_queues_of_the_jobs_steps"],
+        ["test_replaying_an_archived_workflow_run_needs_access_to_its_step_queues"],
     ),
     Mutant(
         "replayed-run-resumes-steps-of-another-queue",
@@ -129,7 +129,7 @@ RULES = (
         f"{MOVES}::_may_replay",
         "may_see_workflow(call, run)",
         "True",
-        ["test_replaying_a_run_needs_the_queues_of_its_added_steps"],
+        ["test_replaying_a_workflow_run_needs_access_to_the_queues_of_added_steps"],
     ),
     Mutant(
         "archived-execution-of-another-queue",
@@ -145,7 +145,7 @@ RULES = (
         "cluster/api/archive/dead_pages.py::_from_archive",
         "(execution.finished_ms, execution.token) < (last_ms, token)",
         "True",
-        ["test_the_list_has_each_letter_once_while_letters_leave_memory"],
+        ["test_dead_letter_list_has_no_duplicates_while_letters_move_to_the_archive"],
     ),
     Mutant(
         "archived-step-runs-alone",
@@ -153,7 +153,7 @@ RULES = (
         f"{MOVES}::_operation",
         "target.archived.step is not None",
         "False",
-        ["test_a_step_of_an_archived_workflow_cannot_run_on_its_own"],
+        ["test_step_of_an_archived_workflow_cannot_be_replayed_on_its_own"],
     ),
     Mutant(
         "dropped-step-runs-alone",

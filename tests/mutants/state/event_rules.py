@@ -13,7 +13,7 @@ RULES = (
         f"{HISTORY}::EventLog._follow_the_state",
         "if applied != self._index:",
         "if False:",
-        ["test_a_snapshot_that_takes_the_state_on_leaves_a_gap_that_is_told"],
+        ["test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap"],
     ),
     Mutant(
         "entry-after-a-gap-is-joined-to-the-history",
@@ -21,7 +21,7 @@ RULES = (
         f"{HISTORY}::EventLog.on_applied",
         "if applied.previous != self._index:",
         "if False:",
-        ["test_a_gap_is_noticed_though_nobody_asked_before_the_next_entry"],
+        ["test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream"],
     ),
     Mutant(
         "stream-begins-with-its-entry",
@@ -29,7 +29,7 @@ RULES = (
         f"{HISTORY}::Reader.__init__",
         "if batch is not None and batch.entry == position.entry:",
         "if False:",
-        ["test_a_stream_goes_on_behind_an_event_in_the_middle_of_an_entry"],
+        ["test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry"],
     ),
     Mutant(
         "what-is-gone-is-passed-over",
@@ -37,7 +37,7 @@ RULES = (
         f"{EVENTS}::_start_position",
         "if position.entry < event_log.oldest:",
         "if False:",
-        ["test_what_is_not_kept_is_gone_by_name"],
+        ["test_resuming_before_the_oldest_retained_event_gets_410"],
     ),
     Mutant(
         "future-position-is-not-waited-for",
@@ -45,7 +45,7 @@ RULES = (
         f"{EVENTS}::_start_position",
         "if position.entry > replica.applied_index:",
         "if False:",
-        ["test_a_position_that_this_node_has_not_reached_is_waited_for"],
+        ["test_event_stream_position_ahead_of_the_node_gets_not_caught_up"],
     ),
     Mutant(
         "streams-are-not-limited",
@@ -53,7 +53,7 @@ RULES = (
         f"{EVENTS}::_open",
         "if services.event_log.counts.open >= limit:",
         "if False:",
-        ["test_one_more_stream_than_the_limit_is_refused"],
+        ["test_event_stream_beyond_the_stream_limit_gets_503"],
     ),
     Mutant(
         "end-is-not-told",
@@ -61,7 +61,7 @@ RULES = (
         "cluster/state/apply/executions.py::finish",
         "store.events.moved(execution, event, execution.reason)",
         "pass",
-        ["test_a_life_is_told_step_by_step"],
+        ["test_claim_start_and_success_each_emit_one_event"],
     ),
     Mutant(
         "retry-is-an-end",
@@ -69,6 +69,6 @@ RULES = (
         f"{WAITING}::CompletionWaiters.on_applied",
         "state in TERMINAL or what in _GONE",
         "True",
-        ["test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end"],
+        ["test_waiting_read_ignores_a_retry_and_returns_at_once_for_a_finished_execution"],
     ),
 )

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 OFFERS = "cluster/dispatch/claims/offers.py::OfferIndex"
-PLAIN_LISTS = "test_claims_and_work_meet_as_two_plain_lists_would"
+PLAIN_LISTS = "test_tag_matching_of_claims_and_jobs_agrees_with_a_list_model"
 
 BUDGET = "cluster/state/apply/budget.py"
 
@@ -14,7 +14,7 @@ RULES = (
         f"{BUDGET}::refusal_of_all",
         "more.size and free_bytes < 0",
         "False",
-        ["test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used"],
+        ["test_full_queue_leaves_memory_for_other_queues_until_the_budget_is_used"],
     ),
     Mutant(
         "one-queue-takes-all-memory",
@@ -22,7 +22,7 @@ RULES = (
         f"{BUDGET}::_exceeds_share",
         "* share_pct",
         "* 100",
-        ["test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used"],
+        ["test_full_queue_leaves_memory_for_other_queues_until_the_budget_is_used"],
     ),
     Mutant(
         "errors-beyond-the-budget",
@@ -38,7 +38,7 @@ RULES = (
         "cluster/state/apply/leases.py::result_fits",
         "store.memory.fits(len(result))",
         "True",
-        ["test_a_step_result_beyond_the_budget_fails_its_attempt"],
+        ["test_step_result_beyond_the_memory_budget_fails_its_attempt"],
     ),
     Mutant(
         "finished-work-keeps-new-work-out",
@@ -46,7 +46,7 @@ RULES = (
         "cluster/state/apply/retention.py::trim",
         "store.memory.used > store.memory.retention_limit",
         "False",
-        ["test_dead_letters_and_keys_make_room_for_new_work"],
+        ["test_dead_letters_and_idempotency_keys_are_evicted_for_new_work"],
     ),
     Mutant(
         "budget-forgets-an-absent-node",
@@ -54,7 +54,7 @@ RULES = (
         "cluster/budget.py::BudgetKeeper._wanted",
         "peer.name == current.node",
         "False",
-        ["test_the_smallest_node_decides_the_budget_even_while_it_is_down"],
+        ["test_smallest_node_decides_the_memory_budget_even_while_it_is_down"],
     ),
     Mutant(
         "limits-rise-before-the-level",
@@ -62,7 +62,7 @@ RULES = (
         "cluster/state/schema/limits.py::_at_level",
         "level >= feature_levels.HIGHER_LIMITS",
         "True",
-        ["test_a_limit_rises_with_the_feature_level_and_not_before"],
+        ["test_size_limits_rise_only_when_the_feature_level_is_raised"],
     ),
     Mutant(
         "older-dumps-are-not-told",
@@ -70,7 +70,7 @@ RULES = (
         "cluster/state/snapshot/writer.py::SnapshotWriter.attach",
         "self._store.dump, self\n",
         "None, self\n",
-        ["test_dumps_that_overlap_each_tell_the_state_at_their_beginning"],
+        ["test_overlapping_snapshots_each_show_the_state_at_their_own_start"],
     ),
     Mutant(
         "new-work-wakes-no-indexed-claim",
@@ -86,7 +86,7 @@ RULES = (
         f"{OFFERS}._first_matched",
         "            if ready.holds(requires):\n",
         "            if False:\n",
-        ["test_work_of_one_set_reaches_every_claim_that_waited_for_it"],
+        ["test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim"],
     ),
     Mutant(
         "matching-tags-has-no-bound",
@@ -94,7 +94,7 @@ RULES = (
         "cluster/dispatch/claims/matcher.py::ClaimMatcher.bind",
         "lookups > _LOOKUPS_PER_ENTRY",
         "False",
-        ["test_claims_that_each_satisfy_many_sets_are_spread_over_entries"],
+        ["test_claims_that_match_many_requirement_sets_are_spread_over_entries"],
     ),
     Mutant(
         "totals-are-exported-during-replay",

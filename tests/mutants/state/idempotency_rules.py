@@ -69,6 +69,6 @@ RULES = (
         "cluster/api/forwarding/forwarder.py::Forwarder._send",
         "(_never_resend,) if write else ()",
         "()",
-        ["test_a_write_whose_response_is_lost_is_not_sent_again"],
+        ["test_forwarded_write_is_not_resent_when_its_response_is_lost"],
     ),
 )

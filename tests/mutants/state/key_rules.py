@@ -12,7 +12,7 @@ RULES = (
         "cluster/state/apply/jobs.py::create_jobs",
         "first.checksum not in (0, checksum)",
         "False",
-        ["test_a_request_id_with_another_job_is_refused_and_names_the_first"],
+        ["test_request_id_reused_for_another_job_gets_422_naming_the_first_job"],
     ),
     Mutant(
         "window-ends-a-held-key",
@@ -20,7 +20,7 @@ RULES = (
         f"{KEYS}::IdempotencyKey.holds",
         " or self.window_ms == UNTIL_ENDED",
         "",
-        ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
+        ["test_unique_key_is_held_until_its_job_ends_and_then_released_at_once"],
     ),
     Mutant(
         "ended-job-holds-its-key",
@@ -28,7 +28,7 @@ RULES = (
         "cluster/state/apply/executions.py::complete_if_idle",
         "if job.idempotency_key:",
         "if False:",
-        ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
+        ["test_unique_key_is_held_until_its_job_ends_and_then_released_at_once"],
     ),
     Mutant(
         "cancel-frees-the-key-of-what-runs",
@@ -36,7 +36,7 @@ RULES = (
         "cluster/state/apply/executions.py::free_key_if_idle",
         "if job.idempotency_key and is_idle(job):",
         "if job.idempotency_key:",
-        ["test_a_cancelled_job_holds_its_key_until_its_worker_is_done"],
+        ["test_cancelled_job_holds_its_unique_key_until_its_worker_is_done"],
     ),
     Mutant(
         "replay-makes-a-second-holder",
@@ -44,7 +44,7 @@ RULES = (
         f"{KEYS}::IdempotencyKeys.hold_again",
         "if self.find(record.name, now_ms) is not None:",
         "if False:",
-        ["test_a_dead_letter_whose_key_another_job_has_is_not_replayed"],
+        ["test_dead_letter_is_not_replayed_while_another_job_holds_its_key"],
     ),
     Mutant(
         "replay-holds-no-key",
@@ -52,7 +52,7 @@ RULES = (
         f"{KEYS}::IdempotencyKeys.hold_again",
         "        self.hold(record)\n",
         "",
-        ["test_a_replay_takes_the_key_again"],
+        ["test_dead_letter_replay_reacquires_its_unique_key"],
     ),
     Mutant(
         "restart-frees-held-keys",
@@ -60,7 +60,7 @@ RULES = (
         "cluster/state/snapshot/job_loader.py::JobLoader._hold_key",
         "keys.hold(record)",
         "pass",
-        ["test_a_key_holds_until_its_job_has_ended_and_is_free_at_once"],
+        ["test_unique_key_is_held_until_its_job_ends_and_then_released_at_once"],
     ),
     Mutant(
         "restart-prefers-old-keys",
@@ -69,8 +69,8 @@ RULES = (
         "if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):",
         "if True:",
         [
-            "test_of_two_records_of_one_key_the_later_counts_after_a_restart_too",
-            "test_a_key_held_again_hides_one_that_is_over_after_a_restart_too",
+            "test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart",
+            "test_reacquired_unique_key_overrides_an_expired_record_after_a_restart",
         ],
     ),
     Mutant(
@@ -79,7 +79,7 @@ RULES = (
         f"{KEYS}::IdempotencyKeys._unname",
         "if shard.get(record.name) is record:",
         "if record.name in shard:",
-        ["test_a_key_waits_behind_another_of_its_class_for_at_most_twice_its_window"],
+        ["test_expired_idempotency_key_stays_in_memory_at_most_twice_its_window"],
     ),
     Mutant(
         "scope-is-the-cluster",
@@ -87,7 +87,7 @@ RULES = (
         f"{KEYS}::key_name",
         "return (queue, key) if within_queue else key",
         "return key",
-        ["test_a_key_may_be_known_in_its_queue_alone"],
+        ["test_queue_scoped_idempotency_key_applies_only_within_its_queue"],
     ),
     Mutant(
         "duplicates-are-never-refused",
@@ -95,7 +95,7 @@ RULES = (
         f"{JOBS}::status_of_repeat",
         "if new.key_rule is not None and new.key_rule.reject:",
         "if False:",
-        ["test_a_duplicate_may_be_refused"],
+        ["test_duplicate_is_rejected_when_the_create_asks_for_it"],
     ),
     Mutant(
         "refusals-are-remembered",
@@ -103,7 +103,7 @@ RULES = (
         f"{JOBS}::create_jobs",
         "if any(created.status in _REMEMBERED for created in answer):",
         "if any(created.job for created in answer):",
-        ["test_what_was_refused_may_be_asked_again_by_the_same_request_id"],
+        ["test_rejected_duplicate_can_be_retried_later_with_the_same_request_id"],
     ),
     Mutant(
         "held-keys-without-bound",
@@ -111,7 +111,7 @@ RULES = (
         f"{JOBS}::create",
         "if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):",
         "if False:",
-        ["test_held_keys_are_bounded_and_the_bound_has_a_name"],
+        ["test_unique_key_beyond_the_held_key_limit_is_rejected_as_keys_full"],
     ),
     Mutant(
         "windows-without-bound",
@@ -119,6 +119,6 @@ RULES = (
         "cluster/state/schema/validation.py::is_valid_key_rule",
         "0 <= rule.window_ms <= max_window_ms",
         "0 <= rule.window_ms",
-        ["test_a_window_is_bounded_by_the_cluster"],
+        ["test_idempotency_window_above_the_cluster_maximum_is_rejected"],
     ),
 )

@@ -30,7 +30,7 @@ RULES = (
         "cluster/state/entry_checks.py::check_level",
         "if needed > level:",
         "if needed > supported:",
-        ["test_oper_03_an_operation_above_the_level_stops_old_and_new_releases_alike"],
+        ["test_operation_above_the_feature_level_halts_old_and_new_releases_alike"],
     ),
     Mutant(
         "old-release-goes-on-after-a-raise",
@@ -38,7 +38,7 @@ RULES = (
         "cluster/state/entry_checks.py::check_level",
         "and operation.level > supported",
         "and operation.level < 0",
-        ["test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels"],
+        ["test_raise_to_an_unsupported_feature_level_halts_and_names_both_levels"],
     ),
     Mutant(
         "raise-from-any-level",
@@ -46,7 +46,7 @@ RULES = (
         f"{MACHINE}::_raise_level",
         "store.level != operation.current or",
         "",
-        ["test_oper_03_a_raise_is_conditional_and_counts_from_the_next_entry_on"],
+        ["test_feature_level_raise_is_conditional_and_applies_from_the_next_entry"],
     ),
     Mutant(
         "loads-above-its-level",
@@ -54,7 +54,7 @@ RULES = (
         "cluster/state/snapshot/loader.py::SnapshotLoader._header",
         "if header.level > self._supported_level:",
         "if False:",
-        ["test_oper_03_the_level_is_a_part_of_the_state_and_of_its_dump"],
+        ["test_feature_level_is_part_of_the_state_and_its_snapshot"],
     ),
     Mutant(
         "level-above-is-taken-for-damage",
@@ -86,7 +86,7 @@ RULES = (
         f"{RETENTION}::_trim_finished",
         "store.finished_bytes <= settings.keep_finished_bytes",
         "True",
-        ["test_finished_executions_are_kept_up_to_their_bytes_oldest_out"],
+        ["test_oldest_finished_executions_are_deleted_beyond_the_byte_limit"],
     ),
     Mutant(
         "dead-bytes-without-bound",
@@ -94,7 +94,7 @@ RULES = (
         f"{RETENTION}::_trim_dead",
         " and store.dead_bytes <= settings.keep_dead_bytes",
         "",
-        ["test_dead_executions_are_kept_up_to_their_bytes_and_have_their_own"],
+        ["test_dead_letters_have_their_own_byte_limit"],
     ),
     Mutant(
         "crowds-are-let-in",

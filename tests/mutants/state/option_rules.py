@@ -20,7 +20,7 @@ RULES = (
         f"{LEASES}::_lease",
         "expires_by(execution, now_ms)",
         "False",
-        ["test_no_claim_is_granted_from_the_expiry_on_and_one_that_was_goes_on"],
+        ["test_expired_job_cannot_be_claimed_but_an_existing_lease_continues"],
     ),
     Mutant(
         "claims-what-it-cannot-do",
@@ -29,8 +29,8 @@ RULES = (
         "set(requires).issubset(operation.offered)",
         "True",
         [
-            "test_a_claim_must_offer_all_that_is_required",
-            "test_a_change_that_overtakes_a_bound_claim_leaves_the_work_to_others",
+            "test_claim_must_offer_every_required_tag",
+            "test_tag_change_that_commits_before_a_claim_leaves_the_job_to_other_workers",
         ],
     ),
     Mutant(
@@ -39,7 +39,7 @@ RULES = (
         "cluster/state/apply/executions.py::reschedule",
         "if expires_by(execution, due_ms):",
         "if False:",
-        ["test_a_retry_that_would_come_too_late_is_skipped_with_its_attempts_kept"],
+        ["test_retry_due_after_the_expiry_is_skipped_and_keeps_its_attempts"],
     ),
     Mutant(
         "makes-what-has-expired",
@@ -47,7 +47,7 @@ RULES = (
         "cluster/state/apply/executions.py::add_execution",
         "expires_by(execution, execution.due_ms)",
         "False",
-        ["test_what_expires_before_it_is_due_is_made_and_skipped_at_once"],
+        ["test_job_that_expires_before_it_is_due_is_skipped_on_creation"],
     ),
     Mutant(
         "skips-too-early",
@@ -55,7 +55,7 @@ RULES = (
         f"{SKIPS}::_skip",
         "        execution, store.log_time_ms\n",
         "        execution, store.log_time_ms + 1\n",
-        ["test_what_has_expired_is_skipped_once_and_nothing_sooner"],
+        ["test_expired_execution_is_skipped_once_and_not_before_its_expiry"],
     ),
     Mutant(
         "replays-what-has-expired",
@@ -63,7 +63,7 @@ RULES = (
         f"{DEAD}::replay_dead",
         "if expires_by(execution, max(store.log_time_ms, execution.due_ms)):",
         "if False:",
-        ["test_a_dead_letter_that_has_expired_stays_dead"],
+        ["test_expired_dead_letter_cannot_be_replayed"],
     ),
     Mutant(
         "expires-backfills",
@@ -71,7 +71,7 @@ RULES = (
         f"{EXPIRY}::expires_ms",
         "after_ms and origin_of(execution) is not Origin.BACKFILL",
         "after_ms",
-        ["test_a_trigger_expires_and_a_backfill_does_not"],
+        ["test_triggered_run_expires_but_a_backfilled_run_does_not"],
     ),
     Mutant(
         "a-timetable-takes-backfills-over",
@@ -79,7 +79,7 @@ RULES = (
         f"{TIMETABLES}::_create_occurrences",
         "origin_of(present) is Origin.TRIGGER",
         "recurrence.asked.get(nominal_ms)",
-        ["test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either"],
+        ["test_backfilled_run_does_not_expire_when_the_schedule_reaches_its_time"],
     ),
     Mutant(
         "expired-in-the-way",
@@ -87,7 +87,7 @@ RULES = (
         f"{TIMETABLES}::apply_overlap_rule",
         "    skip_expired_of(store, recurrence)  # expired occurrences must not block this one\n",
         "",
-        ["test_what_has_expired_is_in_nobodys_way"],
+        ["test_expired_occurrence_does_not_block_later_ones_under_overlap_policies"],
     ),
     Mutant(
         "requirements-without-end",
@@ -95,7 +95,7 @@ RULES = (
         "cluster/state/apply/budget.py::capacity_refusal_of_all",
         "len(known) + new_sets[queue] > limits.max_requirements(store.level)",
         "False",
-        ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],
+        ["test_distinct_requirement_sets_per_queue_are_limited"],
     ),
     Mutant(
         "requirements-counted-for-ever",
@@ -103,7 +103,7 @@ RULES = (
         "cluster/state/apply/retention.py::_drop_job",
         "counts.count_options(job.options, -1)",
         "pass",
-        ["test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets"],
+        ["test_distinct_requirement_sets_per_queue_are_limited"],
     ),
     Mutant(
         "expired-job-holds-its-key",
@@ -111,7 +111,7 @@ RULES = (
         "cluster/state/apply/jobs.py::_hold_key",
         "if job.state is not JobState.ACTIVE:",
         "if False:",
-        ["test_a_key_that_holds_until_its_job_has_ended_is_free_when_the_job_expires"],
+        ["test_unique_key_is_released_when_its_job_expires"],
     ),
     Mutant(
         "never-watches-expiry",
@@ -119,7 +119,7 @@ RULES = (
         f"{DUTY}::Scheduler._has_expired",
         "execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)",
         "False",
-        ["test_what_nobody_claims_is_skipped_at_its_expiry_and_not_before"],
+        ["test_unclaimed_job_is_skipped_exactly_at_its_expiry"],
     ),
     Mutant(
         "forgets-a-skip-that-failed",
@@ -127,7 +127,7 @@ RULES = (
         f"{EXPIRIES}::_is_scheduled",
         "execution.state is ExecutionState.SCHEDULED",
         "False",
-        ["test_a_leader_whose_skip_is_not_taken_tries_again"],
+        ["test_failed_skip_of_an_expired_job_is_retried"],
     ),
     Mutant(
         "keeps-timers-of-what-began",
@@ -135,7 +135,7 @@ RULES = (
         f"{DUTY}::Scheduler.applied",
         "expirer.forget(record)",
         "pass",
-        ["test_a_waiting_claim_gets_what_is_in_time_and_has_no_timer_left"],
+        ["test_claiming_a_job_removes_its_expiry_timer"],
     ),
     Mutant(
         "binds-what-it-cannot-do",
@@ -143,7 +143,7 @@ RULES = (
         f"{SETS}::ReadySets._fit",
         "tags = sorted(offered)",
         "tags = sorted({tag for prefix in self._prefixes for tag in prefix})",
-        ["test_sets_that_ran_empty_make_room_and_those_that_did_not_stay"],
+        ["test_empty_ready_sets_are_evicted_and_nonempty_ones_are_kept"],
     ),
     Mutant(
         "first-in-line-or-nobody",
@@ -151,7 +151,7 @@ RULES = (
         f"{CLAIMS}::ClaimMatcher.bind",
         "self._waiters.first(queue, sets)",
         "next((w for w in list(self._waiters)[:1] if w is self._waiters.first(queue, sets)), None)",
-        ["test_work_goes_to_the_first_claim_in_line_that_may_take_it"],
+        ["test_job_goes_to_the_first_waiting_claim_that_offers_its_tags"],
     ),
     Mutant(
         "gives-away-ahead-what-requires-something",
@@ -160,6 +160,6 @@ RULES = (
         f"{AHEAD}::group_by_queue",
         "if options is not NO_OPTIONS and options.requires:",
         "if False:",
-        ["test_ahead_of_its_time_a_queue_is_not_given_away_past_what_requires_something"],
+        ["test_lease_ahead_does_not_overtake_a_job_that_requires_tags"],
     ),
 )

@@ -15,7 +15,7 @@ REPORTS = (
         "cluster/state/apply/leases.py::_report_progress",
         "if execution.token != token or token not in store.leased:",
         "if False:",
-        ["test_the_latest_progress_of_who_holds_is_kept_with_its_attempt"],
+        ["test_latest_progress_of_the_lease_holder_is_stored_with_its_attempt"],
     ),
     Mutant(
         "any-token-reports",
@@ -23,7 +23,7 @@ REPORTS = (
         f"{LEASES}::_check_report",
         "if token == execution.token and token:",
         "if token:",
-        ["test_leas_01_a_slow_worker_can_not_end_the_run_of_the_next"],
+        ["test_stale_token_cannot_end_the_attempt_of_the_next_worker"],
     ),
     Mutant(
         "token-zero-reports",
@@ -39,7 +39,7 @@ REPORTS = (
         f"{LEASES}::_check_report",
         "if execution.state in TERMINAL:",
         "if False:",
-        ["test_an_ended_execution_takes_no_other_report"],
+        ["test_finished_execution_rejects_further_reports"],
     ),
     Mutant(
         "hold-outlives-its-end",
@@ -47,7 +47,10 @@ REPORTS = (
         f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if True:",
-        ["test_a_failure_ends_the_hold", "test_a_release_ends_the_hold"],
+        [
+            "test_success_after_a_failure_with_the_same_token_is_stale",
+            "test_token_is_stale_after_a_release",
+        ],
     ),
     Mutant(
         "late-success-is-lost",
@@ -55,7 +58,7 @@ REPORTS = (
         f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if outcome is _OPEN:",
-        ["test_late_success_counts_while_nobody_else_has_claimed"],
+        ["test_success_after_lease_expiry_is_accepted_if_not_yet_reclaimed"],
     ),
     Mutant(
         "repeats-are-refused",
@@ -63,7 +66,7 @@ REPORTS = (
         f"{LEASES}::_check_report",
         "        if outcome is reported:\n            return _DUPLICATE\n",
         "",
-        ["test_leas_03_a_repeat_answers_as_the_first_did"],
+        ["test_repeated_success_is_a_duplicate_and_changes_nothing"],
     ),
     Mutant(
         "another-result-overwrites",
@@ -71,7 +74,7 @@ REPORTS = (
         f"{LEASES}::check_success",
         "if verdict is _DUPLICATE and execution.result != item.result:",
         "if False:",
-        ["test_leas_03_another_result_with_the_same_token_is_refused_and_the_first_stays"],
+        ["test_second_result_with_the_same_token_is_rejected_and_the_first_is_kept"],
     ),
     Mutant(
         "start-by-anyone",
@@ -79,7 +82,7 @@ REPORTS = (
         f"{LEASES}::_start",
         "if token in store.leased and execution.token == token:",
         "if execution.token in store.leased:",
-        ["test_start_by_who_does_not_hold_is_refused"],
+        ["test_start_without_the_current_lease_is_rejected"],
     ),
     Mutant(
         "expiry-takes-any-lease",
@@ -87,7 +90,7 @@ REPORTS = (
         f"{LEASES}::_expire",
         "if execution.token != token or token not in store.leased:",
         "if execution.token not in store.leased:",
-        ["test_expiry_loses_to_what_was_committed_before"],
+        ["test_lease_expiry_is_ignored_after_a_completion_or_a_newer_lease"],
     ),
 )
 
@@ -98,7 +101,7 @@ GRANTS = (
         f"{LEASES}::_lease",
         "elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:",
         "elif False:",
-        ["test_a_claim_is_never_before_the_lead_by_a_millisecond"],
+        ["test_claim_earlier_than_the_maximum_lookahead_is_rejected"],
     ),
     Mutant(
         "attempts-are-free",
@@ -114,7 +117,7 @@ GRANTS = (
         f"{LEASES}::_lease",
         "execution is None or execution.state is not _SCHEDULED or",
         "execution is None or",
-        ["test_a_claim_of_what_is_leased_ended_or_unknown_is_refused"],
+        ["test_claim_of_a_leased_finished_or_unknown_execution_is_rejected"],
     ),
     Mutant(
         "repeated-claim-takes-more",
@@ -122,7 +125,7 @@ GRANTS = (
         f"{LEASES}::claim",
         "if remembered is not None:",
         "if False:",
-        ["test_a_repeated_claim_answers_with_what_it_still_holds_and_grants_nothing_new"],
+        ["test_repeated_claim_returns_its_remaining_leases_and_grants_no_new_ones"],
     ),
     Mutant(
         "backoff-is-cut-short",
@@ -130,7 +133,7 @@ GRANTS = (
         "cluster/state/apply/executions.py::reschedule",
         "due_ms = max(due_ms, execution.due_ms)",
         "pass",
-        ["test_what_is_leased_ahead_of_time_and_released_is_not_due_any_sooner"],
+        ["test_releasing_an_early_lease_keeps_the_due_time"],
     ),
     Mutant(
         "released-attempts-count",
@@ -138,7 +141,7 @@ GRANTS = (
         f"{LEASES}::_release_attempt",
         "execution.attempts_used = max(execution.attempts_used - 1, 0)",
         "pass",
-        ["test_a_release_is_due_at_once_and_counts_no_attempt"],
+        ["test_released_execution_is_due_at_once_and_uses_no_attempt"],
     ),
     Mutant(
         "tokens-repeat-within-an-entry",
@@ -146,7 +149,7 @@ GRANTS = (
         f"{STORE}::Store.number_tokens",
         "self._next_token += count",
         "pass",
-        ["test_tokens_are_numbered_over_the_whole_entry"],
+        ["test_fencing_tokens_are_consecutive_across_claims_of_one_entry"],
     ),
     Mutant(
         "tokens-overlap-between-entries",
@@ -154,7 +157,7 @@ GRANTS = (
         f"{STORE}::Store.begin_entry",
         "self._next_job = self._next_token = index * NUMBERED_PER_ENTRY",
         "self._next_job = self._next_token = index",
-        ["test_a_claim_leases_and_grants_the_token_of_its_place_in_the_log"],
+        ["test_claim_grants_a_lease_with_a_token_derived_from_its_log_position"],
     ),
     Mutant(
         "entry-numbers-too-many",
@@ -162,7 +165,7 @@ GRANTS = (
         "cluster/state/entry_checks.py::check_limits",
         "if max(created, claimed) > NUMBERED_PER_ENTRY:",
         "if False:",
-        ["test_an_entry_numbers_a_bounded_number_of_each_kind"],
+        ["test_entry_that_creates_more_than_4096_jobs_halts_the_state_machine"],
     ),
 )
 
@@ -173,7 +176,7 @@ ONCE = (
         "cluster/state/indexes/job_map.py::JobMap.remove",
         "self._entry = -1",
         "pass",
-        ["test_an_entry_whose_jobs_are_gone_may_go_on"],
+        ["test_job_map_accepts_more_jobs_for_an_entry_whose_jobs_were_removed"],
     ),
     Mutant(
         "key-makes-a-second-job",
@@ -181,7 +184,7 @@ ONCE = (
         f"{JOBS}::create",
         "if known is not None:",
         "if False:",
-        ["test_idem_01_one_key_makes_one_job"],
+        ["test_repeated_creates_with_one_idempotency_key_make_one_job"],
     ),
     Mutant(
         "key-of-another-request-answers",
@@ -189,7 +192,7 @@ ONCE = (
         f"{JOBS}::status_of_repeat",
         "if fingerprint != short_fingerprint(new.fingerprint):",
         "if False:",
-        ["test_the_same_key_for_another_request_is_refused"],
+        ["test_idempotency_key_reused_for_a_different_request_is_rejected"],
     ),
     Mutant(
         "repeated-request-creates-again",
@@ -197,7 +200,7 @@ ONCE = (
         f"{JOBS}::create_jobs",
         "if known is not None:",
         "if False:",
-        ["test_a_repeated_request_answers_as_the_first_did"],
+        ["test_create_repeated_with_its_request_id_returns_the_first_jobs"],
     ),
     Mutant(
         "keys-never-expire",
@@ -205,7 +208,7 @@ ONCE = (
         f"{KEYS}::IdempotencyKey.holds",
         "return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED",
         "return True",
-        ["test_a_key_expires_on_the_instant_however_many_wait_to_be_trimmed"],
+        ["test_idempotency_key_expires_on_time_even_before_it_is_trimmed"],
     ),
     Mutant(
         "requests-never-expire",
@@ -213,7 +216,7 @@ ONCE = (
         "cluster/state/indexes/dedup.py::DedupCache.find",
         "if record is None or record.since_ms + window_ms <= now_ms:",
         "if record is None:",
-        ["test_requests_are_remembered_for_a_time_and_a_number_of_jobs"],
+        ["test_create_request_ids_are_forgotten_by_age_and_by_job_count"],
     ),
     Mutant(
         "log-is-applied-twice",
@@ -221,7 +224,7 @@ ONCE = (
         f"{MACHINE}::StateMachine._check_index",
         "if index <= previous:",
         "if False:",
-        ["test_a_repeat_in_the_log_halts"],
+        ["test_entry_with_an_already_applied_index_halts_the_state_machine"],
     ),
     Mutant(
         "log-time-falls",
@@ -229,7 +232,7 @@ ONCE = (
         f"{STORE}::Store.begin_entry",
         "self.log_time_ms = max(self.log_time_ms, log_time_ms)",
         "self.log_time_ms = log_time_ms",
-        ["test_log_time_is_clamped_to_the_latest"],
+        ["test_log_time_never_goes_backwards"],
     ),
 )
 
@@ -248,7 +251,7 @@ CANCELS = (
         f"{JOBS}::cancel_job",
         "request_cancel(store, execution)",
         "pass",
-        ["test_after_a_cancel_any_other_end_of_the_attempt_cancels"],
+        ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],
     ),
     Mutant(
         "cancelled-is-tried-again",
@@ -256,7 +259,7 @@ CANCELS = (
         f"{LEASES}::_retry_or_die",
         "if execution.cancel_requested:",
         "if False:",
-        ["test_after_a_cancel_any_other_end_of_the_attempt_cancels"],
+        ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],
     ),
     Mutant(
         "cancelled-timetable-goes-on",

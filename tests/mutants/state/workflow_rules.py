@@ -16,7 +16,7 @@ RULES = (
         f"{AGENDA}::_notify",
         "if not unmet[child]:",
         "if not subgraph.states[child]:",
-        ["test_a_step_is_released_in_the_entry_that_ends_its_last_parent"],
+        ["test_workflow_step_is_released_in_the_entry_that_ends_its_last_parent"],
     ),
     Mutant(
         "budget-ignores-the-entry-s-size",
@@ -24,7 +24,7 @@ RULES = (
         f"{AGENDA}::advance",
         " + workflows.WORK_PER_TOUCHED * len(store.touched)",
         "",
-        ["test_a_full_entry_of_completions_releases_all_children"],
+        ["test_full_entry_of_step_completions_releases_all_children"],
     ),
     Mutant(
         "agenda-without-budget",
@@ -32,7 +32,7 @@ RULES = (
         f"{AGENDA}::advance",
         "budget -= turn - _take_turn(store, workflow, turn)",
         "_take_turn(store, workflow, turn)",
-        ["test_large_graphs_are_handled_in_bounded_steps"],
+        ["test_large_workflow_graphs_are_processed_in_bounded_steps"],
     ),
     Mutant(
         "agenda-exceeds-the-job-ids",
@@ -40,7 +40,7 @@ RULES = (
         f"{AGENDA}::advance",
         "min(budget, _JOB_COST * store.job_ids_left)",
         "budget",
-        ["test_releases_wait_when_the_entry_has_no_job_ids_left"],
+        ["test_step_releases_wait_when_the_entry_has_no_job_ids_left"],
     ),
     Mutant(
         "workflows-take-no-turns",
@@ -56,7 +56,7 @@ RULES = (
         "cluster/dispatch/dispatcher.py::Dispatcher.start",
         "self._workflows.check()",
         "pass",
-        ["test_a_new_leader_continues_an_unfinished_release"],
+        ["test_new_leader_continues_an_unfinished_release_of_workflow_steps"],
     ),
     Mutant(
         "failed-parent-releases-its-child",
@@ -64,7 +64,7 @@ RULES = (
         f"{STEPS}::decide",
         "when == _ON_SUCCESS and cause > 0",
         "False",
-        ["test_a_failure_skips_descendants_and_runs_handlers"],
+        ["test_step_failure_skips_descendants_and_runs_failure_handlers"],
     ),
     Mutant(
         "handler-runs-without-failure",
@@ -72,7 +72,7 @@ RULES = (
         f"{STEPS}::decide",
         "when == _ON_FAILURE and cause <= 0",
         "False",
-        ["test_handlers_are_skipped_without_a_failure"],
+        ["test_failure_handler_steps_are_skipped_without_a_failure"],
     ),
     Mutant(
         "only-a-death-is-a-failure",
@@ -80,7 +80,7 @@ RULES = (
         f"{INDEX}::Workflows.execution_ended",
         "state != SUCCEEDED",
         "state == DEAD",
-        ["test_a_failure_skips_descendants_and_runs_handlers"],
+        ["test_step_failure_skips_descendants_and_runs_failure_handlers"],
     ),
     Mutant(
         "expired-step-strands-its-workflow",
@@ -88,7 +88,7 @@ RULES = (
         f"{STEPS}::_release",
         "index.execution_ended(execution, store.events)",
         "pass",
-        ["test_a_step_that_expired_while_it_waited_ends_at_its_release"],
+        ["test_workflow_step_that_expired_while_waiting_ends_at_its_release"],
     ),
     Mutant(
         "cancel-stops-the-clean-up",
@@ -96,7 +96,7 @@ RULES = (
         f"{STEPS}::_is_cancelled",
         " and when == _ON_SUCCESS",
         "",
-        ["test_a_cancel_waits_for_running_steps_and_then_cleans_up"],
+        ["test_workflow_cancel_waits_for_running_steps_and_then_runs_cleanup_steps"],
     ),
     Mutant(
         "cancel-misses-added-steps",
@@ -104,7 +104,7 @@ RULES = (
         f"{AGENDA}::_cancel",
         "place in subgraph.added",
         "False",
-        ["test_a_cancel_reaches_added_steps"],
+        ["test_workflow_cancel_also_cancels_added_steps"],
     ),
     Mutant(
         "retry-repeats-finished-work",
@@ -112,7 +112,7 @@ RULES = (
         f"{AGENDA}::_reset",
         "unmet or subgraph.has_failed(place)",
         "True",
-        ["test_a_retry_keeps_finished_work_and_cleans_up_again"],
+        ["test_workflow_retry_keeps_finished_steps_and_reruns_cleanup_steps"],
     ),
     Mutant(
         "retry-of-a-running-workflow",
@@ -120,7 +120,7 @@ RULES = (
         f"{LIFECYCLE}::retry_workflow",
         "workflow.state is WorkflowState.RUNNING",
         "False",
-        ["test_a_retry_keeps_finished_work_and_cleans_up_again"],
+        ["test_workflow_retry_keeps_finished_steps_and_reruns_cleanup_steps"],
     ),
     Mutant(
         "retry-keeps-superseded-steps",
@@ -128,7 +128,7 @@ RULES = (
         f"{AGENDA}::_reset",
         "unmet and added is not None",
         "False",
-        ["test_a_step_that_runs_again_adds_its_steps_afresh"],
+        ["test_retried_step_adds_its_steps_again"],
     ),
     Mutant(
         "step-replayed-on-its-own",
@@ -136,7 +136,7 @@ RULES = (
         "cluster/state/apply/dead_letters.py::_replay",
         "job_id in store.workflows.steps_by_job",
         "False",
-        ["test_a_step_s_dead_letter_runs_again_only_through_its_workflow"],
+        ["test_dead_step_can_be_rerun_only_through_its_workflow"],
     ),
     Mutant(
         "step-result-lost-with-its-job",
@@ -144,7 +144,7 @@ RULES = (
         f"{INDEX}::Workflows.execution_ended",
         "execution.result,",
         "b'',",
-        ["test_retention_of_jobs_loses_no_result"],
+        ["test_step_results_survive_retention_of_their_jobs"],
     ),
     Mutant(
         "workflow-steps-exceed-max-pending",
@@ -152,7 +152,7 @@ RULES = (
         "cluster/state/store.py::Store.backlog",
         " + self.workflows.held",
         "",
-        ["test_steps_count_toward_max_pending_but_a_release_is_never_refused"],
+        ["test_steps_count_toward_max_pending_but_releasing_them_is_never_rejected"],
     ),
     Mutant(
         "ended-workflows-kept-for-ever",
@@ -168,7 +168,7 @@ RULES = (
         f"{LIFECYCLE}::trim_workflows",
         "take_draft(store, oldest)",
         "pass",
-        ["test_an_abandoned_draft_runs_nothing_and_expires"],
+        ["test_abandoned_workflow_draft_runs_nothing_and_expires"],
     ),
     Mutant(
         "graph-with-a-missing-part",
@@ -176,7 +176,7 @@ RULES = (
         f"{GRAPHS}::take_graph",
         " or len(graph.steps) != part.start",
         "",
-        ["test_a_part_out_of_order_is_refused"],
+        ["test_workflow_part_uploaded_out_of_order_is_rejected"],
     ),
     Mutant(
         "cycle-in-the-log",
@@ -184,7 +184,7 @@ RULES = (
         f"{GRAPHS}::is_valid_step",
         "max(after) < len(graph.steps)",
         "max(after) <= len(graph.steps)",
-        ["test_an_invalid_last_part_leaves_nothing"],
+        ["test_invalid_last_part_of_a_workflow_upload_leaves_nothing_behind"],
     ),
     Mutant(
         "workflow-key-not-held",
@@ -208,7 +208,7 @@ RULES = (
         f"{FOLLOW_UPS}::succeed_with_follow_ups",
         "if refusal is not None:",
         "if refusal is not None and leases.succeed_one(store, success) is not None:",
-        ["test_one_refused_follow_up_refuses_the_whole_completion"],
+        ["test_one_rejected_follow_up_rejects_the_whole_completion"],
     ),
     Mutant(
         "children-ignore-added-steps",
@@ -216,7 +216,7 @@ RULES = (
         f"{INDEX}::Workflows.end_step",
         "if added is None else",
         "if True else",
-        ["test_later_steps_wait_for_added_steps_and_for_those_that_they_add"],
+        ["test_later_steps_wait_for_dynamically_added_steps_and_their_additions"],
     ),
     Mutant(
         "follow-ups-without-submit-role",
@@ -224,7 +224,7 @@ RULES = (
         "cluster/api/workflows/follow_ups.py::_operation",
         "call.principal.require(permissions.SUBMIT)",
         "pass",
-        ["test_follow_ups_need_the_right_to_submit_them"],
+        ["test_follow_ups_need_permission_to_submit_to_their_queue"],
     ),
     Mutant(
         "steps-in-foreign-queues",
@@ -232,7 +232,7 @@ RULES = (
         "cluster/api/workflows/graphs.py::parse_one_shot",
         "if call.scope is None",
         "if True",
-        ["test_follow_ups_need_the_right_to_submit_them"],
+        ["test_follow_ups_need_permission_to_submit_to_their_queue"],
     ),
     Mutant(
         "workflow-visible-by-one-queue",
@@ -240,7 +240,7 @@ RULES = (
         "cluster/api/archive/workflows.py::may_see_workflow",
         "all(map",
         "any(map",
-        ["test_a_key_needs_every_queue_of_a_workflow"],
+        ["test_api_key_needs_access_to_every_queue_of_a_workflow"],
     ),
     Mutant(
         "parents-cursor-reaches-any-step",
@@ -248,7 +248,7 @@ RULES = (
         "cluster/api/views/parents.py::parents_page",
         "_require_below(at, position, subgraph, after[which])",
         "pass",
-        ["test_large_results_are_paged_and_a_cursor_reaches_only_parents"],
+        ["test_large_parent_results_are_paged_and_the_cursor_reaches_only_parents"],
     ),
     Mutant(
         "snapshot-sees-later-workflow-changes",
@@ -264,6 +264,6 @@ RULES = (
         "cluster/state/apply/rewind.py::rewind_log_time",
         "_rewind_workflows(store)",
         "pass",
-        ["test_a_rewind_sets_the_times_of_workflows_back"],
+        ["test_log_time_rewind_sets_workflow_timestamps_back"],
     ),
 )

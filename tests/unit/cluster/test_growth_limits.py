@@ -57,7 +57,7 @@ def add_instructions(log, numbers):
         (add_instructions, 1_000, "MAX_INSTRUCTIONS"),
     ],
 )
-def test_a_limit_rises_with_the_feature_level_and_not_before(
+def test_size_limits_rise_only_when_the_feature_level_is_raised(
     log, monkeypatch, add, at_level_1, name
 ):
     assert add(log, range(at_level_1))
@@ -71,7 +71,7 @@ def test_a_limit_rises_with_the_feature_level_and_not_before(
     assert not add(log, [at_level_1 + 1])
 
 
-def test_the_sorted_names_follow_the_queues_and_survive_a_snapshot(log):
+def test_sorted_queue_names_track_changes_and_survive_a_snapshot(log):
     log.settings(keep_finished=0)
     jobs = {name: log.create(name)[0] for name in ("m", "z", "a")}
     log.apply(*(ConfigureQueue(name, -1, QueueChange(PAUSED)) for name in ("y", "b", "k")))

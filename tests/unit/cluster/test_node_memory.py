@@ -42,7 +42,7 @@ def test_memory_plan_fits_two_states_and_the_buffers(mib):
 
 
 @virtual
-async def test_the_smallest_node_decides_the_budget_even_while_it_is_down():
+async def test_smallest_node_decides_the_memory_budget_even_while_it_is_down():
     async def budget():
         await asyncio.sleep(5)
         return (await cluster.serving()).group.state.memory.budget.max_bytes // MIB

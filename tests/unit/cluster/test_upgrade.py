@@ -75,7 +75,7 @@ def test_each_operation_has_a_feature_level_a_handler_and_a_unique_tag():
 
 
 @pytest.mark.usefixtures("next_release")
-def test_oper_03_a_raise_is_conditional_and_counts_from_the_next_entry_on():
+def test_feature_level_raise_is_conditional_and_applies_from_the_next_entry():
     machine = StateMachine(supported_level=2)
     assert machine.level == 1
     assert apply(machine, 1, RaiseLevel(2, 3)).results == [False]
@@ -88,7 +88,7 @@ def test_oper_03_a_raise_is_conditional_and_counts_from_the_next_entry_on():
 
 @pytest.mark.usefixtures("next_release")
 @pytest.mark.parametrize("supported", [1, 2])
-def test_oper_03_an_operation_above_the_level_stops_old_and_new_releases_alike(supported):
+def test_operation_above_the_feature_level_halts_old_and_new_releases_alike(supported):
     machine = StateMachine(supported)
     digest = machine.digest()
     applied = apply(machine, 1, RaiseLevel(1, supported), Tally(1))
@@ -108,7 +108,7 @@ def test_unknown_operation_halts_the_node_and_is_never_skipped():
     assert machine.digest() == digest
 
 
-def test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels():
+def test_raise_to_an_unsupported_feature_level_halts_and_names_both_levels():
     machine = StateMachine(supported_level=1)
     digest = machine.digest()
     applied = apply(machine, 1, RaiseLevel(1, 3))
@@ -122,7 +122,7 @@ def test_oper_03_a_raise_beyond_its_release_stops_the_node_and_names_both_levels
 
 
 @pytest.mark.usefixtures("next_release")
-def test_oper_03_the_level_is_a_part_of_the_state_and_of_its_dump():
+def test_feature_level_is_part_of_the_state_and_its_snapshot():
     raised, plain = StateMachine(2), StateMachine(2)
     apply(raised, 1, RaiseLevel(1, 2))
     apply(plain, 1)

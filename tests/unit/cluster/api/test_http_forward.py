@@ -111,7 +111,7 @@ async def test_forwarding_returns_the_leader_response_unchanged(
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE", "PATCH", "POST"])
-async def test_a_write_whose_response_is_lost_is_not_sent_again(
+async def test_forwarded_write_is_not_resent_when_its_response_is_lost(
     leader: Leader, forwarder: Forwarder, method: str
 ) -> None:
     with pytest.raises(OutcomeUnknown):

@@ -59,7 +59,7 @@ async def cluster(monkeypatch):
 
 
 @both_formats
-async def test_a_claim_of_large_jobs_is_bounded_and_loses_none(cluster, form):
+async def test_claim_of_large_jobs_is_limited_in_size_and_loses_no_job(cluster, form):
     await send(cluster, "POST", "/v1/jobs/batch", {"jobs": FILLER * 5})
     claim = {"worker": "w", "max_executions": 500}
     responses = [await send(cluster, "POST", "/v1/claims", claim, form) for _ in range(2)]
@@ -173,14 +173,16 @@ async def test_job_is_parsed_identically_in_a_large_and_a_small_body(cluster, fo
     ],
     ids=range(8),
 )
-async def test_an_invalid_payload_in_a_large_body_is_named(cluster, form, payload, status):
+async def test_invalid_payload_in_a_large_body_is_named_in_the_error(
+    cluster, form, payload, status
+):
     jobs = [*FILLER, {"payload": msgspec.Raw(payload)}]
     response = await send(cluster, "POST", "/v1/jobs/batch", {"jobs": jobs}, form)
     assert response.status == status
     assert CODERS[form].decode(response.body)["errors"][0]["field"] == "jobs[5].payload"
 
 
-async def test_an_invalid_step_in_a_large_body_is_named(cluster):
+async def test_invalid_step_in_a_large_body_is_named_in_the_error(cluster):
     steps = {f"s{number}": job for number, job in enumerate(FILLER)} | {"result": {"priority": 99}}
     response = await send(cluster, "POST", "/v1/workflows", {"steps": steps})
     assert msgspec.json.decode(response.body)["errors"][0]["field"] == "steps.result.priority"

@@ -60,7 +60,7 @@ JOB = {"queue": "a", "payload": {"x": 1, "y": 2}}
     ],
 )
 @pytest.mark.usefixtures("latest")
-async def test_a_request_id_with_another_job_is_refused_and_names_the_first(desk, other) -> None:
+async def test_request_id_reused_for_another_job_gets_422_naming_the_first_job(desk, other) -> None:
     first = await desk.ask("POST", "/v1/jobs", JOB, timeball_request_id="r")
     for target, body in (("/v1/jobs", JOB | other), ("/v1/jobs/batch", {"jobs": [JOB | other]})):
         reply = await desk.ask("POST", target, body, timeball_request_id="r")
@@ -93,7 +93,7 @@ async def test_no_part_of_a_batch_with_a_reused_request_id_is_created(desk) -> N
 
 
 @pytest.mark.usefixtures("latest")
-async def test_a_reused_idempotency_key_names_the_first_job(desk) -> None:
+async def test_reused_idempotency_key_gets_422_naming_the_first_job(desk) -> None:
     first = await desk.ask("POST", "/v1/jobs", JOB, idempotency_key="k")
     reply = await desk.ask("POST", "/v1/jobs", {}, idempotency_key="k")
     assert (reply.status, reply.body.get("job_id")) == (422, first.body["job_id"])

@@ -46,7 +46,7 @@ async def test_archive_resumes_after_a_restart_without_gaps_or_duplicates(tmp_pa
 
 
 @virtual
-async def test_a_write_that_is_repeated_changes_nothing(tmp_path):
+async def test_repeated_archive_write_changes_nothing(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         link, execute = cluster.links["a"], cluster.links["a"].change
 
@@ -82,7 +82,7 @@ async def test_rejected_archive_write_loses_only_its_own_entries(tmp_path):
 
 
 @virtual
-async def test_an_archive_that_is_lost_while_the_log_is_replayed_is_refilled_whole(tmp_path):
+async def test_archive_lost_during_log_replay_is_refilled_completely(tmp_path):
     async with ArchiveNodes(tmp_path, "abc") as cluster:
         holds = await cluster.run(30)
         await assert_all_have(cluster, holds, 30)
@@ -117,7 +117,7 @@ async def test_a_hung_archive_stops_neither_jobs_nor_snapshots(tmp_path):
 
 
 @virtual
-async def test_an_overflowing_buffer_becomes_a_gap_that_a_peer_fills(tmp_path, monkeypatch):
+async def test_archive_buffer_overflow_leaves_a_gap_that_a_peer_fills(tmp_path, monkeypatch):
     monkeypatch.setattr(feed, "MAX_BUFFER_BYTES", 100_000)
     async with ArchiveNodes(tmp_path, "abc") as cluster:
         slow, holds = await follower_of(cluster), await cluster.run(3)
@@ -191,7 +191,7 @@ async def test_a_wiped_node_copies_the_archive_and_serves_the_same_cursors(tmp_p
 
 
 @virtual
-async def test_statistics_add_up_although_the_peers_have_deleted_records(tmp_path):
+async def test_archive_statistics_add_up_although_peers_have_deleted_records(tmp_path):
     async with ArchiveNodes(tmp_path, "abc", "max_bytes = 1048576") as cluster:
         await cluster.run(2_000, noise=1_000)
         wiped = await follower_of(cluster)
@@ -218,7 +218,7 @@ async def test_returning_node_learns_of_purges_and_replays_that_it_missed(tmp_pa
         await assert_all_have(cluster, [kept, replayed], 1)
 
 
-def test_a_piece_does_not_undo_a_later_purge():
+def test_archive_data_copied_from_a_peer_does_not_undo_a_later_purge():
     peer, engine = Engine(), Engine()
     dead = rows.encode([rows.Row(rows.end_of(1) + 1, rows.DEAD, 7, 1, 1_000, "q")])
     purge = rows.encode([rows.Row(rows.end_of(2) + 1, rows.PURGED, 7, 1, 2_000, "q")])
@@ -234,7 +234,7 @@ def test_a_piece_does_not_undo_a_later_purge():
 
 
 @virtual
-async def test_an_upgraded_cluster_archives_what_memory_holds_once(tmp_path):
+async def test_upgraded_cluster_archives_its_in_memory_records_once(tmp_path):
     async with ArchiveNodes(tmp_path, "abc", "enabled = false") as cluster:
         holds = (await cluster.run(20))[-5:] + await cluster.run(2, "Boom")
         for name in "abc":
@@ -262,7 +262,7 @@ async def test_no_archive_message_is_sent_to_a_node_that_does_not_accept_it(tmp_
 
 
 @virtual
-async def test_a_gap_waits_for_an_absent_peer_but_not_for_ever(tmp_path, monkeypatch):
+async def test_archive_gap_waits_a_limited_time_for_an_absent_peer(tmp_path, monkeypatch):
     monkeypatch.setattr(gaps, "GIVE_UP_S", 8.0)
     async with ArchiveNodes(tmp_path, "abc") as cluster:
         holds = await cluster.run(20)
@@ -287,7 +287,7 @@ def damage_block(path, number):
 
 @pytest.mark.parametrize("names", ["a", "abc"])
 @virtual
-async def test_a_damaged_block_is_deleted_and_copied_from_a_peer(tmp_path, names):
+async def test_corrupted_archive_block_is_deleted_and_copied_from_a_peer(tmp_path, names):
     async with ArchiveNodes(tmp_path, names) as cluster:
         holds = []
         for _ in range(3):
@@ -337,7 +337,9 @@ async def test_archive_with_a_newer_schema_is_not_modified(tmp_path):
 
 
 @pytest.mark.parametrize(("incarnation", "last_index", "kept"), [(1, 1, 2), (2, 1, 1), (2, 0, 0)])
-def test_entries_that_a_recovery_has_cut_are_forgotten(tmp_path, incarnation, last_index, kept):
+def test_archive_is_reset_when_a_recovery_has_cut_its_entries_from_the_log(
+    tmp_path, incarnation, last_index, kept
+):
     limits = commands.Limits(10**9, 10**9, 30)
     written = [rows.Row(rows.end_of(n) + 1, rows.SUCCEEDED, n, 1, 1_000, "q") for n in (0, 1)]
     with closing(Engine()) as engine:

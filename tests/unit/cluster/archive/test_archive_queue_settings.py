@@ -14,7 +14,7 @@ from timeball.cluster.state.schema.operations import ConfigureQueue, Idempotent,
 from timeball.cluster.state.schema.settings import QueueChange
 
 
-async def test_a_queues_limits_are_set_applied_and_reset():
+async def test_queue_archive_limits_can_be_set_applied_and_reset():
     async with VirtualCluster() as cluster, cluster.client() as client:
         hour = timedelta(hours=1)
         await client.update_queue("brief", archive_keep_ms=hour, archive_max_bytes=10**6)
@@ -30,7 +30,7 @@ async def test_a_queues_limits_are_set_applied_and_reset():
             await client.update_queue("brief", archive_keep_ms=7)
 
 
-def test_they_need_level_4_and_survive_a_snapshot(log):
+def test_queue_archive_limits_need_feature_level_4_and_survive_a_snapshot(log):
     operation = ConfigureQueue("mail", -1, QueueChange(archive_keep_ms=5_000))
     assert operation.required_level() == 4
     assert ConfigureQueue("mail", -1, QueueChange("paused")).required_level() == 1
@@ -41,7 +41,7 @@ def test_they_need_level_4_and_survive_a_snapshot(log):
     assert copy.configured["mail"].settings.archive_keep_ms == 5_000
 
 
-def test_a_receipt_without_them_is_stored_as_older_releases_store_it(log):
+def test_receipt_without_archive_limits_keeps_the_older_stored_format(log):
     log.apply(RaiseLevel(1, feature_levels.ARCHIVE_LIMITS - 1))
     pause = ConfigureQueue("mail", -1, QueueChange("paused"))
     (recorded,) = log.apply(Idempotent(request_id="r", fingerprint=b"f", operation=pause))

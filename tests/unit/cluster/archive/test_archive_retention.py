@@ -11,7 +11,7 @@ SMALL = f"max_bytes = {MIB}"
 
 
 @virtual
-async def test_a_nightly_jobs_last_30_runs_survive_a_flood_that_fills_the_size_limit(tmp_path):
+async def test_archive_keeps_the_last_30_runs_of_a_nightly_job_despite_a_flood_of_others(tmp_path):
     async with ArchiveNodes(tmp_path, settings=SMALL) as cluster:
         job, runs = await cluster.recurring(), []
         for _ in range(35):
@@ -115,7 +115,7 @@ async def test_a_clock_that_jumps_ahead_does_not_erase_the_archive(tmp_path):
 
 
 @virtual
-async def test_the_archive_gives_up_its_space_before_the_journal_runs_out(tmp_path, monkeypatch):
+async def test_archive_frees_disk_space_before_the_journal_runs_out(tmp_path, monkeypatch):
     async with ArchiveNodes(tmp_path, process="min_free_mib = 2") as cluster:
         dead = await cluster.run(5, "Boom")
         await cluster.run(6_000, noise=1_000)

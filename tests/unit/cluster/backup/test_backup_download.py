@@ -50,7 +50,7 @@ async def test_interrupted_backup_download_restarts_on_another_node(backup, tmp_
     assert list(tmp_path.iterdir()) == [file]
 
 
-async def test_a_failed_download_leaves_the_previous_backup(backup, tmp_path):
+async def test_failed_backup_download_keeps_the_previous_file(backup, tmp_path):
     file = tmp_path / "backup"
     file.write_bytes(b"yesterday's")
     bad = b"<html>a proxy</html>", backup[:-5], backup.replace(b"hello", b"jello")
@@ -63,7 +63,7 @@ async def test_a_failed_download_leaves_the_previous_backup(backup, tmp_path):
     assert list(tmp_path.iterdir()) == [file]
 
 
-async def test_the_sync_client_replaces_a_backup_on_request(backup, tmp_path):
+async def test_sync_client_overwrites_a_backup_file_on_request(backup, tmp_path):
     file = tmp_path / "backup"
     file.write_bytes(b"yesterday's")
     async with node(response(backup)) as url:

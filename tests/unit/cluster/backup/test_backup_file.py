@@ -61,7 +61,7 @@ def test_backup_shows_the_state_at_its_start_despite_concurrent_writes(log):
     assert log.machine.digest() != before
 
 
-def test_a_backup_ends_when_the_node_installs_another_state(log):
+def test_backup_is_aborted_when_the_node_installs_a_snapshot(log):
     log.create()
     pieces = pieces_of(log.machine)
     next(pieces)
@@ -77,14 +77,14 @@ def test_backup_can_be_received_byte_by_byte(backup):
     assert decoder.finish().jobs == 2
 
 
-def test_every_truncated_backup_is_refused(backup):
+def test_every_truncated_backup_is_rejected(backup):
     for length in range(len(backup)):
         with pytest.raises(BadBackup, match=f"truncated after {length} bytes"):
             loaded(backup[:length])
 
 
 @pytest.mark.parametrize("bits", [0x01, 0x20, 0xFF])
-def test_every_changed_byte_of_a_backup_is_refused(backup, bits):
+def test_backup_with_any_changed_byte_is_rejected(backup, bits):
     for position in range(len(backup)):
         damaged = bytearray(backup)
         damaged[position] ^= bits

@@ -12,7 +12,7 @@ def continue_on(log, state):
     log.machine, log.index = state, state.applied_index
 
 
-def test_ids_and_tokens_exceed_all_that_the_old_cluster_issues_within_the_gap(log):
+def test_restored_cluster_issues_ids_and_tokens_above_those_of_the_old_cluster(log):
     log.create()
     backup = backup_of(log.machine)
     log.index += INDEX_GAP - 3
@@ -33,7 +33,7 @@ def test_ids_and_tokens_rise_again_with_each_further_restore(log):
         assert log.claimed()[1] > token
 
 
-def test_a_restore_keeps_ids_exact_in_json(log):
+def test_ids_after_a_restore_stay_exactly_representable_in_json(log):
     log.create()
     backup = backup_of(log.machine)
     assert (restored(backup, 126).applied_index + INDEX_GAP) * NUMBERED_PER_ENTRY < 2**53
@@ -42,7 +42,7 @@ def test_a_restore_keeps_ids_exact_in_json(log):
 
 
 @pytest.mark.parametrize("expired", [False, True])
-def test_old_tokens_are_refused_and_their_executions_run_again(log, expired):
+def test_restore_invalidates_old_tokens_and_reruns_their_executions(log, expired):
     hold, token = log.claimed()
     if expired:
         log.expire(hold, token)

@@ -35,7 +35,7 @@ async def test_job_is_delivered_only_to_a_claim_that_offers_all_required_tags(wo
     assert claims_of(world)[-1].offered == ("eu", "gpu", "ssd")
 
 
-async def test_work_goes_to_the_first_claim_in_line_that_may_take_it(world) -> None:
+async def test_job_goes_to_the_first_waiting_claim_that_offers_its_tags(world) -> None:
     plain, gpu, both = (world.asking(offered=tags) for tags in ((), ("gpu",), ("eu", "gpu")))
     await world.settle()
     (hold,) = await world.create(requiring("gpu"))
@@ -88,7 +88,7 @@ async def test_eligible_jobs_are_delivered_by_priority_then_due_time(world) -> N
     assert got == holds
 
 
-async def test_ahead_of_its_time_a_queue_is_not_given_away_past_what_requires_something(
+async def test_lease_ahead_does_not_overtake_a_job_that_requires_tags(
     world,
 ) -> None:
     tasks = [world.asking(offered=("gpu",)) for _ in range(4)]
@@ -124,7 +124,9 @@ async def test_changing_required_tags_makes_a_ready_job_available_to_other_claim
     assert taken(task) == [hold]
 
 
-async def test_a_change_that_overtakes_a_bound_claim_leaves_the_work_to_others(world) -> None:
+async def test_tag_change_that_commits_before_a_claim_leaves_the_job_to_other_workers(
+    world,
+) -> None:
     (hold,) = await world.create(requiring("gpu"))
     world.commit.stalled = True
     change = world.commit.propose(UpdateJob(hold[0], 0, Change(requires=("eu",))))
@@ -173,7 +175,7 @@ class Model:
 
 @pytest.mark.parametrize("offers_scanned", [0, 2, 16])
 @pytest.mark.parametrize("seed", range(12))
-async def test_claims_and_work_meet_as_two_plain_lists_would(
+async def test_tag_matching_of_claims_and_jobs_agrees_with_a_list_model(
     world, seed, offers_scanned, monkeypatch
 ) -> None:
     monkeypatch.setattr(

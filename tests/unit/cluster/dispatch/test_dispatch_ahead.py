@@ -150,7 +150,7 @@ async def test_lease_ahead_span_grows_with_log_load(world, load, spans):
 @pytest.mark.parametrize(
     ("lookahead_ms", "load", "leased"), [(20, 0.25, 1), (20, 0.5, 2), (20, 1.0, 3), (90, 1.0, 4)]
 )
-async def test_the_busier_the_log_the_longer_the_lead(world, lookahead_ms, load, leased):
+async def test_lookahead_grows_with_log_load(world, lookahead_ms, load, leased):
     await world.lead(2, lookahead_ms=lookahead_ms)
     world.commit.load = load
     holds = await jobs_in(world, 15, 35, 55, 65, MAX_LOOKAHEAD_MS + 10)
@@ -453,7 +453,7 @@ async def test_early_lease_of_a_disconnected_client_goes_to_the_next_claim(world
     assert no_claim_state(world)
 
 
-async def test_what_is_cancelled_before_it_is_due_goes_to_nobody(world):
+async def test_job_cancelled_after_lease_ahead_is_not_delivered(world):
     hold, first, second = await leased_ahead(world)
     await world.cancel_job(hold[0])
     await world.pass_ms(10)
@@ -521,7 +521,7 @@ async def test_span_that_extends_past_the_lookahead_is_left_to_a_later_entry(wor
 # --- clocks and leaders --------------------------------------------------------------------------
 
 
-async def test_a_clock_that_steps_back_leaves_no_claim_waiting_and_uses_no_attempt(world):
+async def test_clock_step_back_releases_an_early_lease_without_using_an_attempt(world):
     hold, first, second = await leased_ahead(world)
     world.wall_offset_ms -= 3_600_000
     await world.pass_ms(150)
@@ -601,7 +601,7 @@ async def test_repeated_claim_gets_its_delivered_lease_at_once_after_a_clock_ste
     assert states(world, [hold]) == [LEASED]
 
 
-async def test_a_leader_lost_before_the_due_time_leaves_the_answer_to_the_next(world):
+async def test_new_leader_delivers_an_early_lease_to_the_repeated_claim_on_time(world):
     (hold,) = await jobs_in(world, 1_000)
     first = world.asking(request_id="r", lease_ms=1_000)
     await start_claims(world, 1)

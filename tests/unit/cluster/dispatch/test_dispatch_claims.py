@@ -157,7 +157,7 @@ async def test_pollers_that_disconnect_every_second_leak_no_leases(world):
     assert len(done) + world.dispatcher.ready_depth("q") == 200
 
 
-async def test_a_repeated_claim_answers_as_the_first(world):
+async def test_repeated_claim_returns_the_same_leases(world):
     await world.job()
     await world.job()
     (first,) = await world.claim(request_id="r")

@@ -28,7 +28,7 @@ def skips(world):
     return [op for entry in world.commit.entries for op in entry if isinstance(op, SkipExpired)]
 
 
-async def test_what_nobody_claims_is_skipped_at_its_expiry_and_not_before(world) -> None:
+async def test_unclaimed_job_is_skipped_exactly_at_its_expiry(world) -> None:
     holds = [await world.job(delay_ms=500, options=after(ms)) for ms in (1_000, 1_000, 2_000)]
     await world.pass_ms(1_499)
     assert [world.execution(hold).state for hold in holds] == [SCHEDULED] * 3
@@ -57,7 +57,7 @@ async def test_job_can_be_claimed_until_the_last_millisecond_before_its_expiry(w
     assert world.heartbeat(grant).verdict == "extended"
 
 
-async def test_a_waiting_claim_gets_what_is_in_time_and_has_no_timer_left(world) -> None:
+async def test_claiming_a_job_removes_its_expiry_timer(world) -> None:
     await world.job(delay_ms=500, options=after(1_000))
     await world.pass_ms(500)
     assert world.dispatcher._scheduler.expirer
@@ -92,7 +92,7 @@ async def test_new_leader_skips_jobs_that_expired_while_there_was_no_leader(worl
     assert world.execution(holds[1]).state is SKIPPED
 
 
-async def test_a_leader_whose_skip_is_not_taken_tries_again(world) -> None:
+async def test_failed_skip_of_an_expired_job_is_retried(world) -> None:
     hold = await world.job(options=after(1_000))
     await world.pass_ms(999)
     world.commit.error = Overloaded()

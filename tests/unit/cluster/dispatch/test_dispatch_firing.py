@@ -306,7 +306,7 @@ async def test_clock_step_back_between_firing_and_claiming_delivers_nothing_earl
     assert not second.done()
 
 
-async def test_a_clock_that_jumps_ahead_fires_everything_in_order(world):
+async def test_clock_jump_forward_fires_all_jobs_in_due_order(world):
     at_ms = world.wall_ms()
     delays = [3_000_000, 1_500, 60_000, 3_600_000]
     holds = await world.create(

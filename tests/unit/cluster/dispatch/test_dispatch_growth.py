@@ -18,7 +18,7 @@ async def test_empty_ready_queues_are_evicted_and_nonempty_ones_are_kept(world):
     assert len(await world.claim("q0")) == 1
 
 
-async def test_work_of_one_set_reaches_every_claim_that_waited_for_it(world):
+async def test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim(world):
     others = [world.asking(offered=(f"host-{number}",)) for number in range(20)]
     capable = [world.asking(offered=("gpu", f"host-{number}")) for number in range(4)]
     await world.settle()
@@ -29,7 +29,7 @@ async def test_work_of_one_set_reaches_every_claim_that_waited_for_it(world):
     assert not any(claim.done() for claim in (*others, capable[3]))
 
 
-async def test_claims_that_each_satisfy_many_sets_are_spread_over_entries(world):
+async def test_claims_that_match_many_requirement_sets_are_spread_over_entries(world):
     tags = [f"t{bit}" for bit in range(10)]
     sets = [tuple(tag for bit, tag in enumerate(tags) if n >> bit & 1) for n in range(1, 1_000)]
     claims = [world.asking(offered=(*tags, f"worker-{number}")) for number in range(100)]

@@ -21,7 +21,7 @@ def attempts(grant):
     return [attempt.outcome for attempt in grant.execution.attempts]
 
 
-async def test_a_lease_ends_after_its_length_and_the_attempt_counts(world):
+async def test_lease_expires_after_its_duration_and_uses_an_attempt(world):
     grant = await held(world)
     await world.pass_ms(9_999)
     assert grant.execution.state is ExecutionState.LEASED

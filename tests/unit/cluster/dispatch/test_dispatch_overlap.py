@@ -292,7 +292,7 @@ def set_back_before_the_step(world, monkeypatch, ms):
 
 
 @pytest.mark.parametrize("overlap", ["skip", "cancel_running"])
-async def test_the_rule_speaks_though_the_clock_is_set_back_when_a_step_is_planned(
+async def test_overlap_policy_applies_even_if_the_clock_steps_back_during_planning(
     world, monkeypatch, overlap
 ):
     """The policy applies only in that advance; at an earlier log time nothing would be due."""

@@ -72,7 +72,7 @@ def flushes(world):
 # The queue as a whole
 
 
-async def test_a_paused_queue_keeps_its_claims_waiting_and_a_resumed_one_answers_them(
+async def test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed(
     world,
 ):
     await configure(world, state="paused")
@@ -93,7 +93,7 @@ async def test_claim_with_zero_wait_on_a_paused_queue_returns_empty_at_once(worl
     assert task.result() == []
 
 
-async def test_what_a_queue_holds_back_costs_the_log_nothing(world):
+async def test_jobs_in_a_paused_queue_cause_no_log_activity(world):
     await configure(world, state="paused")
     tasks = [world.asking() for _ in range(3)]
     await world.settle()
@@ -109,7 +109,7 @@ async def test_what_a_queue_holds_back_costs_the_log_nothing(world):
 
 
 @pytest.mark.parametrize("end", ["succeed", "fail", "release"])
-async def test_as_many_as_the_queue_may_have_and_the_next_when_one_ends(world, end):
+async def test_max_concurrency_holds_back_a_job_until_another_lease_ends(world, end):
     await configure(world, max_concurrency=2)
     holds = [await create_in_order(world, retry=AGAIN) for _ in range(3)]
     tasks = [world.asking(n=5) for _ in range(3)]
@@ -122,7 +122,7 @@ async def test_as_many_as_the_queue_may_have_and_the_next_when_one_ends(world, e
     tasks[2].cancel()
 
 
-async def test_what_is_bound_and_not_committed_counts(world):
+async def test_uncommitted_claims_count_toward_max_concurrency(world):
     await configure(world, max_concurrency=2)
     for _ in range(4):
         await create_in_order(world)
@@ -162,7 +162,7 @@ async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_
     assert got(other) == holds[1:]
 
 
-async def test_a_limit_that_is_taken_away_lets_all_go(world):
+async def test_removing_concurrency_limits_releases_all_blocked_jobs(world):
     await configure(world, max_concurrency=1, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     tasks = [world.asking() for _ in range(3)]
@@ -175,7 +175,7 @@ async def test_a_limit_that_is_taken_away_lets_all_go(world):
 # Keys
 
 
-async def test_who_finds_its_key_full_stands_aside_for_others_and_comes_back_in_order(world):
+async def test_jobs_blocked_on_a_concurrency_key_let_others_pass_and_resume_in_order(world):
     await configure(world, max_concurrency_per_key=1)
     late = [await keyed(world, "a") for _ in range(3)]
     urgent = await keyed(world, "a", priority=9)
@@ -204,7 +204,7 @@ async def test_earliest_due_job_of_each_concurrency_key_is_delivered_first(world
     assert sorted(got(task)) == sorted(lane[0] for lane in lanes)
 
 
-async def test_one_that_is_cancelled_while_it_stands_aside_goes_to_nobody(world):
+async def test_job_cancelled_while_blocked_on_its_key_is_not_delivered(world):
     await configure(world, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     (lease,) = await world.claim(n=5)
@@ -214,7 +214,7 @@ async def test_one_that_is_cancelled_while_it_stands_aside_goes_to_nobody(world)
     assert [hold_of(one) for one in await world.claim(n=5)] == [holds[2]]
 
 
-async def test_one_that_came_back_and_is_cancelled_makes_room_for_the_next(world):
+async def test_cancelling_an_unblocked_job_unblocks_the_next_of_its_key(world):
     await configure(world, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
     (lease,) = await world.claim(n=5)
@@ -223,7 +223,7 @@ async def test_one_that_came_back_and_is_cancelled_makes_room_for_the_next(world
     assert [hold_of(one) for one in await world.claim(n=5)] == [holds[2]]
 
 
-async def test_those_that_want_other_workers_are_not_waited_for(world):
+async def test_job_that_requires_other_tags_does_not_hold_up_its_concurrency_key(world):
     await configure(world, max_concurrency_per_key=1)
     first = await keyed(world, "a")
     await create_in_order(world, options=Options("a", requires=("gpu",)))
@@ -254,7 +254,7 @@ async def test_blocked_job_whose_required_tags_change_does_not_hold_up_its_key(w
     assert hold_of(lease) == holds[1]
 
 
-async def test_those_who_went_while_there_was_no_limit_take_no_room_of_a_later_one(world):
+async def test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit(world):
     await configure(world, max_concurrency_per_key=1)
     for _ in range(4):
         await keyed(world, "a")
@@ -270,7 +270,7 @@ async def test_those_who_went_while_there_was_no_limit_take_no_room_of_a_later_o
     assert [hold_of(one) for one in await world.claim(n=9)] == [second]
 
 
-async def test_many_that_stand_aside_are_met_a_bounded_number_at_a_time(world):
+async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world):
     await world.lead(2, executions_per_entry=50)
     await configure(world, max_concurrency_per_key=1)
     await world.create(*[NewJob("q", b"\xc0", partition_key="p", options=Options("a"))] * 400)
@@ -311,7 +311,7 @@ async def test_removing_the_key_limit_unblocks_jobs_in_bounded_steps(world):
 # Rates
 
 
-async def test_a_rate_limited_queue_is_looked_at_when_there_is_room_and_not_before(world):
+async def test_rate_limited_queue_wakes_only_when_a_token_is_available(world):
     await configure(world, rate_limit=RateLimit(1, 10_000, 1))
     holds = [await create_in_order(world) for _ in range(3)]
     tasks = [world.asking() for _ in range(3)]
@@ -355,7 +355,7 @@ async def test_rate_limit_bucket_survives_a_leader_change(world):
         ({"max_concurrency": 3}, 2),
     ],
 )
-async def test_what_is_leased_ahead_of_time_keeps_to_the_settings(world, change, expected):
+async def test_lease_ahead_respects_queue_limits(world, change, expected):
     await configure(world, **change)
     at_ms = world.now_ms + 500
     for later_ms in (0, 5):
@@ -573,7 +573,7 @@ class RandomWorkload:
 
 
 @pytest.mark.parametrize("seed", range(25))
-async def test_no_more_than_the_settings_allow_and_no_wake_up_lost(world, seed):
+async def test_random_operations_never_exceed_queue_limits_or_lose_a_wakeup(world, seed):
     workload = RandomWorkload(world, seed)
     for _ in range(300):
         await workload.step()

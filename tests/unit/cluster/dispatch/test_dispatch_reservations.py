@@ -26,7 +26,7 @@ def beat(world, lease, *, buffered):
     return world.dispatcher.heartbeat(*lease.name(), None, buffered)
 
 
-async def test_leases_are_reserved_only_from_level_two_on(world):
+async def test_reserved_leases_need_feature_level_2(world):
     assert not (await reserve(world)).execution.latest.reserved
     assert not world.dispatcher.allows_prefetch("q")
     await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
@@ -34,7 +34,7 @@ async def test_leases_are_reserved_only_from_level_two_on(world):
     assert world.dispatcher.allows_prefetch("q")
 
 
-async def test_a_reservation_survives_a_snapshot_and_a_change_of_leader(world):
+async def test_reserved_lease_survives_a_snapshot_and_a_leader_change(world):
     await world.write(RaiseLevel(1, feature_levels.RESERVED_LEASES))
     lease = await reserve(world, timeout_ms=1_000, retry=RetryPolicy(1))
     restored = StateMachine()

@@ -49,7 +49,7 @@ async def test_a_claim_gets_only_its_tasks_and_jobs_without_one(world):
     assert holds(await world.claim(n=9)) == [new], "a claim that names no task takes any"
 
 
-async def test_100_000_executions_of_an_unknown_task_delay_no_other(world):
+async def test_large_backlog_of_an_unknown_task_does_not_delay_other_tasks(world):
     for _ in range(25):
         await world.create(*[job("new", priority=9)] * 4_000)
     waiting = world.asking(n=100, tasks=["old"])
@@ -111,7 +111,7 @@ async def test_a_task_that_changes_before_the_claim_commits_is_not_leased(world)
     assert holds(await world.claim(tasks=["new"])) == [hold]
 
 
-async def test_a_buffered_execution_is_wanted_only_by_a_worker_that_has_its_task(world):
+async def test_prefetched_execution_is_wanted_only_by_a_worker_that_has_its_task(world):
     (hold,) = await world.create(job("new"))
     (lease,) = await world.claim(worker="holder")
     for tasks, wanted in ((["old"], False), (["new"], True)):
@@ -151,7 +151,7 @@ async def test_tasks_and_tags_are_matched_as_two_plain_lists_would(
                 claims.remove(claim)
 
 
-async def test_a_task_waits_for_a_worker_until_one_has_it_and_again_when_it_is_gone(world):
+async def test_task_is_reported_as_waiting_for_a_worker_while_no_worker_has_it(world):
     await world.create(job("a"), job("b"), job("b"))
     assert world.dispatcher.waiting_for_worker("q") == {"a": 1, "b": 2}
     await world.claim(tasks=["b"], lease_ms=10 * LISTED_MS)

@@ -198,7 +198,7 @@ async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execu
 
 
 @pytest.mark.parametrize("fail_over", [False, True])
-async def test_timr_07_the_clock_steps_back_twelve_hours_and_then_a_second(world, fail_over):
+async def test_large_clock_step_back_repeats_no_cron_run_and_stalls_no_due_job(world, fail_over):
     """The clock steps back on the leader, or on the follower that leads next.
 
     Leases still expire by the monotonic clock.

@@ -114,7 +114,7 @@ async def test_short_election_neither_loses_nor_coalesces_a_recurring_run(world,
 
 
 @pytest.mark.parametrize("written", [True, False])
-async def test_recu_03_a_leader_lost_at_the_very_instant_makes_none_twice(world, written):
+async def test_failover_at_the_fire_time_does_not_duplicate_an_occurrence(world, written):
     """The advance is proposed, and the leader is lost before it learns the outcome."""
     start_ms = world.wall_ms()
     job = await recurring(world, every(SECOND, start_ms))

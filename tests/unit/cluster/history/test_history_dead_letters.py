@@ -15,7 +15,7 @@ from timeball.cluster.archive.interface import Status
 
 @pytest.mark.parametrize(("batch", "evicted"), [(1, 1), (4, 1), (5, 10), (50, 1)])
 @virtual
-async def test_the_list_has_each_letter_once_while_letters_leave_memory(
+async def test_dead_letter_list_has_no_duplicates_while_letters_move_to_the_archive(
     history_nodes, batch, evicted
 ):
     nodes = history_nodes(keep=10)
@@ -34,7 +34,7 @@ async def test_the_list_has_each_letter_once_while_letters_leave_memory(
 
 
 @virtual
-async def test_a_group_is_counted_and_replayed_as_a_whole(history_nodes):
+async def test_dead_letter_group_is_counted_and_replayed_as_a_whole(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     timeouts = await nodes.run(230, error="Timeout", task="send")
@@ -60,7 +60,7 @@ async def test_a_group_is_counted_and_replayed_as_a_whole(history_nodes):
 
 
 @virtual
-async def test_letters_in_memory_are_kept_when_the_archive_has_dropped_them(history_nodes):
+async def test_dead_letters_in_memory_are_kept_when_the_archive_has_dropped_them(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     await client.update_queue("mail", archive_keep_ms=1_000)
@@ -74,7 +74,7 @@ async def test_letters_in_memory_are_kept_when_the_archive_has_dropped_them(hist
 
 
 @virtual
-async def test_callers_that_ask_at_once_replay_a_letter_once(history_nodes):
+async def test_concurrent_requests_replay_an_archived_dead_letter_once(history_nodes):
     nodes = history_nodes("abc", keep=0)
     client = await nodes.ready()
     [letter] = await nodes.run(error="E")
@@ -87,7 +87,7 @@ async def test_callers_that_ask_at_once_replay_a_letter_once(history_nodes):
 
 
 @virtual
-async def test_a_request_that_is_repeated_at_a_new_leader_replays_once(history_nodes):
+async def test_replay_request_repeated_at_a_new_leader_replays_once(history_nodes):
     nodes = history_nodes("abc", keep=0)
     await nodes.ready()
     letters = await nodes.run(120, error="E")  # more than one operation takes
@@ -105,7 +105,9 @@ async def test_a_request_that_is_repeated_at_a_new_leader_replays_once(history_n
 
 
 @virtual
-async def test_a_letter_that_leaves_memory_meanwhile_is_replayed(history_nodes, monkeypatch):
+async def test_dead_letter_that_is_archived_during_a_replay_request_is_replayed(
+    history_nodes, monkeypatch
+):
     nodes = history_nodes(keep=1)
     client = await nodes.ready()
     [letter] = await nodes.run(error="E")
@@ -122,7 +124,7 @@ async def test_a_letter_that_leaves_memory_meanwhile_is_replayed(history_nodes, 
 
 
 @virtual
-async def test_a_purge_reaches_a_node_that_was_down(history_nodes):
+async def test_dead_letter_purge_reaches_a_node_that_was_down(history_nodes):
     nodes = history_nodes("abc", keep=0)
     client = await nodes.ready()
     kept, *purged = await nodes.run(4, error="E")
@@ -159,7 +161,7 @@ async def test_an_archive_with_a_gap_is_not_trusted_for_a_replay(history_nodes, 
 
 
 @virtual
-async def test_a_full_cluster_refuses_archived_letters_and_keeps_them(history_nodes):
+async def test_full_cluster_rejects_a_replay_of_archived_dead_letters_and_keeps_them(history_nodes):
     nodes = history_nodes(keep=0, limits="max_pending = 1\n")
     client = await nodes.ready()
     letters = await nodes.run(error="E")

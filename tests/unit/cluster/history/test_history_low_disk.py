@@ -97,7 +97,9 @@ async def test_brief_disk_shortage_loses_no_dead_letter(history_nodes, disks, fr
 
 @pytest.mark.slow
 @virtual
-async def test_a_node_defers_to_its_peers_and_copies_evicted_records_back(history_nodes, disks):
+async def test_node_low_on_disk_relies_on_peers_and_copies_evicted_records_back(
+    history_nodes, disks
+):
     nodes = await start(history_nodes, "abc")
     ids, dead = [], []
     for _ in range(3):  # small records of both kinds share segments
@@ -149,7 +151,7 @@ async def test_when_all_disks_fill_only_archived_successes_are_lost_and_it_is_re
 
 @pytest.mark.slow
 @virtual
-async def test_dead_letters_go_last_with_a_warning_and_come_back(
+async def test_low_disk_evicts_dead_letters_last_with_a_warning_and_restores_them(
     history_nodes, disks, monkeypatch, caplog
 ):
     nodes = await start(history_nodes, "abc")

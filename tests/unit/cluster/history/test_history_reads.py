@@ -64,7 +64,7 @@ async def test_a_typed_result_is_read_from_the_archive(history_nodes):
 
 
 @virtual
-async def test_another_queues_key_finds_nothing_in_the_archive(history_nodes):
+async def test_api_key_for_another_queue_finds_nothing_in_the_archive(history_nodes):
     nodes = history_nodes(keep=0)
     await nodes.ready()
     [foreign], [own] = await nodes.run(error="E", queue="secret"), await nodes.run(error="E")

@@ -26,7 +26,7 @@ ARCHIVE_OFF = "enabled = false"
 @pytest.mark.filterwarnings("ignore::timeball.client.IncompleteHistoryWarning")
 @pytest.mark.parametrize(("keep", "config"), [(2, ""), (100, ARCHIVE_OFF)])
 @virtual
-async def test_each_filter_finds_its_executions_newest_first(history_nodes, keep, config):
+async def test_each_search_filter_finds_its_executions_newest_first(history_nodes, keep, config):
     nodes = history_nodes(keep=keep, archive=config)
     client = await nodes.ready()
     plain = await nodes.run(7)
@@ -59,7 +59,7 @@ async def test_each_filter_finds_its_executions_newest_first(history_nodes, keep
 
 
 @virtual
-async def test_a_cursor_works_on_any_node_while_more_finishes(history_nodes):
+async def test_search_cursor_works_on_any_node_while_more_executions_finish(history_nodes):
     nodes = history_nodes("abc")
     await nodes.ready()
     expected, found, cursor = await nodes.run(40, batch=9), [], ""
@@ -83,7 +83,7 @@ async def test_large_executions_are_paged_by_size(history_nodes):
 
 
 @virtual
-async def test_unfinished_executions_are_found_behind_a_backlog(history_nodes, monkeypatch):
+async def test_search_finds_unfinished_executions_behind_a_backlog(history_nodes, monkeypatch):
     nodes = history_nodes()
     client = await nodes.ready()
     await nodes.run(3)
@@ -109,7 +109,9 @@ async def test_unfinished_executions_are_found_behind_a_backlog(history_nodes, m
 
 
 @virtual
-async def test_a_failing_archive_leaves_what_memory_has_and_says_so(history_nodes, monkeypatch):
+async def test_search_with_a_failing_archive_returns_memory_results_and_says_so(
+    history_nodes, monkeypatch
+):
     nodes = history_nodes()
     client = await nodes.ready()
     dead = await nodes.run(20, error="E")
@@ -127,7 +129,7 @@ async def test_a_failing_archive_leaves_what_memory_has_and_says_so(history_node
 
 
 @virtual
-async def test_statistics_count_by_queue_task_and_time(history_nodes):
+async def test_history_statistics_count_by_queue_task_and_time(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     await nodes.run(30, task="send")
@@ -155,7 +157,7 @@ async def test_statistics_count_by_queue_task_and_time(history_nodes):
 
 
 @virtual
-async def test_bad_input_names_its_parameter(history_nodes):
+async def test_invalid_search_or_statistics_parameter_is_named_in_the_error(history_nodes):
     nodes = history_nodes()
     client = await nodes.ready()
     now_ms = nodes.true_ms()

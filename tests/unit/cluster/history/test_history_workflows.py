@@ -109,7 +109,7 @@ async def test_workflow_list_merges_memory_and_archive_by_id(history_nodes):
 
 
 @virtual
-async def test_a_step_of_an_archived_workflow_cannot_run_on_its_own(history_nodes):
+async def test_step_of_an_archived_workflow_cannot_be_replayed_on_its_own(history_nodes):
     nodes = history_nodes(keep=2)
     client = await nodes.ready()
     workflow_id = (await client.create_workflow({"a": step(), "b": step("a")})).workflow_id
@@ -157,7 +157,9 @@ async def assert_only_an_unlimited_key_replays(nodes, job_id):
 
 @pytest.mark.parametrize("since", ["the start", "a change", "a change, and the job has ended"])
 @virtual
-async def test_replaying_an_archived_run_needs_the_queues_of_the_jobs_steps(history_nodes, since):
+async def test_replaying_an_archived_workflow_run_needs_access_to_its_step_queues(
+    history_nodes, since
+):
     nodes = history_nodes(keep=2)
     client = await nodes.ready()
     first = "other" if since == "the start" else "mail"
@@ -177,7 +179,9 @@ async def test_replaying_an_archived_run_needs_the_queues_of_the_jobs_steps(hist
 
 @pytest.mark.parametrize("archive", ["", "enabled = false"])
 @virtual
-async def test_replaying_a_run_needs_the_queues_of_its_added_steps(history_nodes, archive):
+async def test_replaying_a_workflow_run_needs_access_to_the_queues_of_added_steps(
+    history_nodes, archive
+):
     nodes = history_nodes(archive=archive)
     client = await nodes.ready()
     job_id = await scheduled(nodes, "mail", schedule=Cron("0 3 1 1 *"))

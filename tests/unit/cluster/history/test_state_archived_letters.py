@@ -64,7 +64,7 @@ def recurring(log, until_ms=0, **rest):
     return log.create(timetable=timetable, first_ms=log.now_ms, **rest)
 
 
-def test_a_letter_that_left_memory_runs_again_with_its_job_and_attempts(log, letters):
+def test_archived_dead_letter_is_replayed_with_its_job_and_attempt_history(log, letters):
     hold = letters.kill(log.create(payload=b"\x07", options=Options(tags=("a",), task="send")))
     newer = log.create()
     assert letters.apply(letters.replay(hold)) == ACCEPTED
@@ -75,7 +75,7 @@ def test_a_letter_that_left_memory_runs_again_with_its_job_and_attempts(log, let
     assert log.succeed(hold, log.claim_when_due(hold)) is ItemResult.ACCEPTED
 
 
-def test_a_second_replay_from_the_same_read_does_nothing(log, letters):
+def test_second_replay_of_the_same_archived_record_does_nothing(log, letters):
     hold = letters.kill(log.create())
     first, second, purge = letters.replay(hold), letters.replay(hold), letters.purge(hold)
     assert letters.apply(first) == ACCEPTED
@@ -86,7 +86,7 @@ def test_a_second_replay_from_the_same_read_does_nothing(log, letters):
     assert (log.execution(hold), log.machine.counters.purged) == (None, 0)
 
 
-def test_a_purged_letter_is_not_replayed_from_an_earlier_read(log, letters):
+def test_purged_dead_letter_is_not_replayed_from_an_earlier_archive_read(log, letters):
     hold = letters.kill(log.create())
     replay = letters.replay(hold)
     assert letters.apply(letters.purge(hold, hold)) == [ItemResult.ACCEPTED, ItemResult.UNKNOWN]
@@ -95,18 +95,18 @@ def test_a_purged_letter_is_not_replayed_from_an_earlier_read(log, letters):
     assert letters.apply(replay) is ChangeStatus.OUTDATED
 
 
-def test_a_letter_named_twice_is_replayed_once(log, letters):
+def test_archived_dead_letter_listed_twice_is_replayed_once(log, letters):
     hold = letters.kill(log.create())
     assert letters.apply(letters.replay(hold, hold)) == [ItemResult.ACCEPTED, ItemResult.NOT_DEAD]
 
 
-def test_an_outdated_read_leaves_no_receipt(log, letters):
+def test_replay_from_an_outdated_archive_read_leaves_no_receipt(log, letters):
     hold = letters.kill(log.create())
     log.apply(Idempotent("r1", b"", replace(letters.replay(hold), moved=9)))
     assert log.machine.receipt("r1") is None
 
 
-def test_a_letter_that_left_memory_after_it_was_read_there_is_read_again(log, letters):
+def test_dead_letter_evicted_after_it_was_read_from_memory_must_be_read_again(log, letters):
     hold = letters.kill(log.create())
     operation = letters.replay(hold)
     without_record = [(*operation.executions[0][:3], b"")]
@@ -114,14 +114,14 @@ def test_a_letter_that_left_memory_after_it_was_read_there_is_read_again(log, le
 
 
 @pytest.mark.parametrize("damage", [lambda r: r[:-3], lambda r: b"\x90", lambda r: r + b"\x00"])
-def test_a_damaged_record_is_unknown(log, letters, damage):
+def test_replay_of_a_corrupted_archive_record_reports_unknown(log, letters, damage):
     operation = letters.replay(letters.kill(log.create()))
     *identity, record = operation.executions[0]
     damaged = replace(operation, executions=[(*identity, damage(record))])
     assert letters.apply(damaged) == [ItemResult.UNKNOWN]
 
 
-def test_the_rules_of_a_replay_hold_for_archived_letters(log, letters):
+def test_replay_restrictions_also_apply_to_archived_dead_letters(log, letters):
     keyed = {"idempotency_key": "k", "key_rule": KeyRule(until_ended=True)}
     taken = letters.kill(log.create(**keyed))
     expired = letters.kill(log.create(options=Options(expires_after_ms=10**8)))
@@ -141,7 +141,7 @@ def test_the_rules_of_a_replay_hold_for_archived_letters(log, letters):
     assert log.create(**keyed) == taken
 
 
-def test_a_job_that_was_cancelled_after_the_read_is_not_brought_back(log, letters):
+def test_archived_dead_letter_is_not_replayed_if_its_job_was_cancelled_since(log, letters):
     hold = letters.kill(recurring(log))
     operation = letters.replay(hold)
     log.cancel(hold)
@@ -149,13 +149,13 @@ def test_a_job_that_was_cancelled_after_the_read_is_not_brought_back(log, letter
     assert letters.apply(operation) is ChangeStatus.OUTDATED
 
 
-def test_a_full_cluster_takes_no_letter_back(log, letters):
+def test_archived_dead_letter_is_not_replayed_into_a_full_cluster(log, letters):
     hold = letters.kill(log.create(), max_pending=1)
     log.create()
     assert letters.apply(letters.replay(hold)) is ChangeStatus.FULL
 
 
-def test_a_triggered_run_keeps_its_origin(log, letters):
+def test_replayed_archived_run_keeps_its_trigger_origin(log, letters):
     job, _ = recurring(log)
     log.pass_ms(5)
     (triggered,) = log.apply(TriggerJob(job, ""))
@@ -166,7 +166,9 @@ def test_a_triggered_run_keeps_its_origin(log, letters):
 
 
 @pytest.mark.parametrize("keep_finished", [0, 10])
-def test_a_schedule_that_has_ended_since_is_reopened_and_ends_again(log, letters, keep_finished):
+def test_replaying_an_archived_run_reopens_its_ended_job_until_the_run_finishes(
+    log, letters, keep_finished
+):
     hold = letters.kill(recurring(log, until_ms=log.now_ms + 1))
     log.settings(keep_finished=keep_finished)
     step = plan(log.machine.job(hold[0]), log.now_ms, grace_ms=10_000, limit=9, room=9)
@@ -179,7 +181,7 @@ def test_a_schedule_that_has_ended_since_is_reopened_and_ends_again(log, letters
     assert log.machine.job(hold[0]) is None
 
 
-def test_a_snapshot_in_progress_leaves_out_what_is_put_back(log, letters):
+def test_snapshot_in_progress_excludes_dead_letters_restored_from_the_archive(log, letters):
     log.create(queue="other")
     holds = [letters.kill(log.create()), letters.kill(recurring(log))]
     before, dump = log.machine.digest(), log.machine.dump()
@@ -187,7 +189,7 @@ def test_a_snapshot_in_progress_leaves_out_what_is_put_back(log, letters):
     assert reloaded(dump).digest() == before
 
 
-def test_a_letter_from_a_wrong_future_is_due_at_once(log, letters):
+def test_archived_dead_letter_with_a_future_timestamp_is_due_at_once_on_replay(log, letters):
     now_ms = log.now_ms
     log.pass_ms(10**9)
     hold = letters.kill(log.create())
@@ -219,7 +221,7 @@ class CheckedRecorder(Recorder):
 
 
 @pytest.mark.parametrize("first_seed", range(3))
-def test_random_logs_keep_their_snapshots_whole(first_seed):
+def test_snapshots_stay_consistent_under_random_archived_dead_letter_replays(first_seed):
     for seed in range(first_seed, 15, 3):  # a few logs put no letter back
         recorder = CheckedRecorder(seed)
         recorder.record(1_500)

@@ -61,7 +61,7 @@ def test_aligned_timer_fires_at_the_start_of_a_wall_clock_millisecond(
 
 
 @given(offsets, offsets)
-def test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back(before_ns, after_ns):
+def test_aligned_timers_realign_after_a_clock_step_without_going_back(before_ns, after_ns):
     clocks = Clocks(before_ns)
     began_ms = clocks.timers.monotonic_ms()
     clocks.offset_ns = after_ns
@@ -70,7 +70,7 @@ def test_a_step_of_the_wall_clock_is_followed_and_sets_nothing_back(before_ns, a
     assert clocks.wall_ns_after(1) % MS <= CLOSE_NS
 
 
-def test_to_be_held_up_between_two_clocks_is_not_taken_for_a_step():
+def test_delay_between_two_clock_reads_is_not_mistaken_for_a_clock_step():
     clocks = Clocks()
     clocks.held_up_ns = 300_000
     clocks.wall_ns_after(1_000)

@@ -44,7 +44,7 @@ def names(log):
     return [key.name for key in log.machine.list_api_keys("", 100)]
 
 
-def test_a_revoked_key_stays_revoked(log):
+def test_revoked_api_key_cannot_be_created_again(log):
     assert create(log, "ci", 1) is ChangeStatus.CREATED
     assert log.machine.api_key(digest(1)).created_ms == log.now_ms
     assert revoke(log, "ci") is ChangeStatus.CHANGED
@@ -55,7 +55,7 @@ def test_a_revoked_key_stays_revoked(log):
     assert not log.machine.api_key(digest(1)).is_active(log.now_ms)
 
 
-def test_a_key_s_name_is_free_only_after_it_has_expired_or_been_revoked(log):
+def test_api_key_name_is_reusable_only_after_expiry_or_revocation(log):
     create(log, "ci", 1, expires_ms=log.now_ms + 1_000)
     log.pass_ms(999)
     assert create(log, "ci", 2) is ChangeStatus.TAKEN
@@ -70,7 +70,7 @@ def test_a_key_s_name_is_free_only_after_it_has_expired_or_been_revoked(log):
     ]
 
 
-def test_only_inactive_keys_make_room_for_new_ones(log, monkeypatch):
+def test_only_inactive_api_keys_are_evicted_for_new_ones(log, monkeypatch):
     monkeypatch.setattr(limits, "MAX_API_KEYS", 3)
     for number, name in enumerate("abc"):
         create(log, name, number)
@@ -94,12 +94,12 @@ def test_only_inactive_keys_make_room_for_new_ones(log, monkeypatch):
     ],
     ids=lambda fields: str(fields)[:30],
 )
-def test_an_invalid_key_is_not_stored(log, fields):
+def test_invalid_api_key_is_not_stored(log, fields):
     assert create(log, "ci", 1, **fields) is ChangeStatus.INVALID
     assert names(log) == []
 
 
-def test_a_snapshot_has_the_keys_of_its_position(log):
+def test_snapshot_has_the_api_keys_as_of_its_start(log):
     create(log, "b", 1, queues=("mail-*",))
     create(log, "a", 2)
     revoke(log, "a")
@@ -113,7 +113,7 @@ def test_a_snapshot_has_the_keys_of_its_position(log):
     assert loaded.digest() == before
 
 
-def test_a_snapshot_with_a_duplicate_key_is_rejected(log):
+def test_snapshot_with_a_duplicate_api_key_is_rejected(log):
     create(log, "a", 1)
     create(log, "b", 2)
     chunks = list(log.machine.dump())
@@ -123,7 +123,7 @@ def test_a_snapshot_with_a_duplicate_key_is_rejected(log):
         StateMachine().load(chunks)
 
 
-def test_a_rewind_of_log_time_keeps_revocations_and_expiry_times(log):
+def test_log_time_rewind_keeps_api_key_revocations_and_expiry_times(log):
     present_ms = log.now_ms
     log.pass_ms(10**9)
     create(log, "ci", 1, expires_ms=present_ms + 10**10)
@@ -140,7 +140,7 @@ def test_a_rewind_of_log_time_keeps_revocations_and_expiry_times(log):
     [CreateApiKey(ApiKey("ci", digest(1), ("read",))), RevokeApiKey("ci"), Audited("ci", "act")],
     ids=lambda operation: type(operation).__name__,
 )
-def test_keys_and_admin_events_need_feature_level_3(operation):
+def test_api_keys_and_admin_events_need_feature_level_3(operation):
     machine = StateMachine()
     machine.apply(1, encode_entry(1, [RaiseLevel(1, feature_levels.API_KEYS - 1)]))
     assert "needs feature level 3" in machine.apply(2, encode_entry(1, [operation])).halt

@@ -31,7 +31,7 @@ def event_names(log):
     return [EventKind(one[0]).name for one in log.applied.events]
 
 
-def test_a_life_is_told_step_by_step(log):
+def test_claim_start_and_success_each_emit_one_event(log):
     hold, token = log.claimed()
     (leased,) = log.applied.events
     assert leased == (

@@ -97,7 +97,7 @@ def test_each_job_field_can_be_updated_on_its_own(log, change, field):
     assert update(log, job, **change) == Changed(ChangeStatus.UNCHANGED, job, 2)
 
 
-def test_a_one_shot_job_that_began_or_ended_does_not_change(log):
+def test_one_time_job_cannot_be_updated_once_claimed_or_finished(log):
     hold, token = log.claimed()
     assert update(log, hold[0], payload=b"\x01").status is ChangeStatus.BEGUN
     log.fail(hold, token)
@@ -119,7 +119,7 @@ def test_duplicate_create_returns_the_current_execution_of_a_rescheduled_job(log
 # Versions
 
 
-def test_a_change_may_be_conditional_on_the_version(log):
+def test_conditional_job_update_applies_only_at_the_expected_version(log):
     job, _ = recurring(log)
     assert update(log, job, 2, priority=1) == Changed(ChangeStatus.OTHER_VERSION, job, 1)
     assert update(log, job, 1, priority=1) == Changed(ChangeStatus.CHANGED, job, 2)
@@ -127,7 +127,7 @@ def test_a_change_may_be_conditional_on_the_version(log):
     assert update(log, 1, priority=2).status is ChangeStatus.UNKNOWN
 
 
-def test_recu_06_a_step_planned_under_an_earlier_version_counts_no_more(log):
+def test_schedule_advance_planned_for_an_earlier_job_version_is_stale(log):
     job, first_ms = recurring(log)
     update(log, job, timetable=EVERY_SECOND)
     stood_ms = log.machine.job(job).planned_ms
@@ -154,7 +154,7 @@ def test_schedule_update_replaces_the_pending_occurrence(log):
     assert (record.recurrence.made, record.recurrence.fired) == (1, 1)
 
 
-def test_recu_06_what_is_due_already_is_not_taken_back(log):
+def test_schedule_update_keeps_an_occurrence_that_is_already_due(log):
     job, first_ms = recurring(log, first_in_ms=0)
     log.pass_ms(5)
     update(log, job, timetable=EVERY_SECOND)
@@ -182,7 +182,7 @@ def test_payload_or_priority_update_keeps_the_pending_occurrence(log):
     assert log.machine.execution(job, first_ms) in log.applied.touched, "its priority is new"
 
 
-def test_recu_06_what_began_keeps_its_definition_to_its_end(log):
+def test_started_occurrence_keeps_its_definition_after_a_job_update(log):
     job, _ = recurring(log, first_in_ms=0, payload=b"\x01", retry=RetryPolicy(2, 10, jitter_pct=0))
     first = (job, log.machine.job(job).planned_ms)
     advance(log, job, [first[1] + 1])
@@ -237,7 +237,7 @@ def test_schedule_update_keeps_the_job_paused(log):
     assert len(log.machine.timetables) == 0
 
 
-def test_an_edit_of_the_jitter_loses_no_occurrence_and_repeats_none(log):
+def test_jitter_update_neither_loses_nor_repeats_an_occurrence(log):
     wide = Timetable((Every(60_000, 0),), jitter_ms=50_000)
     job, first_ms = recurring(log, first_in_ms=0, timetable=wide)
     offset_ms = jitter_offset(job, 50_000)
@@ -304,7 +304,7 @@ def test_put_job_reports_created_changed_or_unchanged(log):
     assert put(log, "other").job != created.job
 
 
-def test_recu_06_deleted_and_put_again_it_is_a_new_job(log):
+def test_put_after_cancel_creates_a_job_with_a_new_id(log):
     first = put(log)
     hold = (first.job, log.machine.job(first.job).planned_ms)
     log.now_ms = hold[1]

@@ -156,7 +156,7 @@ def keyed(key="k1", fingerprint=b"f1", queue="q"):
     return NewJob(queue, b"", idempotency_key=key, fingerprint=fingerprint)
 
 
-def test_idem_01_one_key_makes_one_job(log):
+def test_repeated_creates_with_one_idempotency_key_make_one_job(log):
     (first,) = log.create_all(keyed())
     answers = [log.create_all(keyed())[0] for _ in range(5)]
     assert {answer.status for answer in answers} == {CreateStatus.DUPLICATE}
@@ -170,7 +170,7 @@ def test_idempotency_key_used_twice_in_one_batch_makes_one_job(log):
     assert (second.status, second.job) == (CreateStatus.DUPLICATE, first.job)
 
 
-def test_the_same_key_for_another_request_is_refused(log):
+def test_idempotency_key_reused_for_a_different_request_is_rejected(log):
     log.create_all(keyed(fingerprint=b"f1"))
     (answer,) = log.create_all(keyed(fingerprint=b"f2"))
     assert (answer.status, answer.job) == (CreateStatus.KEY_REUSED, 0)
@@ -190,7 +190,7 @@ def test_idempotency_key_expires_after_its_window_in_log_time(log):
     assert log.create_all(keyed())[0].job == second.job, "the window starts again"
 
 
-def test_a_key_expires_on_the_instant_however_many_wait_to_be_trimmed(log):
+def test_idempotency_key_expires_on_time_even_before_it_is_trimmed(log):
     log.settings(idempotency_window_ms=1_000)
     for batch in range(3):
         log.create_all(*[keyed(f"{batch}-{number}") for number in range(400)])
@@ -234,7 +234,7 @@ def test_idempotency_key_outlives_its_deleted_job(log):
     assert log.create_all(keyed())[0].job == first.job
 
 
-def test_a_repeated_request_answers_as_the_first_did(log):
+def test_create_repeated_with_its_request_id_returns_the_first_jobs(log):
     first = log.create_all(NewJob("q", b""), NewJob("q", b""), request_id="r1")
     (again,) = log.apply(CreateJobs("r1", [NewJob("q", b""), NewJob("q", b"")]))
     assert again.repeated
@@ -243,7 +243,7 @@ def test_a_repeated_request_answers_as_the_first_did(log):
     assert log.machine.counters.duplicates == 2
 
 
-def test_requests_are_remembered_for_a_time_and_a_number_of_jobs(log):
+def test_create_request_ids_are_forgotten_by_age_and_by_job_count(log):
     log.settings(request_memory_ms=1_000, request_memory=2)
     log.create_all(NewJob("q", b""), request_id="r1")
     log.create_all(NewJob("q", b""), NewJob("q", b""), request_id="r2")
@@ -298,7 +298,7 @@ def test_lease_holder_may_still_succeed_after_a_cancel_request(log):
 
 
 @pytest.mark.parametrize("way", ["fail", "release", "expire"])
-def test_after_a_cancel_any_other_end_of_the_attempt_cancels(log, way):
+def test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution(log, way):
     hold, token = log.claimed()
     log.cancel(hold)
     assert getattr(log, way)(hold, token) is ItemResult.ACCEPTED

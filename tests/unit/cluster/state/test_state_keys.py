@@ -93,7 +93,7 @@ def test_duplicate_create_does_not_extend_the_idempotency_window(log):
     assert create_keyed(log, "a", KeyRule(1_000)).status is CREATED
 
 
-def test_a_window_is_bounded_by_the_cluster(log):
+def test_idempotency_window_above_the_cluster_maximum_is_rejected(log):
     log.settings(idempotency_max_window_ms=5_000)
     assert create_keyed(log, "a", KeyRule(5_001)).status is CreateStatus.INVALID
     assert create_keyed(log, "a", KeyRule(5_000)).status is CREATED
@@ -134,7 +134,7 @@ def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(lo
     assert log.machine.counters.keys_forgotten == 0
 
 
-def test_a_key_waits_behind_another_of_its_class_for_at_most_twice_its_window(log):
+def test_expired_idempotency_key_stays_in_memory_at_most_twice_its_window(log):
     create_keyed(log, "long", KeyRule(2_047))
     create_keyed(log, "short", KeyRule(1_024))
     log.pass_ms(1_024)
@@ -161,7 +161,7 @@ def test_oldest_idempotency_key_is_evicted_and_counted_across_window_lengths(log
     assert log.machine.counters.keys_forgotten == 2
 
 
-def test_of_two_records_of_one_key_the_later_counts_after_a_restart_too(log):
+def test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart(log):
     """They are in different expiry queues, and a snapshot defines no order between those."""
     log.create_all(*[keyed(f"x{n}", KeyRule(4_100)) for n in range(2)])
     create_keyed(log, "k", KeyRule(4_096))
@@ -176,7 +176,7 @@ def test_of_two_records_of_one_key_the_later_counts_after_a_restart_too(log):
 
 
 @pytest.mark.parametrize("until_ended", [False, True])
-def test_a_key_may_be_known_in_its_queue_alone(log, until_ended):
+def test_queue_scoped_idempotency_key_applies_only_within_its_queue(log, until_ended):
     here = KeyRule(within_queue=True, until_ended=until_ended)
     mail, sms = (create_keyed(log, "k", here, queue) for queue in ("mail", "sms"))
     whole = create_keyed(log, "k", KeyRule(until_ended=until_ended), "mail")
@@ -201,7 +201,7 @@ def test_queue_name_and_scoped_key_cannot_collide_by_concatenation(log):
 # Rejected duplicates
 
 
-def test_a_duplicate_may_be_refused(log):
+def test_duplicate_is_rejected_when_the_create_asks_for_it(log):
     first = create_keyed(log, "k")
     answer = create_keyed(log, "k", KeyRule(reject=True))
     assert (answer.status, answer.job) == (CreateStatus.REJECTED, first.job)
@@ -224,7 +224,7 @@ def test_create_that_rejects_duplicates_can_be_repeated_with_its_request_id(log)
     assert (again.status, again.job) == (CREATED, first.job)
 
 
-def test_what_was_refused_may_be_asked_again_by_the_same_request_id(log):
+def test_rejected_duplicate_can_be_retried_later_with_the_same_request_id(log):
     create_keyed(log, "k", KeyRule(1_000))
     new = keyed("k", KeyRule(reject=True))
     assert log.create_all(new, request_id="r")[0].status is CreateStatus.REJECTED
@@ -250,7 +250,7 @@ def end_cancel(log, hold, token):
 
 @pytest.mark.parametrize("end", [end_success, end_dead, end_cancel])
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_key_holds_until_its_job_has_ended_and_is_free_at_once(log, end, restart):
+def test_unique_key_is_held_until_its_job_ends_and_then_released_at_once(log, end, restart):
     first = create_keyed(log, "k", UNTIL_ENDED)
     hold = first.job, first.nominal_ms
     log.pass_ms(40 * 86_400_000)
@@ -279,7 +279,7 @@ def test_unique_key_stays_held_while_its_job_is_retried(log):
 
 
 @pytest.mark.parametrize("timetable", [None, EVERY])
-def test_a_cancelled_job_holds_its_key_until_its_worker_is_done(log, timetable):
+def test_cancelled_job_holds_its_unique_key_until_its_worker_is_done(log, timetable):
     first = create_keyed(log, "k", UNTIL_ENDED, timetable=timetable, first_ms=log.now_ms)
     hold = first.job, first.nominal_ms
     (token,) = log.claim(hold)
@@ -328,7 +328,7 @@ def test_rule_of_the_first_job_decides_how_long_its_key_is_held(log):
     assert create_keyed(log, "e", KeyRule(1_000)).status is CREATED
 
 
-def test_held_keys_are_bounded_and_the_bound_has_a_name(log):
+def test_unique_key_beyond_the_held_key_limit_is_rejected_as_keys_full(log):
     log.settings(idempotency_keys_held=2, idempotency_keys=1)
     first = create_keyed(log, "a", UNTIL_ENDED)
     create_keyed(log, "b", UNTIL_ENDED)
@@ -362,7 +362,7 @@ def dead(log, key="k", rule=UNTIL_ENDED):
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_replay_takes_the_key_again(log, restart):
+def test_dead_letter_replay_reacquires_its_unique_key(log, restart):
     hold = dead(log)
     if restart:
         reloaded(log)
@@ -373,7 +373,7 @@ def test_a_replay_takes_the_key_again(log, restart):
 
 
 @pytest.mark.parametrize("rule", [UNTIL_ENDED, None])
-def test_a_dead_letter_whose_key_another_job_has_is_not_replayed(log, rule):
+def test_dead_letter_is_not_replayed_while_another_job_holds_its_key(log, rule):
     hold = dead(log)
     other = create_keyed(log, "k", rule)
     digest = log.machine.digest()
@@ -401,7 +401,7 @@ def test_windowed_idempotency_key_does_not_block_a_dead_letter_replay(log):
     assert log.replay(hold) is ItemResult.ACCEPTED
 
 
-def test_a_key_held_again_hides_one_that_is_over_after_a_restart_too(log):
+def test_reacquired_unique_key_overrides_an_expired_record_after_a_restart(log):
     hold = dead(log)
     create_keyed(log, "behind", KeyRule(2_047))
     create_keyed(log, "k", KeyRule(1_024))

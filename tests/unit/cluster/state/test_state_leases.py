@@ -24,7 +24,7 @@ def outcomes(log, hold):
 # Claim
 
 
-def test_a_claim_leases_and_grants_the_token_of_its_place_in_the_log(log):
+def test_claim_grants_a_lease_with_a_token_derived_from_its_log_position(log):
     holds = [log.create(), log.create()]
     tokens = log.claim(*holds, worker="w1", lease_ms=5_000)
     assert tokens == [log.index * NUMBERED_PER_ENTRY, log.index * NUMBERED_PER_ENTRY + 1]
@@ -36,13 +36,13 @@ def test_a_claim_leases_and_grants_the_token_of_its_place_in_the_log(log):
     assert attempt.claimed_ms == log.now_ms
 
 
-def test_tokens_are_numbered_over_the_whole_entry(log):
+def test_fencing_tokens_are_consecutive_across_claims_of_one_entry(log):
     first, second = log.create(), log.create()
     one, other = log.apply(Claim("a", "", 1_000, [first]), Claim("b", "", 1_000, [second]))
     assert other[0] == one[0] + 1
 
 
-def test_a_claim_is_never_before_the_lead_by_a_millisecond(log):
+def test_claim_earlier_than_the_maximum_lookahead_is_rejected(log):
     hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS + 100)
     log.pass_ms(99)
     assert log.claim(hold) == [0]
@@ -62,7 +62,7 @@ def test_attempt_leased_ahead_is_recorded_as_claimed_at_its_due_time(log):
     )
 
 
-def test_what_is_leased_ahead_of_time_and_released_is_not_due_any_sooner(log):
+def test_releasing_an_early_lease_keeps_the_due_time(log):
     hold = log.create(delay_ms=limits.MAX_LOOKAHEAD_MS)
     due_ms = log.execution(hold).due_ms
     (token,) = log.claim(hold)
@@ -89,7 +89,7 @@ def test_clock_step_back_keeps_log_time_and_due_jobs_claimable(log):
     assert log.machine.log_time_ms == log.now_ms + 1_000
 
 
-def test_a_claim_of_what_is_leased_ended_or_unknown_is_refused(log):
+def test_claim_of_a_leased_finished_or_unknown_execution_is_rejected(log):
     held, _ = log.claimed()
     done, token = log.claimed()
     log.succeed(done, token)
@@ -101,7 +101,7 @@ def test_execution_listed_twice_in_one_claim_is_leased_once(log):
     assert [bool(token) for token in log.claim(hold, hold)] == [True, False]
 
 
-def test_a_repeated_claim_answers_with_what_it_still_holds_and_grants_nothing_new(log):
+def test_repeated_claim_returns_its_remaining_leases_and_grants_no_new_ones(log):
     kept, done, other = log.create(), log.create(), log.create()
     tokens = log.claim(kept, done, request_id="r1")
     log.succeed(done, tokens[1])
@@ -154,7 +154,7 @@ def test_start_marks_the_execution_running_and_a_repeat_is_a_duplicate(log):
     assert log.start(hold, token) is ItemResult.DUPLICATE
 
 
-def test_start_by_who_does_not_hold_is_refused(log):
+def test_start_without_the_current_lease_is_rejected(log):
     hold, token = log.claimed()
     assert log.start(hold, token + 1) is ItemResult.STALE
     log.expire(hold, token)
@@ -168,7 +168,7 @@ def test_start_by_who_does_not_hold_is_refused(log):
 # Progress
 
 
-def test_the_latest_progress_of_who_holds_is_kept_with_its_attempt(log):
+def test_latest_progress_of_the_lease_holder_is_stored_with_its_attempt(log):
     hold, first = log.claimed()
     assert log.report_progress(hold, first, b"\x01") is ItemResult.ACCEPTED
     assert log.report_progress(hold, first, b"\x02") is ItemResult.ACCEPTED
@@ -207,7 +207,7 @@ def test_success_ends_the_execution_and_its_job(log):
     assert execution in log.applied.touched
 
 
-def test_leas_01_a_slow_worker_can_not_end_the_run_of_the_next(log):
+def test_stale_token_cannot_end_the_attempt_of_the_next_worker(log):
     hold, slow = log.claimed()
     log.expire(hold, slow)
     fresh = log.claim_when_due(hold, worker="w2")
@@ -223,7 +223,7 @@ def test_leas_01_a_slow_worker_can_not_end_the_run_of_the_next(log):
     assert log.succeed(hold, slow) is ItemResult.STALE
 
 
-def test_late_success_counts_while_nobody_else_has_claimed(log):
+def test_success_after_lease_expiry_is_accepted_if_not_yet_reclaimed(log):
     hold, token = log.claimed()
     log.expire(hold, token)
     assert log.execution(hold).state is ExecutionState.SCHEDULED
@@ -251,7 +251,7 @@ def test_non_retryable_failure_after_lease_expiry_makes_a_dead_letter(log):
     assert log.execution(hold).state is ExecutionState.DEAD
 
 
-def test_leas_03_a_repeat_answers_as_the_first_did(log):
+def test_repeated_success_is_a_duplicate_and_changes_nothing(log):
     hold, token = log.claimed()
     log.succeed(hold, token, result=b"\x01")
     finished_ms = log.execution(hold).finished_ms
@@ -260,7 +260,7 @@ def test_leas_03_a_repeat_answers_as_the_first_did(log):
     assert log.execution(hold).finished_ms == finished_ms
 
 
-def test_leas_03_another_result_with_the_same_token_is_refused_and_the_first_stays(log):
+def test_second_result_with_the_same_token_is_rejected_and_the_first_is_kept(log):
     hold, token = log.claimed()
     log.succeed(hold, token, result=b"\x01")
     assert log.succeed(hold, token, result=b"\x02") is ItemResult.FINISHED
@@ -275,7 +275,7 @@ def test_repeated_success_after_retention_removed_the_execution_is_unknown(log):
     assert log.succeed(hold, token) is ItemResult.UNKNOWN
 
 
-def test_an_ended_execution_takes_no_other_report(log):
+def test_finished_execution_rejects_further_reports(log):
     done, by = log.claimed()
     log.succeed(done, by)
     dead, last_token = log.claimed(retry=RetryPolicy(max_attempts=1))
@@ -301,7 +301,7 @@ def test_a_repeated_failure_is_a_duplicate_even_after_the_next_claim(log):
     assert log.execution(hold).state is ExecutionState.LEASED
 
 
-def test_a_failure_ends_the_hold(log):
+def test_success_after_a_failure_with_the_same_token_is_stale(log):
     hold, token = log.claimed()
     log.fail(hold, token)
     assert log.succeed(hold, token) is ItemResult.STALE
@@ -468,7 +468,7 @@ def test_only_the_latest_attempts_are_kept_with_their_numbers(log):
 # Release
 
 
-def test_a_release_is_due_at_once_and_counts_no_attempt(log):
+def test_released_execution_is_due_at_once_and_uses_no_attempt(log):
     hold, token = log.claimed()
     log.pass_ms(30)
     assert log.release(hold, token) is ItemResult.ACCEPTED
@@ -479,7 +479,7 @@ def test_a_release_is_due_at_once_and_counts_no_attempt(log):
     assert log.release(hold, token) is ItemResult.DUPLICATE
 
 
-def test_a_release_ends_the_hold(log):
+def test_token_is_stale_after_a_release(log):
     hold, token = log.claimed()
     log.release(hold, token)
     assert log.succeed(hold, token) is ItemResult.STALE
@@ -512,7 +512,7 @@ def test_lease_expiry_schedules_a_retry_with_backoff(log, timed_out, outcome):
     assert log.expire(hold, token, timed_out) is ItemResult.DUPLICATE
 
 
-def test_expiry_loses_to_what_was_committed_before(log):
+def test_lease_expiry_is_ignored_after_a_completion_or_a_newer_lease(log):
     hold, token = log.claimed()
     log.apply(Succeed([Success(*hold, token)]), Expire([(*hold, token, False)]))
     assert log.applied.results == [[ItemResult.ACCEPTED], [ItemResult.FINISHED]]

@@ -25,7 +25,7 @@ def test_empty_entry_advances_the_applied_index_and_log_time(log):
     assert log.machine.log_time_ms == log.now_ms
 
 
-def test_log_time_is_clamped_to_the_latest(log):
+def test_log_time_never_goes_backwards(log):
     latest_ms = log.now_ms
     log.pass_ms(-500)
     job, nominal_ms = log.create()
@@ -34,7 +34,7 @@ def test_log_time_is_clamped_to_the_latest(log):
 
 
 @pytest.mark.parametrize("step", [-1, 0])
-def test_a_repeat_in_the_log_halts(log, step):
+def test_entry_with_an_already_applied_index_halts_the_state_machine(log, step):
     digest = log.machine.digest()
     applied = log.machine.apply(log.index + step, encode_entry(log.now_ms, []))
     assert "does not follow" in applied.halt
@@ -103,7 +103,7 @@ def test_exception_while_applying_an_operation_halts_with_its_message(log, monke
     assert log.machine.halted
 
 
-def test_an_entry_numbers_a_bounded_number_of_each_kind(log):
+def test_entry_that_creates_more_than_4096_jobs_halts_the_state_machine(log):
     full = [NewJob("q", b"")] * NUMBERED_PER_ENTRY
     created = log.create_all(*full)
     assert created[-1].job == (log.index + 1) * NUMBERED_PER_ENTRY - 1

@@ -87,7 +87,7 @@ def test_job_expires_at_the_earlier_of_its_absolute_and_relative_expiry(
     assert log.claim(hold) == [0], "log time does not go back"
 
 
-def test_no_claim_is_granted_from_the_expiry_on_and_one_that_was_goes_on(log):
+def test_expired_job_cannot_be_claimed_but_an_existing_lease_continues(log):
     holds = [log.create(options=after(1_000)) for _ in range(2)]
     log.pass_ms(999)
     (token,) = log.claim(holds[0])
@@ -107,7 +107,7 @@ def test_job_that_expires_just_after_its_due_time_can_be_leased_ahead(log):
 # --- skipping ------------------------------------------------------------------------------------
 
 
-def test_what_has_expired_is_skipped_once_and_nothing_sooner(log):
+def test_expired_execution_is_skipped_once_and_not_before_its_expiry(log):
     hold = log.create(options=after(1_000))
     log.pass_ms(999)
     assert skip(log, hold) == [ItemResult.STALE]
@@ -136,7 +136,7 @@ def test_skip_expired_ignores_leased_finished_and_non_expiring_executions(log):
     assert log.succeed(held, token) is ItemResult.ACCEPTED
 
 
-def test_what_expires_before_it_is_due_is_made_and_skipped_at_once(log):
+def test_job_that_expires_before_it_is_due_is_skipped_on_creation(log):
     hold = log.create(delay_ms=500, options=Options(expires_ms=log.now_ms + 500))
     execution = log.execution(hold)
     assert (execution.state, execution.reason) == (SKIPPED, "expired")
@@ -145,7 +145,7 @@ def test_what_expires_before_it_is_due_is_made_and_skipped_at_once(log):
 
 
 @pytest.mark.parametrize("way", ["fail", "fail late", "expire", "release"])
-def test_a_retry_that_would_come_too_late_is_skipped_with_its_attempts_kept(log, way):
+def test_retry_due_after_the_expiry_is_skipped_and_keeps_its_attempts(log, way):
     options = after(1_500)
     hold, token = log.claimed(options=options, retry=RetryPolicy(5, 1_000, jitter_pct=0))
     log.pass_ms(1_500 if way == "release" else 500)
@@ -186,7 +186,7 @@ def test_retry_before_the_expiry_runs_and_its_last_failure_makes_a_dead_letter(l
     assert log.execution(hold).state is ExecutionState.DEAD
 
 
-def test_a_dead_letter_that_has_expired_stays_dead(log):
+def test_expired_dead_letter_cannot_be_replayed(log):
     hold, token = log.claimed(options=after(1_000), retry=RetryPolicy(1))
     log.fail(hold, token)
     log.pass_ms(999)
@@ -225,7 +225,7 @@ def test_expired_occurrence_is_counted_as_skipped_in_its_schedule(log):
 
 
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
-def test_what_has_expired_is_in_nobodys_way(log, overlap):
+def test_expired_occurrence_does_not_block_later_ones_under_overlap_policies(log, overlap):
     job, _ = recurring(log, 90_000, overlap)
     first = come_due(log, job)
     second = come_due(log, job)
@@ -270,7 +270,7 @@ def test_buffered_occurrence_becomes_claimable_when_the_one_before_it_expires(lo
     assert log.claim(second) != [0]
 
 
-def test_a_trigger_expires_and_a_backfill_does_not(log):
+def test_triggered_run_expires_but_a_backfilled_run_does_not(log):
     job, _ = recurring(log, 10_000)
     come_due(log, job)
     log.pass_ms(30_000)
@@ -284,7 +284,7 @@ def test_a_trigger_expires_and_a_backfill_does_not(log):
     assert log.machine.job(job).recurrence.skipped == 0, "a trigger is not a time of the schedule"
 
 
-def test_a_backfill_that_the_timetable_comes_to_later_does_not_expire_either(log):
+def test_backfilled_run_does_not_expire_when_the_schedule_reaches_its_time(log):
     job, first_ms = recurring(log, 30_000)
     past = [first_ms + MINUTE_MS, first_ms + 2 * MINUTE_MS]
     log.now_ms = past[-1] + 40_000
@@ -355,7 +355,7 @@ def test_put_job_replaces_options_but_rejects_a_new_concurrency_key(log):
 # --- requirements --------------------------------------------------------------------------------
 
 
-def test_a_claim_must_offer_all_that_is_required(log):
+def test_claim_must_offer_every_required_tag(log):
     hold = log.create(options=Options(requires=("eu", "gpu")))
     for offered in ((), ("gpu",), ("cpu", "eu")):
         assert log.apply(Claim("w", "", 1_000, [hold], offered)) == [[0]]
@@ -363,7 +363,7 @@ def test_a_claim_must_offer_all_that_is_required(log):
     assert token
 
 
-def test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets(log):
+def test_distinct_requirement_sets_per_queue_are_limited(log):
     def new(number, queue="mail"):
         options = Options(requires=(f"host-{number:03d}",))
         return NewJob(queue, b"", delay_ms=500, options=options)
@@ -396,7 +396,7 @@ def test_the_jobs_of_a_queue_require_a_bounded_number_of_different_sets(log):
     assert put() is ChangeStatus.CREATED
 
 
-def test_a_key_that_holds_until_its_job_has_ended_is_free_when_the_job_expires(log):
+def test_unique_key_is_released_when_its_job_expires(log):
     def new(options):
         rule = KeyRule(until_ended=True)
         return NewJob("q", b"", idempotency_key="k", key_rule=rule, options=options)

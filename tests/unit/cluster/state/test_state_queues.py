@@ -80,7 +80,7 @@ ENDS = [
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_queue_has_so_many_leases_at_a_time(log, end):
+def test_max_concurrency_limits_the_leases_of_a_queue(log, end):
     configure(log, max_concurrency=2)
     holds = [log.create(retry=AGAIN) for _ in range(4)]
     first, second, *refused = log.claim(*holds)
@@ -93,7 +93,7 @@ def test_a_queue_has_so_many_leases_at_a_time(log, end):
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_a_key_has_so_many_leases_at_a_time(log, end):
+def test_max_concurrency_per_key_limits_the_leases_of_each_key(log, end):
     configure(log, max_concurrency_per_key=1)
     one, other = log.create(retry=AGAIN, **of_key("a")), log.create(**of_key("a"))
     elsewhere, *without = log.create(**of_key("b")), *(log.create(**of_key("")) for _ in "12")
@@ -103,7 +103,7 @@ def test_a_key_has_so_many_leases_at_a_time(log, end):
     assert leased(log, other) == [True]
 
 
-def test_a_lease_that_expired_is_not_counted_off_twice(log):
+def test_late_success_of_an_expired_lease_does_not_free_a_second_slot(log):
     configure(log, max_concurrency=1, max_concurrency_per_key=1)
     one, other = (log.create(retry=AGAIN, **of_key("a")) for _ in range(2))
     (token,) = log.claim(one)
@@ -128,7 +128,7 @@ def test_replayed_execution_counts_toward_concurrency_only_when_leased(log):
     assert leased(log, hold) == [False]
 
 
-def test_limits_within_one_entry_and_one_claim_count_what_was_granted_before(log):
+def test_concurrency_limit_counts_leases_granted_earlier_in_the_same_entry(log):
     configure(log, max_concurrency=3)
     holds = [log.create() for _ in range(5)]
     one, other = log.apply(Claim("a", "", 1_000, holds[:2]), Claim("b", "", 1_000, holds[2:]))
@@ -147,14 +147,14 @@ def test_lowered_concurrency_limit_keeps_leases_and_blocks_new_ones_until_met(lo
     assert leased(log, holds[3]) == [True]
 
 
-def test_keys_are_counted_before_there_is_a_limit(log):
+def test_new_per_key_limit_counts_leases_granted_before_it(log):
     one, other = log.create(**of_key("a")), log.create(**of_key("a"))
     log.claim(one)
     configure(log, max_concurrency_per_key=1)
     assert leased(log, other) == [False]
 
 
-def test_counts_are_those_of_a_state_that_was_restored(log):
+def test_concurrency_counts_survive_a_snapshot(log):
     holds = [log.create(**of_key(key)) for key in "aab"]
     log.claim(holds[0])
     configure(log, max_concurrency_per_key=1, max_concurrency=2)
@@ -165,7 +165,7 @@ def test_counts_are_those_of_a_state_that_was_restored(log):
     assert leased(log, holds[1], holds[2]) == [False, True]
 
 
-def test_a_paused_queue_leases_nothing_and_takes_jobs(log):
+def test_paused_queue_accepts_jobs_but_grants_no_leases(log):
     hold, token = log.claimed()
     configure(log, state="paused")
     waiting = log.create()
@@ -175,7 +175,7 @@ def test_a_paused_queue_leases_nothing_and_takes_jobs(log):
     assert leased(log, waiting) == [True]
 
 
-def test_a_draining_queue_takes_no_job_and_works_off_what_is_there(log):
+def test_draining_queue_rejects_new_jobs_and_still_leases_existing_ones(log):
     waiting = log.create()
     timetable = Timetable((Every(1_000, 0),))
     recurring, nominal_ms = log.create(timetable=timetable, first_ms=log.now_ms)
@@ -205,7 +205,7 @@ def test_create_rejected_by_a_draining_queue_can_be_retried_with_its_request_id(
 # The rate limit
 
 
-def test_a_rate_limit_allows_a_burst_and_then_its_rate_by_log_time(log):
+def test_rate_limit_allows_a_burst_and_then_its_steady_rate(log):
     configure(log, rate_limit=RateLimit(2, 1_000, 3))
     holds = [log.create() for _ in range(9)]
     assert leased(log, *holds) == [True] * 3 + [False] * 6
@@ -238,7 +238,7 @@ def test_clock_step_back_does_not_refill_the_rate_limit(log):
     assert leased(log, other) == [True]
 
 
-def test_what_is_refused_or_given_back_charges_nothing_or_stays_charged(log):
+def test_rate_limit_charges_released_leases_but_not_rejected_claims(log):
     configure(log, rate_limit=RateLimit(1, 1_000, 2), max_concurrency=1)
     one, other = log.create(), log.create()
     first, refused = log.claim(one, other)
@@ -249,7 +249,7 @@ def test_what_is_refused_or_given_back_charges_nothing_or_stays_charged(log):
     assert leased(log, one) == [False]
 
 
-def test_a_change_of_the_settings_does_not_fill_the_bucket_again(log):
+def test_changing_queue_settings_does_not_refill_the_rate_limit(log):
     configure(log, rate_limit=RateLimit(1, 1_000, 3))
     holds = [log.create() for _ in range(8)]
     assert leased(log, *holds[:3]) == [True] * 3
@@ -264,7 +264,7 @@ def test_a_change_of_the_settings_does_not_fill_the_bucket_again(log):
 # Settings
 
 
-def test_settings_change_in_part_and_each_change_has_a_version(log):
+def test_queue_settings_update_is_partial_and_increments_the_version(log):
     first = configure(log, max_concurrency=4)
     assert (first.status, first.version) == (ChangeStatus.CHANGED, 1)
     assert log.applied.queues == ["mail"]
@@ -279,7 +279,7 @@ def test_settings_change_in_part_and_each_change_has_a_version(log):
     assert settings_of(log) == second.settings
 
 
-def test_defaults_are_not_kept_and_a_version_never_comes_again(log):
+def test_default_queue_settings_are_not_stored_and_versions_are_never_reused(log):
     configure(log, max_concurrency=4)
     back = configure(log, max_concurrency=0, rate_limit=RateLimit(0, 0, 0))
     assert (back.status, back.version, back.settings) == (
@@ -315,7 +315,7 @@ def test_queue_settings_outlive_the_jobs_of_the_queue(log):
         {"rate_limit": RateLimit(1, 1, limits.MAX_RATE + 1)},
     ],
 )
-def test_settings_beyond_the_limits_are_refused(log, change):
+def test_out_of_range_queue_settings_are_rejected(log, change):
     assert configure(log, **change).status is ChangeStatus.INVALID
     assert not log.machine.configured
 
@@ -325,7 +325,7 @@ def test_configuring_a_queue_with_an_invalid_name_is_rejected(log, name):
     assert configure(log, name, state="paused").status is ChangeStatus.INVALID
 
 
-def test_so_many_queues_can_be_configured_and_no_more(log, monkeypatch):
+def test_number_of_configured_queues_is_limited(log, monkeypatch):
     monkeypatch.setattr(limits, "MAX_CONFIGURED_QUEUES", 2)
     for name in ("a", "b"):
         assert configure(log, name, state="paused").status is ChangeStatus.CHANGED

@@ -164,7 +164,7 @@ def test_counts_are_right_when_a_job_is_created_and_finished_in_one_entry(log):
     assert len(log.machine.pending) == len(log.machine.leased) == 0
 
 
-def test_finished_executions_are_kept_up_to_their_bytes_oldest_out(log):
+def test_oldest_finished_executions_are_deleted_beyond_the_byte_limit(log):
     log.settings(keep_finished_bytes=3 * (KEPT_RECORD + 1_000))
     holds = []
     for size in (1_000, 1_000, 1_000, 1_000, 2_000):
@@ -174,7 +174,7 @@ def test_finished_executions_are_kept_up_to_their_bytes_oldest_out(log):
     assert [log.execution(hold) is None for hold in holds] == [True, True, True, False, False]
 
 
-def test_dead_executions_are_kept_up_to_their_bytes_and_have_their_own(log):
+def test_dead_letters_have_their_own_byte_limit(log):
     log.settings(keep_finished_bytes=0, keep_dead_bytes=2 * (KEPT_RECORD + 100))
     holds = []
     for text in ("x" * 100, "x" * 100, "é" * 25):
@@ -289,7 +289,7 @@ BOUNDS = {
 
 
 @pytest.mark.parametrize("bound", BOUNDS)
-def test_oper_02_whatever_bounds_retention_the_state_levels_off_alike_on_all_replicas(bound):
+def test_state_size_levels_off_equally_on_all_replicas_under_each_retention_limit(bound):
     """Tests each limit alone. Keys, request ids and claims have short windows."""
     windows = ("idempotency_window_ms", "request_memory_ms", "claim_memory_ms")
     memories = dict.fromkeys(windows, 9_000)

@@ -62,14 +62,14 @@ def due_in(log, hold):
     return log.execution(hold).due_ms - log.now_ms
 
 
-def test_log_time_is_never_set_forward(log):
+def test_rewind_never_sets_log_time_forward(log):
     upgrade(log)
     assert log.apply(RewindLogTime(log.now_ms + 1), RewindLogTime(0)) == [0, 0]
     assert log.machine.log_time_ms == log.now_ms
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_delays_start_again_and_instants_stay(log, level):
+def test_rewind_restarts_relative_delays_and_keeps_absolute_due_times(log, level):
     if level == 2:
         upgrade(log)
     before = log.create(delay_ms=7 * DAY_MS)
@@ -88,7 +88,7 @@ def test_delays_start_again_and_instants_stay(log, level):
     assert [bool(token) for token in log.claim(*holds)] == [due == 0 for due in expected]
 
 
-def test_an_instant_just_after_the_wrong_log_time_is_not_taken_for_a_delay(log):
+def test_rewind_does_not_mistake_a_near_absolute_due_time_for_a_delay(log):
     upgrade(log)
     jump(log, HOUR_MS)
     instant = log.create(first_ms=log.now_ms + 70 * MINUTE_MS)
@@ -97,7 +97,7 @@ def test_an_instant_just_after_the_wrong_log_time_is_not_taken_for_a_delay(log):
     assert [due_in(log, instant), due_in(log, delay)] == [70 * MINUTE_MS, 3 * HOUR_MS]
 
 
-def test_leases_retries_and_dead_letters_go_on(log):
+def test_leases_retries_and_dead_letters_still_work_after_a_rewind(log):
     early = log.create(delay_ms=7 * DAY_MS)
     jump(log)
     (running, token), (failed, _), (dead, _) = claimed = [log.claimed() for _ in range(3)]
@@ -114,7 +114,7 @@ def test_leases_retries_and_dead_letters_go_on(log):
     assert [due_in(log, running), due_in(log, dead)] == [1_000, 0]
 
 
-def test_expiry_after_a_delay_counts_from_the_new_due_time(log):
+def test_relative_expiry_counts_from_the_new_due_time_after_a_rewind(log):
     jump(log)
     hold = log.create(delay_ms=1_000, options=Options(expires_after_ms=5_000))
     repair(log)
@@ -122,7 +122,7 @@ def test_expiry_after_a_delay_counts_from_the_new_due_time(log):
     assert log.claim(hold) == [0]
 
 
-def test_keys_requests_retention_and_instructions_end_after_their_own_time(log):
+def test_keys_request_ids_retention_and_instructions_expire_on_time_after_a_rewind(log):
     log.settings(keep_finished_ms=HOUR_MS, idempotency_window_ms=HOUR_MS)
     jump(log)
     keyed = NewJob("q", b"", idempotency_key="k")
@@ -144,7 +144,7 @@ def test_keys_requests_retention_and_instructions_end_after_their_own_time(log):
     assert not log.machine.instructions
 
 
-def test_a_key_that_was_used_again_does_not_come_back_for_its_first_job(log):
+def test_rewind_does_not_revive_a_reused_idempotency_key_for_its_first_job(log):
     def create(key, window_ms):
         job = NewJob("q", b"", idempotency_key=key, key_rule=KeyRule(window_ms))
         return log.create_all(job)[0]
@@ -167,7 +167,7 @@ def test_a_key_that_was_used_again_does_not_come_back_for_its_first_job(log):
     assert restored.apply(log.index, entry).results[0].jobs[0].job == third.job
 
 
-def test_rate_limits_and_the_catch_up_budget_refill(log):
+def test_rate_limits_and_the_catch_up_budget_refill_after_a_rewind(log):
     log.settings(catch_up_per_s=1)
     log.apply(ConfigureQueue("mail", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 1))))
     schedule = Schedule(log, queue="other")
@@ -182,7 +182,7 @@ def test_rate_limits_and_the_catch_up_budget_refill(log):
     assert log.machine.catch_up_budget(log.now_ms) == 10
 
 
-def test_a_snapshot_under_way_keeps_the_state_before_the_repair(log):
+def test_snapshot_in_progress_keeps_the_state_from_before_a_rewind(log):
     upgrade(log)
     jump(log)
     for _ in range(3):
@@ -241,7 +241,7 @@ class Schedule:
 @pytest.mark.parametrize("keep", [0, 1_000])
 @pytest.mark.parametrize("catch_up", ["none", "one", "all"])
 @pytest.mark.parametrize("ahead_ms", [10 * MINUTE_MS, DECADE_MS])
-def test_each_nominal_time_runs_once_across_a_repair(log, ahead_ms, catch_up, keep):
+def test_each_nominal_time_runs_once_across_a_time_repair(log, ahead_ms, catch_up, keep):
     log.settings(keep_finished=keep)
     schedule = Schedule(log, catch_up=catch_up, catch_up_limit=20)
     schedule.run(3)
@@ -256,7 +256,7 @@ def test_each_nominal_time_runs_once_across_a_repair(log, ahead_ms, catch_up, ke
 @pytest.mark.parametrize(
     ("catch_up", "caught_up"), [("all", [3, 4, 5]), ("one", [5]), ("none", [])]
 )
-def test_times_missed_before_the_repair_follow_the_catch_up_rule(log, catch_up, caught_up):
+def test_times_missed_before_a_time_repair_follow_the_catch_up_policy(log, catch_up, caught_up):
     schedule = Schedule(log, catch_up=catch_up, catch_up_limit=5)
     schedule.run(2)
     jump(log)
@@ -268,7 +268,7 @@ def test_times_missed_before_the_repair_follow_the_catch_up_rule(log, catch_up, 
     assert [minute for minute in schedule.ran if minute < 1_000] == [1, 2, *caught_up, 6]
 
 
-def test_a_second_repair_does_not_silence_a_schedule(log):
+def test_schedule_keeps_firing_after_a_second_time_repair(log):
     log.settings(keep_finished=2)
     schedule = Schedule(log)
     for _ in range(2):
@@ -281,7 +281,7 @@ def test_a_second_repair_does_not_silence_a_schedule(log):
 
 
 @pytest.mark.parametrize("rule", [None, Cron("* * * * *")])
-def test_a_schedule_created_while_log_time_was_ahead_starts_at_the_repair(log, rule):
+def test_schedule_created_while_log_time_was_ahead_starts_at_the_time_repair(log, rule):
     jump(log)
     schedule = Schedule(log, rule)
     repair(log)
@@ -290,7 +290,7 @@ def test_a_schedule_created_while_log_time_was_ahead_starts_at_the_repair(log, r
 
 
 @pytest.mark.parametrize("keep", [0, 1_000])
-def test_a_schedule_that_the_jump_ended_goes_on(log, keep):
+def test_time_repair_reopens_a_schedule_that_the_clock_jump_ended(log, keep):
     schedule = Schedule(log, name="report", until_ms=log.now_ms + 3 * MINUTE_MS, catch_up="none")
     jump(log)
     schedule.step()
@@ -303,7 +303,7 @@ def test_a_schedule_that_the_jump_ended_goes_on(log, keep):
     assert schedule.job.state is JobState.COMPLETED
 
 
-def test_a_schedule_that_was_replaced_or_cancelled_stays_ended(log):
+def test_time_repair_does_not_reopen_a_replaced_or_cancelled_schedule(log):
     ended = Schedule(log, name="report", until_ms=log.now_ms + 3 * MINUTE_MS, catch_up="none")
     cancelled = Schedule(log)
     jump(log)
@@ -316,7 +316,7 @@ def test_a_schedule_that_was_replaced_or_cancelled_stays_ended(log):
     assert (ended.job.state, cancelled.job.state) == (JobState.COMPLETED, JobState.CANCELLED)
 
 
-def test_pauses_and_triggers_while_log_time_was_ahead(log):
+def test_time_repair_resets_the_times_of_pauses_and_triggers(log):
     resumed, paused = Schedule(log), Schedule(log)
     jump(log)
     log.apply(PauseJob(resumed.job.id), ResumeJob(resumed.job.id), PauseJob(paused.job.id))
@@ -329,7 +329,7 @@ def test_pauses_and_triggers_while_log_time_was_ahead(log):
     assert resumed.ran == [1, 2, 3]
 
 
-def test_a_schedule_that_the_jump_did_not_reach_is_left_alone(log):
+def test_time_repair_leaves_a_schedule_beyond_the_clock_jump_unchanged(log):
     first_ms = log.now_ms + 2 * DECADE_MS
     hold = log.create(first_ms=first_ms, timetable=Timetable((Every(DAY_MS, first_ms),)))
     planned = log.execution(hold)

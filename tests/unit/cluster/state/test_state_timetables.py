@@ -103,7 +103,7 @@ def test_schedule_advance_creates_the_next_occurrences_and_moves_the_planned_tim
     assert record in log.applied.touched
 
 
-def test_recu_03_an_advance_counts_once_whoever_repeats_it(log):
+def test_repeated_schedule_advance_has_no_effect(log):
     job, first_ms = recurring(log)
     assert advance(log, job, first_ms, [first_ms + 60_000])
     before = log.machine.job(job).planned_ms
@@ -180,7 +180,7 @@ def test_stale_schedule_advance_does_not_block_others_in_its_batch(log):
     ],
     ids=str,
 )
-def test_an_unsound_advance_changes_nothing(log, invalid):
+def test_invalid_schedule_advance_changes_nothing(log, invalid):
     job, first_ms = recurring(log)
     nominals = [first_ms + step for step in invalid["nominals"]]
     planned_ms = first_ms + invalid.get("planned", 10)
@@ -239,7 +239,7 @@ def test_occurrence_dropped_by_catch_up_is_skipped_with_its_reason(log):
     assert log.machine.queues["mail"].skipped == 1
 
 
-def test_an_occurrence_that_is_leased_already_is_not_withdrawn(log):
+def test_catch_up_does_not_withdraw_a_leased_occurrence(log):
     job, first_ms = recurring(log, first_in_ms=0)
     token = log.claim_when_due((job, first_ms))
     outcome = OccurrenceOutcome(first_ms, first_ms, 1, OutcomeKind.COALESCED, "catch_up one")
@@ -248,7 +248,7 @@ def test_an_occurrence_that_is_leased_already_is_not_withdrawn(log):
     assert log.succeed((job, first_ms), token) is ItemResult.ACCEPTED
 
 
-def test_the_ledger_joins_neighbours_of_one_fate_and_forgets_the_oldest(log):
+def test_schedule_history_merges_adjacent_equal_outcomes_and_drops_the_oldest(log):
     job, at_ms = recurring(log, first_in_ms=0)
     recurrence = log.machine.job(job).recurrence
     for step in range(2 * HISTORY_KEPT):
@@ -267,7 +267,7 @@ def test_the_ledger_joins_neighbours_of_one_fate_and_forgets_the_oldest(log):
     assert (recurrence.missed, recurrence.coalesced) == (6 * HISTORY_KEPT, 2 * HISTORY_KEPT)
 
 
-def test_what_retention_drops_of_a_timetable_goes_to_its_ledger(log):
+def test_occurrences_deleted_by_retention_are_summarised_in_the_schedule_history(log):
     log.settings(keep_finished=0)
     job, _ = recurring(log, first_in_ms=0)
     for _ in range(3):
@@ -299,7 +299,7 @@ def fields(verdict):
 # The catch-up budget
 
 
-def test_runs_of_the_past_come_out_of_a_budget_that_log_time_refills(log):
+def test_catch_up_runs_use_a_budget_that_refills_with_log_time(log):
     log.settings(catch_up_per_s=2)
     job, at_ms = recurring(log, first_in_ms=0)
     budget = log.machine.catch_up_budget
@@ -336,7 +336,7 @@ def test_overlap_allow_leases_occurrences_concurrently(log):
 
 
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
-def test_recu_08_never_two_of_a_job_are_leased_at_a_time(log, overlap):
+def test_exclusive_overlap_policies_never_lease_two_occurrences_at_once(log, overlap):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap(overlap))
     first = come_due(log, job)
     assert log.claim(first) != [0]
@@ -347,7 +347,7 @@ def test_recu_08_never_two_of_a_job_are_leased_at_a_time(log, overlap):
     assert log.claim(ahead) == [0]
 
 
-def test_recu_08_skip_leaves_out_what_comes_due_while_another_is_active(log):
+def test_overlap_skip_skips_occurrences_while_another_is_active(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("skip"))
     first = come_due(log, job)
     token = log.claim_when_due(first)
@@ -369,7 +369,7 @@ def test_overlap_skip_treats_a_due_unclaimed_occurrence_as_active(log):
 
 
 @pytest.mark.parametrize("end", ["success", "death", "expiry", "cancel"])
-def test_recu_08_every_end_frees_the_slot(log, end):
+def test_overlap_slot_is_freed_however_the_active_run_ends(log, end):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("buffer_one"))
     first = come_due(log, job)
     token = log.claim_when_due(first)
@@ -393,7 +393,7 @@ def test_recu_08_every_end_frees_the_slot(log, end):
     assert log.claim(second) != [0]
 
 
-def test_recu_08_a_retry_keeps_the_slot_while_it_waits(log):
+def test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("skip"))
     first = come_due(log, job)
     log.fail(first, log.claim_when_due(first), retry_after_ms=10 * MINUTE_MS)
@@ -401,7 +401,7 @@ def test_recu_08_a_retry_keeps_the_slot_while_it_waits(log):
     assert states(log, job) == ["scheduled", "skipped", "scheduled"]
 
 
-def test_recu_08_buffer_one_lets_one_wait_and_no_more(log):
+def test_overlap_buffer_one_keeps_one_waiting_occurrence_and_skips_the_rest(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("buffer_one"))
     first = come_due(log, job)
     token = log.claim_when_due(first)
@@ -414,7 +414,7 @@ def test_recu_08_buffer_one_lets_one_wait_and_no_more(log):
     assert states(log, job) == ["succeeded", "leased", "skipped", "scheduled", "scheduled"]
 
 
-def test_recu_08_cancel_running_asks_the_holder_and_lets_the_newest_wait(log):
+def test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("cancel_running"))
     first = come_due(log, job)
     token = log.claim_when_due(first)
@@ -508,7 +508,7 @@ def test_pause_and_resume_with_wide_jitter_plan_no_time_before_job_creation(log)
     assert record.planned_ms == made_ms, "the next time is one after it"
 
 
-def test_a_pause_takes_back_what_is_not_due_and_lets_the_rest_go_on(log):
+def test_pause_withdraws_future_occurrences_and_keeps_due_ones(log):
     job, _ = recurring(log, first_in_ms=0)
     due = come_due(log, job)
     log.pass_ms(10)
@@ -528,7 +528,7 @@ def test_a_pause_takes_back_what_is_not_due_and_lets_the_rest_go_on(log):
     assert not advance(log, job, record.planned_ms, [record.planned_ms + 1])
 
 
-def test_a_job_that_is_paused_before_its_first_run_goes_no_further_back_than_its_creation(log):
+def test_pause_before_the_first_run_resets_the_planned_time_to_the_creation_time(log):
     wide = Timetable(MINUTELY.rules, jitter_ms=86_400_000)
     job, first_ms = recurring(log, first_in_ms=10, timetable=wide)
     assert jitter_offset(job, 86_400_000) > 60_000
@@ -566,7 +566,7 @@ def test_pause_and_resume_do_not_repeat_a_nominal_time(log):
     assert record.planned_ms >= first_ms
 
 
-def test_a_death_pauses_a_timetable_that_wants_it(log):
+def test_dead_letter_pauses_a_schedule_with_pause_on_failure(log):
     timetable = Timetable((Cron("* * * * *"),), pause_on_failure=True)
     job, _ = recurring(log, first_in_ms=0, timetable=timetable)
     hold = come_due(log, job)
@@ -602,7 +602,7 @@ def test_cancelled_paused_job_is_deleted_by_retention(log):
 # Parking
 
 
-def test_recu_09_a_timetable_that_fails_stands_still_and_says_why(log):
+def test_parked_schedule_stops_with_its_reason_until_it_is_resumed(log):
     job, first_ms = recurring(log)
     other, _ = recurring(log)
     verdict = log.apply(
@@ -669,7 +669,7 @@ def test_trigger_creates_one_due_occurrence_and_leaves_the_schedule_unchanged(lo
     log.machine.load(list(log.machine.dump()))
 
 
-def test_a_trigger_is_repeatable_by_its_request_id(log):
+def test_trigger_repeated_with_its_request_id_returns_the_first_occurrence(log):
     job, _ = recurring(log)
     other, _ = recurring(log)
     first = trigger(log, job, "t1")
@@ -711,7 +711,7 @@ def test_rejected_trigger_returns_the_reason(log):
     assert full == 0 or trigger(log, full).status is TriggerStatus.FULL
 
 
-def test_an_occurrence_at_the_very_instant_of_a_trigger_is_that_one(log):
+def test_trigger_at_a_nominal_time_becomes_that_scheduled_occurrence(log):
     job, first_ms = recurring(log, first_in_ms=1)
     log.now_ms = first_ms + MINUTE_MS
     assert trigger(log, job).nominal_ms == first_ms + MINUTE_MS
@@ -725,7 +725,7 @@ def backfill(log, job, nominals, version=1):
     return log.apply(BackfillJob(job, version, nominals))[0]
 
 
-def test_a_backfill_makes_what_is_not_there(log):
+def test_backfill_creates_only_missing_occurrences(log):
     job, first_ms = recurring(log, first_in_ms=0)
     come_due(log, job)
     past = [first_ms - 2, first_ms - 1, first_ms]
@@ -776,7 +776,7 @@ def test_backfilled_runs_are_leased_in_order_and_not_skipped_by_overlap(log):
 
 
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
-def test_a_backfill_that_waits_loses_nothing_to_what_comes_due(log, overlap):
+def test_waiting_backfilled_runs_are_not_displaced_by_a_due_occurrence(log, overlap):
     job, first_ms = recurring(log, first_in_ms=10, timetable=with_overlap(overlap))
     past = [first_ms - 60_000, first_ms - 30_000]
     assert backfill(log, job, past).created == past
@@ -786,7 +786,7 @@ def test_a_backfill_that_waits_loses_nothing_to_what_comes_due(log, overlap):
 
 @pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
 @pytest.mark.parametrize("level", [1, 2])
-def test_a_backfill_is_not_skipped_when_the_timetable_passes_its_time(log, overlap, level):
+def test_backfilled_run_is_not_skipped_when_the_schedule_passes_its_time(log, overlap, level):
     """A timetable lags behind the clock by its jitter, so a backfill can get to a time first."""
     log.apply(RaiseLevel(1, level))
     job, first_ms = recurring(log, first_in_ms=0, timetable=with_overlap(overlap))

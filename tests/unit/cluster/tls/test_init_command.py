@@ -28,7 +28,7 @@ def test_init_writes_a_cluster_whose_secrets_only_the_owner_can_read(tmp_path):
     assert "TIMEBALL_URLS=https://127.0.0.1:9001,https://127.0.0.1:9002," in output
 
 
-def test_init_takes_dns_names_and_both_kinds_of_address(tmp_path):
+def test_init_accepts_dns_names_and_ipv4_and_ipv6_addresses(tmp_path):
     nodes = ["--node", "x=One.Example.", "--node", "y=192.0.2.2", "--node", "z=[2001:db8::3]"]
     timeball("init", tmp_path, *nodes, "--host", "jobs.example", "--data-dir", 'C:\\"x"')
     settings = load_settings(tmp_path / "timeball.toml")

@@ -41,7 +41,7 @@ def test_follow_ups_exist_once_and_only_for_the_accepted_completion():
     assert [one.started_by for one in driver.machine.workflows.by_id.values()] == [holder[:2]]
 
 
-def test_later_steps_wait_for_added_steps_and_for_those_that_they_add():
+def test_later_steps_wait_for_dynamically_added_steps_and_their_additions():
     driver = Driver()
     driver.create("split", "reduce split")
     driver.add("split", "x", "y x")
@@ -64,7 +64,7 @@ def test_failed_added_step_stops_dependent_steps_and_is_retried_alone():
     assert list(driver.states().values()) == ["succeeded", "waiting", "succeeded", "scheduled"]
 
 
-def test_a_step_that_runs_again_adds_its_steps_afresh():
+def test_retried_step_adds_its_steps_again():
     driver = Driver()
     driver.create("a", "clean a always")
     driver.kill("a")
@@ -77,7 +77,7 @@ def test_a_step_that_runs_again_adds_its_steps_afresh():
     assert driver.add("clean", "x") is ItemResult.ACCEPTED
 
 
-def test_a_cancel_reaches_added_steps():
+def test_workflow_cancel_also_cancels_added_steps():
     driver = Driver()
     driver.create("a", "b")
     driver.add("a", "x")
@@ -101,7 +101,7 @@ def test_a_cancel_reaches_added_steps():
         ),
     ],
 )
-def test_one_refused_follow_up_refuses_the_whole_completion(second, status):
+def test_one_rejected_follow_up_rejects_the_whole_completion(second, status):
     driver = Driver(idempotency_keys_held=0)
     driver.apply(op.ConfigureQueue("draining", -1, QueueChange("draining")))
     hold = leased_job(driver)

@@ -43,7 +43,7 @@ def fill(driver, queue="q", payload=LARGE, **fields):
     return made, created.status
 
 
-def test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used(driver):
+def test_full_queue_leaves_memory_for_other_queues_until_the_budget_is_used(driver):
     first, refusal = fill(driver, "a")
     assert (len(first), refusal) == (26, CreateStatus.OVER_MEMORY_SHARE)
     assert len(fill(driver, "b")[0]) == 3
@@ -51,7 +51,7 @@ def test_a_full_queue_leaves_memory_for_the_next_until_the_budget_is_used(driver
     assert driver.machine.memory.used <= 0.8 * BUDGET
 
 
-def test_a_full_cluster_finishes_its_work_and_accepts_as_much_again(driver):
+def test_cluster_at_its_memory_budget_finishes_its_work_and_accepts_as_much_again(driver):
     first, _ = fill(driver)
     for execution in first:
         success = op.Success(*driver.lease(execution), LARGE)
@@ -70,11 +70,11 @@ def test_a_full_cluster_finishes_its_work_and_accepts_as_much_again(driver):
     ],
     ids=lambda fields: next(iter(fields)),
 )
-def test_every_part_of_a_job_counts(driver, fields):
+def test_every_job_field_counts_toward_the_memory_budget(driver, fields):
     assert len(fill(driver, payload=b"", **fields)[0]) < 0.72 * BUDGET / 1_500
 
 
-def test_dead_letters_and_keys_make_room_for_new_work(driver):
+def test_dead_letters_and_idempotency_keys_are_evicted_for_new_work(driver):
     for number in range(300):
         created = create(driver, payload=bytes(2_000), idempotency_key=f"{number:0256}")
         assert created.status is CreateStatus.CREATED
@@ -104,7 +104,7 @@ def test_errors_of_retried_jobs_are_shortened_when_memory_is_short(driver):
     assert (last.state, last.latest.error.backtrace) == (ExecutionState.DEAD, "b" * 8_000)
 
 
-def test_a_step_result_beyond_the_budget_fails_its_attempt(driver):
+def test_step_result_beyond_the_memory_budget_fails_its_attempt(driver):
     names = [f"s{number}" for number in range(50)]
     driver.create(*names)
     for name in names:
@@ -125,7 +125,7 @@ def test_a_step_result_beyond_the_budget_fails_its_attempt(driver):
     assert create(driver).status is CreateStatus.CREATED, "the ended workflow has made room"
 
 
-def test_a_workflow_is_accepted_only_with_room_for_the_jobs_of_its_steps(driver):
+def test_workflow_is_accepted_only_if_memory_suffices_for_its_step_jobs(driver):
     names = [f"s{number}" for number in range(20)]
     large = steps(*names, **{name: {"payload": LARGE} for name in names})
     assert driver.apply(op.CreateWorkflow(GraphPart(large))).status is ChangeStatus.NO_MEMORY
@@ -133,7 +133,7 @@ def test_a_workflow_is_accepted_only_with_room_for_the_jobs_of_its_steps(driver)
     assert driver.apply(op.CreateWorkflow(GraphPart(large[:10]))).status is ChangeStatus.CREATED
 
 
-def test_a_full_queue_refuses_edits_and_follow_ups_that_grow_but_continues_a_chain(driver):
+def test_full_queue_rejects_growing_edits_and_follow_ups_but_continues_a_chain(driver):
     (first, second, *_), _ = fill(driver)
 
     def edit(payload):
@@ -148,7 +148,7 @@ def test_a_full_queue_refuses_edits_and_follow_ups_that_grow_but_continues_a_cha
 
 
 @pytest.mark.parametrize("quota", [{"max_pending": 3}, {"max_bytes": 35_000}])
-def test_a_quota_limits_only_its_queue(driver, quota):
+def test_memory_quota_limits_only_its_own_queue(driver, quota):
     driver.apply(op.ConfigureQueue("q", -1, QueueChange(**quota)))
     made, refusal = fill(driver)
     assert (len(made), refusal) == (3, CreateStatus.OVER_QUOTA)

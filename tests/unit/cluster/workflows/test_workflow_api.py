@@ -62,7 +62,7 @@ class Cluster(AuthNodes):
 
 
 @virtual
-async def test_a_chain_passes_its_result_with_the_delivery():
+async def test_chained_step_gets_its_parent_result_in_the_delivery():
     cluster = await Cluster().start()
     path = await cluster.create(CHAIN, name="etl")
     (first,) = await cluster.claim()
@@ -111,7 +111,9 @@ async def test_a_chain_passes_its_result_with_the_delivery():
     ids=lambda value: value if isinstance(value, str) else "",
 )
 @virtual
-async def test_a_bad_graph_is_refused_by_name_and_nothing_is_created(steps, status, field, detail):
+async def test_invalid_workflow_graph_is_rejected_with_its_field_and_creates_nothing(
+    steps, status, field, detail
+):
     cluster = await Cluster().start()
     await cluster.serving()
     before = cluster.state.digest()
@@ -146,7 +148,7 @@ async def test_a_repeated_create_returns_the_first_workflow(padding):
 
 
 @virtual
-async def test_map_and_reduce_over_steps_that_a_completion_adds():
+async def test_map_reduce_works_over_steps_that_a_completion_adds():
     cluster = await Cluster().start()
     path = await cluster.create({"split": {}, "reduce": {"after": ["split"], "queue": "last"}})
     (split,) = await cluster.claim()
@@ -184,7 +186,7 @@ async def test_map_and_reduce_over_steps_that_a_completion_adds():
 
 
 @virtual
-async def test_large_results_are_paged_and_a_cursor_reaches_only_parents():
+async def test_large_parent_results_are_paged_and_the_cursor_reaches_only_parents():
     cluster = await Cluster().start()
     joins = {"ab": {"after": ["a", "b"], "queue": "ab"}, "ac": {"after": ["a", "c"], "queue": "ac"}}
     await cluster.create({"a": {}, "b": {}, "c": {}, **joins})
@@ -198,7 +200,7 @@ async def test_large_results_are_paged_and_a_cursor_reaches_only_parents():
 
 
 @virtual
-async def test_a_handler_is_told_what_failed_and_a_retry_resumes():
+async def test_failure_handler_step_learns_what_failed_and_a_retry_resumes_the_workflow():
     cluster = await Cluster().start()
     path = await cluster.create({"a": {}, "alert": {"after": ["a"], "when": "failure"}})
     (first,) = await cluster.claim()
@@ -235,7 +237,7 @@ async def test_a_handler_is_told_what_failed_and_a_retry_resumes():
 
 
 @virtual
-async def test_a_repeated_cancel_does_not_undo_a_later_retry():
+async def test_repeated_workflow_cancel_does_not_undo_a_later_retry():
     cluster = await Cluster().start()
     path = await cluster.create(CHAIN)
     first = await cluster.admin("POST", f"{path}/cancel", timeball_request_id="once")
@@ -271,7 +273,7 @@ async def test_workflows_are_listed_and_filtered():
     ids=["cycle", "many", "large", "draining"],
 )
 @virtual
-async def test_refused_follow_ups_fail_their_attempt_and_no_other(follow_ups, detail, state):
+async def test_rejected_follow_ups_fail_only_their_own_attempt(follow_ups, detail, state):
     cluster = await Cluster().start()
     await cluster.admin("POST", "/v1/queues/closed/drain")
     await cluster.admin("POST", "/v1/jobs/batch", {"jobs": [{}, {}, {}]})
@@ -296,7 +298,7 @@ async def test_refused_follow_ups_fail_their_attempt_and_no_other(follow_ups, de
 
 
 @virtual
-async def test_a_key_needs_every_queue_of_a_workflow():
+async def test_api_key_needs_access_to_every_queue_of_a_workflow():
     cluster = await Cluster().start()
     partial = await cluster.create_key("partial", "submit", "read", queues=["default"])
     whole = await cluster.create_key("whole", "submit", "read", queues=["default", "other"])
@@ -321,7 +323,7 @@ async def test_a_key_needs_every_queue_of_a_workflow():
     ],
 )
 @virtual
-async def test_follow_ups_need_the_right_to_submit_them(field, roles, queue, verdict):
+async def test_follow_ups_need_permission_to_submit_to_their_queue(field, roles, queue, verdict):
     cluster = await Cluster().start()
     key = await cluster.create_key("worker", *roles, queues=["default"])
     await cluster.admin("POST", "/v1/jobs", {})
@@ -335,7 +337,7 @@ async def test_follow_ups_need_the_right_to_submit_them(field, roles, queue, ver
 
 
 @virtual
-async def test_a_new_leader_continues_an_unfinished_release(monkeypatch):
+async def test_new_leader_continues_an_unfinished_release_of_workflow_steps(monkeypatch):
     monkeypatch.setattr(workflows, "WORK_PER_ENTRY", 10)
     cluster = await Cluster("abc").start()
     await cluster.create({f"s{n}": {} for n in range(200)})
@@ -347,7 +349,7 @@ async def test_a_new_leader_continues_an_unfinished_release(monkeypatch):
 
 
 @virtual
-async def test_below_the_feature_level_the_error_says_to_upgrade():
+async def test_workflow_below_its_feature_level_gets_an_error_that_says_to_upgrade():
     cluster = Cluster("abc")
     cluster.older.add("c")
     await cluster.start()
@@ -359,7 +361,7 @@ async def test_below_the_feature_level_the_error_says_to_upgrade():
 
 
 @virtual
-async def test_a_step_result_without_room_is_refused_with_the_cause():
+async def test_step_result_beyond_the_memory_budget_is_rejected_with_the_cause():
     cluster = await Cluster().start()
     await cluster.create(CHAIN)
     (delivery,) = await cluster.claim()

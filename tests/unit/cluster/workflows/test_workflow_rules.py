@@ -18,7 +18,7 @@ from timeball.cluster.state.schema.workflows import GraphPart, StepDefinition
 HANDLED = ("a", "b a", "c b", "alert c failure", "clean c alert always")
 
 
-def test_a_step_is_released_in_the_entry_that_ends_its_last_parent():
+def test_workflow_step_is_released_in_the_entry_that_ends_its_last_parent():
     driver = Driver()
     driver.create("a", "b", "c a b")
     driver.succeed("a")
@@ -30,7 +30,7 @@ def test_a_step_is_released_in_the_entry_that_ends_its_last_parent():
     assert (driver.state, driver.applied.workflows) == ("succeeded", [driver.workflow])
 
 
-def test_a_full_entry_of_completions_releases_all_children():
+def test_full_entry_of_step_completions_releases_all_children():
     driver = Driver()
     driver.create(*[f"a{n}" for n in range(2_000)], *[f"b{n} a{n}" for n in range(2_000)])
     driver.drain()
@@ -78,7 +78,7 @@ def _is_edited_to_expire(driver):
         (_is_edited_to_expire, "skipped", "expired"),
     ],
 )
-def test_a_failure_skips_descendants_and_runs_handlers(cause, state, reason):
+def test_step_failure_skips_descendants_and_runs_failure_handlers(cause, state, reason):
     driver = Driver()
     driver.create(*HANDLED, a={"retry": RetryPolicy(1), "options": Options(expires_after_ms=900)})
     cause(driver)
@@ -89,7 +89,7 @@ def test_a_failure_skips_descendants_and_runs_handlers(cause, state, reason):
     assert driver.state == "failed"
 
 
-def test_handlers_are_skipped_without_a_failure():
+def test_failure_handler_steps_are_skipped_without_a_failure():
     driver = Driver()
     driver.create(*HANDLED, "page alert")
     driver.succeed("a", "b", "c", "clean")
@@ -97,7 +97,7 @@ def test_handlers_are_skipped_without_a_failure():
     assert (driver.state, reasons) == ("succeeded", ["no_failure", "parent_skipped:alert"])
 
 
-def test_a_step_that_expired_while_it_waited_ends_at_its_release():
+def test_workflow_step_that_expired_while_waiting_ends_at_its_release():
     driver = Driver()
     driver.create("a", "b a", b={"options": Options(expires_ms=driver.now_ms + 1)})
     driver.now_ms += 1
@@ -113,7 +113,7 @@ def test_rescheduled_job_stays_linked_to_its_workflow_step():
     assert driver.state == "succeeded"
 
 
-def test_a_cancel_waits_for_running_steps_and_then_cleans_up():
+def test_workflow_cancel_waits_for_running_steps_and_then_runs_cleanup_steps():
     driver = Driver()
     driver.create(*HANDLED, "other")
     driver.claim("a")
@@ -136,7 +136,7 @@ def test_only_a_forced_workflow_cancel_stops_cleanup_steps():
     assert (driver.state, driver.states()["clean"]) == ("cancelled", "cancelled")
 
 
-def test_a_retry_keeps_finished_work_and_cleans_up_again():
+def test_workflow_retry_keeps_finished_steps_and_reruns_cleanup_steps():
     driver = Driver()
     driver.create(*HANDLED)
     driver.succeed("a", result=b"kept")
@@ -151,7 +151,7 @@ def test_a_retry_keeps_finished_work_and_cleans_up_again():
     assert (driver.state, driver.retry()) == ("succeeded", ChangeStatus.UNCHANGED)
 
 
-def test_a_step_s_dead_letter_runs_again_only_through_its_workflow():
+def test_dead_step_can_be_rerun_only_through_its_workflow():
     driver = Driver()
     driver.create("a", "b a")
     hold = driver.claim("a")
@@ -165,7 +165,7 @@ def test_a_step_s_dead_letter_runs_again_only_through_its_workflow():
     assert driver.end_of("a").job != hold[0]
 
 
-def test_retention_of_jobs_loses_no_result():
+def test_step_results_survive_retention_of_their_jobs():
     driver = Driver(keep_finished=0, keep_finished_ms=1)
     driver.create("a", "b", "c a b")
     driver.succeed("a", result=b"needed")
@@ -208,7 +208,7 @@ def test_the_dead_letter_of_a_dropped_workflow_stays_and_cannot_be_replayed():
     assert result.name == "JOB_CANCELLED"
 
 
-def test_steps_count_toward_max_pending_but_a_release_is_never_refused():
+def test_steps_count_toward_max_pending_but_releasing_them_is_never_rejected():
     driver = Driver(max_pending=3)
     driver.create("a", "b a", "c b")
     refused = driver.apply(op.CreateWorkflow(GraphPart(steps("x"))))
@@ -238,14 +238,14 @@ def test_steps_count_toward_max_pending_but_a_release_is_never_refused():
         StepDefinition("b", replace(JOB, timetable=Timetable((Every(1_000, 0),)))),
     ],
 )
-def test_an_invalid_last_part_leaves_nothing(bad):
+def test_invalid_last_part_of_a_workflow_upload_leaves_nothing_behind(bad):
     driver = Driver()
     result = driver.apply(op.CreateWorkflow(driver.upload([*steps("a"), bad], size=1)))
     assert result.status is ChangeStatus.INVALID
     assert (driver.machine.workflows.graphs, driver.machine.backlog) == ({}, 0)
 
 
-def test_an_abandoned_draft_runs_nothing_and_expires():
+def test_abandoned_workflow_draft_runs_nothing_and_expires():
     driver = Driver()
     last = driver.upload(steps("a", "b", "c"), size=1)
     assert (len(driver.machine.pending), driver.machine.backlog) == (0, 2)
@@ -256,7 +256,7 @@ def test_an_abandoned_draft_runs_nothing_and_expires():
     assert (driver.machine.workflows.graphs, driver.machine.backlog) == ({}, 0)
 
 
-def test_a_part_out_of_order_is_refused():
+def test_workflow_part_uploaded_out_of_order_is_rejected():
     driver = Driver()
     last = driver.upload(steps("a", "b"), size=1)
     assert driver.apply(op.CreateWorkflow(replace(last, start=2))).subject == "draft"
@@ -274,7 +274,7 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_large_graphs_are_handled_in_bounded_steps(shape):
+def test_large_workflow_graphs_are_processed_in_bounded_steps(shape):
     driver = Driver()
     driver.create(*SHAPES[shape])
 
@@ -313,7 +313,7 @@ def test_a_large_workflow_does_not_delay_a_small_one():
     assert driver.states()["b"] == "scheduled"
 
 
-def test_releases_wait_when_the_entry_has_no_job_ids_left():
+def test_step_releases_wait_when_the_entry_has_no_job_ids_left():
     driver = Driver()
     driver.create("a", "b a", "c a")
     success = op.Succeed([op.Success(*driver.claim("a"))])
@@ -323,7 +323,7 @@ def test_releases_wait_when_the_entry_has_no_job_ids_left():
     assert driver.execution("c").job.id // op.NUMBERED_PER_ENTRY == driver.machine.applied_index
 
 
-def test_a_rewind_sets_the_times_of_workflows_back():
+def test_log_time_rewind_sets_workflow_timestamps_back():
     driver = Driver()
     present_ms = driver.now_ms
     driver.now_ms += 10**9

@@ -29,7 +29,7 @@ async def listed(nodes, query=""):
 
 
 @virtual
-async def test_a_created_key_works_until_it_is_revoked_or_expires():
+async def test_created_api_key_works_until_it_is_revoked_or_expires():
     nodes = await AuthNodes().start()
     body = {"name": "ci", "roles": ["read", "submit", "read"], "queues": ["mail-*", "bills"]}
     reply = await nodes.ask(ADMIN, "POST", KEYS, body)
@@ -52,7 +52,7 @@ async def test_a_created_key_works_until_it_is_revoked_or_expires():
 
 
 @virtual
-async def test_a_repeated_create_makes_one_key_and_no_node_keeps_its_secret(caplog):
+async def test_repeated_api_key_create_makes_one_key_and_no_node_stores_its_secret(caplog):
     caplog.set_level(logging.DEBUG)
     nodes = await AuthNodes().start()
     first = await nodes.admin("POST", KEYS, READER, timeball_request_id="r1")
@@ -101,7 +101,7 @@ async def test_invalid_api_key_definition_is_rejected_with_its_field_and_not_sto
 
 
 @virtual
-async def test_revoking_explains_unknown_static_and_pasted_keys():
+async def test_revoking_an_unknown_static_or_pasted_api_key_explains_the_error():
     nodes = await AuthNodes().start()
     secret = generate_key()
     for name, status, text in [
@@ -131,7 +131,7 @@ async def test_api_keys_are_listed_in_pages_and_limited_in_number(monkeypatch):
 
 
 @virtual
-async def test_before_all_nodes_are_upgraded_admin_actions_work_and_keys_wait():
+async def test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work():
     nodes = AuthNodes("abc")
     nodes.older.add("c")
     await nodes.start()
@@ -143,7 +143,7 @@ async def test_before_all_nodes_are_upgraded_admin_actions_work_and_keys_wait():
 
 
 @virtual
-async def test_every_node_reports_admin_actions_with_the_key_s_name():
+async def test_every_node_reports_admin_actions_with_the_api_key_name():
     nodes = await AuthNodes("abc").start()
     leader = (await nodes.serving()).me.name
     ops = (await nodes.admin("POST", KEYS, {"name": "ops", "roles": ["admin"]}))["key"]

@@ -154,7 +154,7 @@ async def test_queue_list_pages_contain_exactly_the_queues_in_the_api_key_scope(
     ],
 )
 @virtual
-async def test_the_cluster_status_shows_only_what_the_key_may_read(role, queues, shown, everything):
+async def test_cluster_status_shows_only_what_the_api_key_may_read(role, queues, shown, everything):
     nodes = await AuthNodes().start()
     for queue in ("red", "blue"):
         await nodes.admin("POST", "/v1/jobs", {"queue": queue})

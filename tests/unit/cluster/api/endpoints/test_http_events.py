@@ -102,7 +102,7 @@ def stage(log) -> Stage:
     return Stage(log)
 
 
-async def test_a_life_is_told_under_rising_ids(stage):
+async def test_job_lifecycle_events_are_streamed_with_increasing_ids(stage):
     log = stage.log
     begun = log.index
     hold, token = log.claimed()
@@ -121,7 +121,7 @@ async def test_a_life_is_told_under_rising_ids(stage):
     }
 
 
-async def test_a_stream_goes_on_behind_an_event_in_the_middle_of_an_entry(stage):
+async def test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry(stage):
     stage.log.create_all(*[NewJob("mail", b"\xc0") for _ in range(3)])
     index = stage.log.index
     everything = await stage.told(f"after={index - 1}")
@@ -133,7 +133,7 @@ async def test_a_stream_goes_on_behind_an_event_in_the_middle_of_an_entry(stage)
     assert await stage.told("after=1", last_event_id=f"{index}-1") == everything[2:]
 
 
-async def test_without_a_position_only_what_comes_is_told(stage):
+async def test_event_stream_without_a_position_sends_only_new_events(stage):
     stage.log.create()
     response = await stage.open()
     coming = events(response)
@@ -145,7 +145,7 @@ async def test_without_a_position_only_what_comes_is_told(stage):
     assert stage.event_log.counts.open == 0
 
 
-async def test_filters_let_through_what_all_of_them_admit(stage):
+async def test_event_stream_sends_only_events_that_match_all_filters(stage):
     log = stage.log
     hold, token = log.claimed()
     log.fail(hold, token, non_retryable=True, error_type="Boom")
@@ -187,23 +187,23 @@ async def test_filters_let_through_what_all_of_them_admit(stage):
         ("min_index=1", "min_index"),
     ],
 )
-async def test_a_wrong_parameter_is_named(stage, query, field):
+async def test_invalid_event_stream_parameter_is_named_in_the_error(stage, query, field):
     problem = await stage.refused(query)
     assert (problem["status"], problem["errors"][0]["field"]) == (400, field)
 
 
-async def test_a_wrong_last_event_id_is_named(stage):
+async def test_invalid_last_event_id_header_is_named_in_the_error(stage):
     problem = await stage.refused(last_event_id="here")
     assert problem["errors"][0]["field"] == "last-event-id"
 
 
-async def test_only_an_event_stream_is_to_be_had(stage):
+async def test_event_stream_responds_406_to_other_accept_types(stage):
     assert (await stage.refused(accept="application/json"))["status"] == 406
     for accept in ("*/*", "text/event-stream", "application/json, text/*;q=0.5"):
         assert (await stage.open("follow=false", accept=accept)).status == 200
 
 
-async def test_what_is_not_kept_is_gone_by_name(log):
+async def test_resuming_before_the_oldest_retained_event_gets_410(log):
     stage = Stage(log, events=3)
     for _ in range(5):
         log.create()
@@ -215,7 +215,7 @@ async def test_what_is_not_kept_is_gone_by_name(log):
     assert stage.event_log.events == 3
 
 
-async def test_the_history_is_bounded_by_bytes_too(log):
+async def test_event_log_is_also_bounded_by_bytes(log):
     stage = Stage(log)
     log.create()
     bytes_each = stage.event_log.bytes
@@ -228,7 +228,7 @@ async def test_the_history_is_bounded_by_bytes_too(log):
     assert stage.event_log.events == 2, "its texts count"
 
 
-async def test_nothing_of_the_history_is_walked_by_the_collector(log):
+async def test_event_log_batches_are_not_tracked_by_the_garbage_collector(log):
     stage = Stage(log)
     log.create()
     batch = stage.event_log.batch(stage.event_log.next - 1)
@@ -237,12 +237,12 @@ async def test_nothing_of_the_history_is_walked_by_the_collector(log):
     assert not gc.is_tracked(batch.packed)
 
 
-async def test_a_position_that_this_node_has_not_reached_is_waited_for(stage):
+async def test_event_stream_position_ahead_of_the_node_gets_not_caught_up(stage):
     problem = await stage.refused(f"after={stage.log.index + 1}")
     assert problem["type"] == "urn:timeball:problem:not-caught-up"
 
 
-async def test_a_client_that_is_slower_than_the_log_is_cut_off(log):
+async def test_event_stream_client_that_falls_behind_is_disconnected(log):
     stage = Stage(log, events=3)
     response = await stage.open()
     coming = events(response)
@@ -257,7 +257,7 @@ async def test_a_client_that_is_slower_than_the_log_is_cut_off(log):
     assert (stage.event_log.counts.cut_off, stage.event_log.counts.open) == (1, 0)
 
 
-async def test_one_more_stream_than_the_limit_is_refused(log):
+async def test_event_stream_beyond_the_stream_limit_gets_503(log):
     stage = Stage(log, streams=1)
     response = await stage.open()
     await anext(response.stream.parts)
@@ -267,7 +267,7 @@ async def test_one_more_stream_than_the_limit_is_refused(log):
     assert (await stage.open()).status == 200
 
 
-async def test_an_event_source_is_told_to_reconnect_where_others_get_503(log):
+async def test_event_source_client_gets_a_reconnect_hint_instead_of_503(log):
     stage = Stage(log, streams=0)
     behind = await stage.open(accept="text/event-stream", last_event_id="999-1")
     assert (behind.status, behind.content_type) == (200, "text/event-stream")
@@ -280,7 +280,7 @@ async def test_an_event_source_is_told_to_reconnect_where_others_get_503(log):
     assert (await stage.refused("follow=false", accept="text/event-stream"))["status"] == 503
 
 
-async def test_a_node_that_stops_breaks_its_streams(stage):
+async def test_stopping_node_ends_its_event_streams_with_an_error(stage):
     response = await stage.open()
     await anext(response.stream.parts)
     waiting = asyncio.ensure_future(anext(response.stream.parts))
@@ -290,14 +290,14 @@ async def test_a_node_that_stops_breaks_its_streams(stage):
         await waiting
 
 
-async def test_a_stream_says_where_it_is_though_its_filter_lets_nothing_through(stage):
+async def test_event_stream_reports_its_position_when_the_filter_matches_nothing(stage):
     response = await stage.open("queue=none")
     stage.log.create()
     assert await anext(response.stream.parts) == f"id: {stage.log.index}\n\n".encode()
     await response.stream.parts.aclose()
 
 
-async def test_a_long_stretch_is_told_in_bounded_parts(log):
+async def test_long_event_backlog_is_streamed_in_bounded_chunks(log):
     stage = Stage(log, events=10_000)
     for _ in range(3):
         log.create_all(*[NewJob("mail", b"\xc0") for _ in range(1_000)])
@@ -308,7 +308,7 @@ async def test_a_long_stretch_is_told_in_bounded_parts(log):
     assert sum(part.count(b"data: ") for part in parts) == 3_000
 
 
-async def test_a_snapshot_that_takes_the_state_on_leaves_a_gap_that_is_told(stage):
+async def test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap(stage):
     """Also to whoever was reading, and stood at the end."""
     log = stage.log
     response = await stage.open()
@@ -329,7 +329,7 @@ async def test_a_snapshot_that_takes_the_state_on_leaves_a_gap_that_is_told(stag
     assert len(await stage.told(f"after={ahead.index}")) == 1
 
 
-async def test_a_gap_is_noticed_though_nobody_asked_before_the_next_entry(stage):
+async def test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream(stage):
     log = stage.log
     log.create()
     begun = log.index
@@ -344,7 +344,7 @@ async def test_a_gap_is_noticed_though_nobody_asked_before_the_next_entry(stage)
     assert len(await stage.told("after=oldest")) == 1
 
 
-def test_every_type_has_its_name():
+def test_every_event_type_has_a_matching_wire_name():
     names = dict(TYPES)
     assert len(names) == len(EventType.__args__)
     for happened, name in names.items():

@@ -49,7 +49,9 @@ async def test_waiting_read_returns_as_soon_as_the_execution_completes(desk, log
     assert desk.completion_waiters._waiting == {}
 
 
-async def test_what_has_ended_is_answered_at_once_and_a_retry_is_no_end(desk, log) -> None:
+async def test_waiting_read_ignores_a_retry_and_returns_at_once_for_a_finished_execution(
+    desk, log
+) -> None:
     hold, token = log.claimed()
     pending = await start_waiting_read(desk, hold)
     fail = {"token": token, "error_type": "Boom"}
