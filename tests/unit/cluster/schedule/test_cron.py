@@ -140,7 +140,8 @@ EXAMPLES = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (\d[^|]*) \|$", GUIDE, re.MULT
 
 
 def test_all_cron_examples_in_the_guide_are_extracted() -> None:
-    assert len(EXAMPLES) == len(GUIDE.split("## Examples")[1].split("\n| `")) - 1 > 10
+    section = GUIDE.partition("## Examples")[2].partition("\n## ")[0]
+    assert len(EXAMPLES) == section.count("\n| `") > 10
 
 
 @pytest.mark.parametrize(("expression", "times"), EXAMPLES)
