@@ -259,7 +259,7 @@ async def _run_all(cluster: LocalCluster, companions: list[Companion]) -> None:
     await cluster.start()
     click.echo(f"started {len(cluster.names)} nodes, with their data in {cluster.config.parent}")
     for name in cluster.names:
-        click.echo(f"  {name}  {cluster.url(name)}")
+        click.echo(f"  {name}  {cluster.url(name)}  pid {cluster.pid(name)}")
     click.echo(f"web UI: {cluster.urls[0]}/ui/")
     click.echo(f"leader: {await cluster.leader()}. Press Ctrl-C to stop.")
     watched = [_watch_nodes(cluster), *(_watch(companion, cluster) for companion in companions)]
@@ -272,7 +272,13 @@ async def _watch(companion: Companion, cluster: LocalCluster) -> None:
 
 
 async def _watch_nodes(cluster: LocalCluster) -> None:
-    codes = await asyncio.gather(*(cluster.wait(name) for name in cluster.names))
+    async def report_exit(name: str) -> int:
+        code = await cluster.wait(name)
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        click.echo(f"node {name} {how}; its log is {cluster.log_path(name)}")
+        return code
+
+    codes = await asyncio.gather(*map(report_exit, cluster.names))
     raise NodeFailed(cluster.names[0], codes[0], cluster.log_end(cluster.names[0]))
 
 

@@ -1,19 +1,16 @@
 """`timeball worker MODULE` and `timeball dev MODULE` as real processes."""
 
 import asyncio
-import contextlib
 import os
 import re
 import signal
-import socket
 import time
 from collections import Counter
 
 import pytest
 import pytest_asyncio
 
-from support.tasks.worker_programs import open_project
-from timeball.cluster.dev.local_cluster import free_ports
+from support.tasks.worker_programs import free_dev_port, open_project
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -50,22 +47,13 @@ async def project(tmp_path, shared_cluster):
         yield project
 
 
-def dev_port():
-    while True:
-        (base,) = free_ports(1)
-        with contextlib.suppress(OSError):
-            for offset in (0, 1, 2, 100, 101, 102):
-                socket.create_server(("127.0.0.1", base + offset)).close()
-            return base
-
-
 async def test_dev_command_runs_a_periodic_task_shows_failures_and_reloads(project):
     five_lines = (
         "from timeball.client import Every, task\n\n"
         "@task(schedule=Every(500))\ndef tick():\n    raise ValueError('first\\nversion')\n"
     )
     project.write(five_lines)
-    dev = await project.run(f"dev tasks --base-port {dev_port()}")
+    dev = await project.run(f"dev tasks --base-port {free_dev_port()}")
     await dev.expect(r"task 'tick' .* failed: ValueError: first\\nversion \(at tasks.py:5\)\n", 2)
     assert re.search(r"web UI: http://127.0.0.1:\d+/ui/\n", dev.output)
     assert "queue 'default', 10 at a time: tick" in dev.output

@@ -6,9 +6,21 @@ import os
 import re
 import shlex
 import signal
+import socket
 import sys
 
 from timeball.client import Client, Retry
+from timeball.cluster.dev.local_cluster import free_ports
+
+
+def free_dev_port():
+    """Return a `--base-port` for `timeball dev` whose HTTP and Raft ports are free."""
+    while True:
+        (base,) = free_ports(1)
+        with contextlib.suppress(OSError):
+            for offset in (0, 1, 2, 100, 101, 102):
+                socket.create_server(("127.0.0.1", base + offset)).close()
+            return base
 
 
 class Program:

@@ -1,0 +1,146 @@
+"""Follows docs/tutorial.md as a reader does, against real nodes.
+
+The paragraph before a code block says what to do with it:
+
+- Python after "Create `FILE`" or "Add to `FILE`" is written to that file.
+- A command runs in the second terminal, except `timeball dev`, which runs in the first.
+- Text right after a command is its output. Text after a paragraph appears in the first terminal.
+"""
+
+import asyncio
+import contextlib
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from support.tasks.worker_programs import Program, free_dev_port
+
+ROOT = Path(__file__).resolve().parents[3]
+BLOCK = re.compile(r"(.*?)^```(\w+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
+VARYING = {
+    "…": ".*",
+    r"\d\d:\d\d:\d\d": r"\d\d:\d\d:\d\d",
+    r"\b\d{4,}\b": r"\d+",  # ports, pids and ids
+    " {2,}": " +",
+    r"(?<=node )[abc]\b|(?<=leader: )[abc]\b|[abc](?=\.log)": "[abc]",
+}
+"""What a reader's output may have in place of the page's."""
+
+
+def pattern_of(line):
+    """Turn a line of output on the page into a regular expression."""
+    pattern, end = "", 0
+    for match in re.finditer("|".join(f"({shown})" for shown in VARYING), line):
+        pattern += re.escape(line[end : match.start()]) + [*VARYING.values()][match.lastindex - 1]
+        end = match.end()
+    return pattern + re.escape(line[end:])
+
+
+def pattern_of_output(text):
+    """Match a command's whole output, or a part of it if the text begins with a line of `…`."""
+    excerpt = text.removeprefix("…\n")
+    rest = "" if excerpt == text else r"(?:.*\n)*"
+    return rest + "".join(rf"{pattern_of(line)}\n" for line in excerpt.splitlines()) + rest
+
+
+class Reader:
+    """Has the tutorial's directory and its two terminals."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.port = free_dev_port()
+        self.dev = None
+        self.dev_read_up_to = 0
+        self.output = None
+        """What the last command printed, or None if that was `timeball dev`."""
+        self.environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "TIMEBALL_URLS": ",".join(f"http://127.0.0.1:{self.port + n}" for n in range(3)),
+        }
+
+    def write(self, paragraph, code):
+        verb, name = re.findall(r"(Create|Add to)\s`(\w+\.py)`", paragraph)[-1]
+        path = self.directory / name
+        path.write_text(code if verb == "Create" else f"{path.read_text()}\n\n{code}")
+
+    async def start(self, command):
+        process = await asyncio.create_subprocess_shell(
+            command,
+            cwd=self.directory,
+            env=self.environment,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        return Program(process)
+
+    async def run(self, command):
+        if command.startswith("timeball dev"):
+            self.dev = await self.start(f"exec {command} --base-port {self.port}")
+            self.dev_read_up_to, self.output = 0, None
+            return
+        if "PID" in command:
+            (leader,) = re.findall(r"^leader: (\w)\.", self.dev.output, re.MULTILINE)
+            (pid,) = re.findall(rf"^  {leader}  .* pid (\d+)$", self.dev.output, re.MULTILINE)
+            command = command.replace("PID", pid)
+        program = await self.start(f"exec {command}")
+        try:
+            code = await program.exit_code()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                program.process.kill()
+        assert code == (3 if "Degraded" in program.output else 0), program.output
+        self.output = program.output
+
+    async def see_in_first_terminal(self, text):
+        """Wait for these lines, in this order. Others may come between them."""
+        for line in text.splitlines():
+            pattern = re.compile(f"^{pattern_of(line)}$", re.MULTILINE)
+            while not (match := pattern.search(self.dev.output, self.dev_read_up_to)):
+                await self.dev.expect("\n", self.dev.output.count("\n") + 1)
+            self.dev_read_up_to = match.end()
+
+    async def open_web_ui(self):
+        async with aiohttp.request("GET", f"http://127.0.0.1:{self.port}/ui/") as response:
+            assert "<title>Timeball" in await response.text()
+
+    async def press_ctrl_c(self):
+        dev, self.dev = self.dev, None
+        with contextlib.suppress(ProcessLookupError):
+            dev.process.send_signal(signal.SIGINT)
+        assert await dev.exit_code() == 0, dev.output
+        assert "Traceback" not in dev.output
+
+    async def follow(self, paragraph, language, code):
+        if "Open <http://127.0.0.1:7001/ui/>" in paragraph:
+            await self.open_web_ui()
+        if "press Ctrl-C" in paragraph:
+            await self.press_ctrl_c()
+        if language == "python":
+            self.write(paragraph, code)
+        elif language == "sh":
+            await self.run(code.strip())
+        elif paragraph.strip() or self.output is None:
+            await self.see_in_first_terminal(code)
+        else:
+            assert re.fullmatch(pattern_of_output(code), self.output), self.output
+
+
+@pytest.mark.timeout(300)
+async def test_the_tutorial_prints_what_it_shows(tmp_path):
+    # The first two blocks install Timeball, which test_distribution.py covers.
+    install, _, *steps = BLOCK.findall((ROOT / "docs/tutorial.md").read_text("utf-8"))
+    assert "pip install '.[server]'" in install[2]
+    reader = Reader(tmp_path)
+    try:
+        for step in steps:
+            await reader.follow(*step)
+        assert "1 passed" in reader.output
+    finally:
+        if reader.dev is not None:
+            await reader.press_ctrl_c()
