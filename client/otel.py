@@ -10,7 +10,7 @@ of the global propagator (W3C `traceparent` and `baggage` by default). Jobs of p
 none, and their spans begin new traces. Neither does a job with an idempotency key: a repeat must
 be the same request, and its context would differ.
 
-Needs `pip install 'timeball[otel]'`. The program's SDK decides which spans are exported.
+Needs the `otel` extra. The program's SDK decides which spans are exported.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ try:
     from opentelemetry import propagate, trace
     from opentelemetry.context import attach, detach
 except ImportError as error:
-    raise ImportError("timeball.client.otel needs pip install 'timeball[otel]'") from error
+    raise ImportError("tracing needs OpenTelemetry: pip install opentelemetry-api") from error
 
 _tracer = trace.get_tracer("timeball")
 _Attributes = dict[str, str | int]

@@ -86,7 +86,7 @@ def _adapter(annotation: Any) -> TypeAdapter[Any]:
     try:
         from pydantic import PydanticUserError, TypeAdapter
     except ImportError:
-        raise TypeError("its constraints need Pydantic: pip install 'timeball[pydantic]'") from None
+        raise TypeError("its constraints need Pydantic: pip install pydantic") from None
     try:
         return TypeAdapter(annotation)
     except PydanticUserError as error:

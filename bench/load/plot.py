@@ -27,7 +27,7 @@ def _pyplot() -> Any:
     try:
         import matplotlib
     except ImportError as error:
-        raise PlotUnavailable("pip install 'timeball[plot]'") from error
+        raise PlotUnavailable("run pip install '.[plot]' in a clone of Timeball") from error
     matplotlib.use("Agg")
     from matplotlib import pyplot
 

@@ -62,7 +62,7 @@ def _load(entry: EntryPoint) -> click.Command:
 
 def _missing(name: str, why: str) -> click.Command:
     """Build a placeholder command that reports what to install."""
-    hint = "requires the server extra: pip install 'timeball[server]'"
+    hint = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
 
     def fail() -> None:
         raise NotInstalled(f"`timeball {name}` {hint} ({why})")
@@ -70,7 +70,7 @@ def _missing(name: str, why: str) -> click.Command:
     return click.Command(
         name,
         callback=fail,
-        short_help=f"({hint})",
+        short_help="(requires the server extra)",
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )
 

@@ -3,7 +3,7 @@
     INSTALLED_APPS = [..., "timeball.client.django"]
     TASKS = {"default": {"BACKEND": "timeball.client.django.TimeballBackend"}}
 
-Needs `pip install 'timeball[django]'`; see docs/guides/django.md.
+Needs the `django` extra; see docs/guides/django.md.
 """
 
 from timeball.client.django.backend import TimeballBackend

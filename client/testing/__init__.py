@@ -9,7 +9,7 @@
             assert len((await client.execution(job.execution_id)).attempts) == 3
 
 Use `VirtualCluster` with asyncio and `SyncVirtualCluster` without it; see
-docs/guides/testing-your-jobs.md. Both run the server's code: `pip install 'timeball[server]'`.
+docs/guides/testing-your-jobs.md. Both run the server's code, and so need the `server` extra.
 
 This is the only part of the client that imports the server (decision 0020).
 """
@@ -22,7 +22,7 @@ try:
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        f"a virtual cluster needs the server package: pip install 'timeball[server]' ({error})",
+        f"a virtual cluster needs pip install '.[server]', run in a clone of Timeball ({error})",
         name=error.name,
     ) from error
 

@@ -181,5 +181,5 @@ def test_the_light_client_needs_no_server_package(built: Path, tmp_path: Path) -
     assert run(python, "-c", "import pysyncobj", cwd=tmp_path).returncode != 0
     refused = run(python.parent / "timeball", "server", cwd=tmp_path)
     assert refused.returncode == 2
-    assert "timeball[server]" in refused.stderr
+    assert "pip install '.[server]'" in refused.stderr
     assert "Traceback" not in refused.stderr

@@ -346,7 +346,7 @@ def test_a_command_whose_part_is_missing_says_so_in_one_line(monkeypatch, target
     assert call("--help").exit_code == 0
     result = call("server", "--config", "x", "positional")
     assert result.exit_code == 2
-    assert "timeball[server]" in result.stderr
+    assert "pip install '.[server]'" in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 

@@ -68,4 +68,4 @@ def test_the_fixtures_run_a_worker_in_virtual_time(tmp_path, runner):
 def test_the_plugin_imports_nothing_and_names_the_missing_extra(tmp_path):
     output = run_pytest(tmp_path, WITHOUT_THE_SERVER, "timeball")
     assert "1 passed, 1 error" in output, output
-    assert "pip install 'timeball[server]'" in output
+    assert "pip install '.[server]'" in output
