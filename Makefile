@@ -40,7 +40,7 @@ TOGETHER := --no-print-directory --jobs=3
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest test-newest check lint types layers \
+.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest test-newest check lint types layers docs \
 	precheck setup system-packages fuzz format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -120,7 +120,7 @@ check: precheck
 
 # Everything but `make test`.
 precheck:
-	$(MAKE) $(TOGETHER) setup test-newest types lint layers
+	$(MAKE) $(TOGETHER) setup test-newest types lint layers docs
 
 lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
@@ -136,6 +136,11 @@ types: $(TOOLS) $(NODE_TOOLS) build/types/timeball
 
 layers: $(TOOLS)
 	$(BIN)/lint-imports
+
+# The manual as a site in build/site. A broken link or anchor fails the build.
+docs: $(TOOLS)
+	PYTHONPATH=docs $(BIN)/python -m sitegen
+	@echo "To read it, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site"
 
 format: $(TOOLS) $(NODE_TOOLS)
 	$(NODE_BIN)/biome check --write

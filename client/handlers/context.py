@@ -130,16 +130,14 @@ class ExecutionContext:
     To protect side effects, use `idempotency_key` (the same on every attempt) or `token` (the
     fencing token, which increases with every lease so that a store can reject an older holder).
 
-    Three signals ask a handler to stop. Each is truthy once set (``if context.lost:``):
+    The signals `lost`, `cancelled` and `stopping` ask a handler to stop, and `interrupted` is set
+    with any of them. Each is truthy once set (``if context.lost:``). An async handler is then
+    cancelled. A thread cannot be cancelled, so a plain handler should call `raise_if_cancelled`
+    regularly. A process is notified, and killed after a grace period.
 
-    `lost`       the lease was lost or `timeout_ms` has passed; the outcome will be ignored, and
-                 `error` gives the reason
-    `cancelled`  the job was cancelled
-    `stopping`   the worker is stopping and its grace period has ended
-
-    `interrupted` is set with any of them. An async handler is then cancelled. A thread cannot be
-    cancelled, so a plain handler should call `raise_if_cancelled` regularly. A process is notified,
-    and killed after a grace period.
+    Attributes:
+        delivery: The `Delivery` that the worker received.
+        error: Why `lost` is set; None if it is not.
     """
 
     __slots__ = (
@@ -182,7 +180,7 @@ class ExecutionContext:
 
     @property
     def lost(self) -> Signal:
-        """Set when the lease is lost or `timeout_ms` is over."""
+        """Set when the lease is lost or `timeout_ms` is over. The outcome is then ignored."""
         return self._signal("lost")
 
     @property

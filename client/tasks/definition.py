@@ -78,7 +78,13 @@ def _use_submit(task: Task[..., Any]) -> NoReturn:
 
 
 class Task(Generic[P, R]):
-    """A function whose calls can be submitted as jobs. Create one with the `task` decorator."""
+    """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
+
+    Attributes:
+        function: The decorated function. Calling the task calls it directly, without a job.
+        name: The name that is stored in each job.
+        options: The job options, as a dict.
+    """
 
     def __init__(
         self,

@@ -68,9 +68,7 @@ def cert() -> None:
 
 @cert.command()
 @_config
-@click.option(
-    "--node", "names", multiple=True, metavar="NAME", help="Repeatable. Default: every node."
-)
+@click.option("--node", "names", multiple=True, metavar="NAME", help="Only this node. Repeatable.")
 @extra_hosts
 @click.option(
     "--days",

@@ -1,0 +1,95 @@
+"""Prepares the pages in build/docs, and has Zensical build them into build/site.
+
+The pages in docs/ are written to be read in the repository. Their copies get the generated
+references, and the changes that Python-Markdown needs. The navigation follows docs/README.md.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from sitegen import cli_reference, python_reference
+
+HERE = Path(__file__).resolve().parent
+DOCS = HERE.parent
+ROOT = DOCS.parent
+BUILD = ROOT / "build"
+FENCED = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
+LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)(#[^)]*)?\)")
+
+
+def adapt(page: Path) -> str:
+    """Return a page's text for the site."""
+
+    def unlink_outside(link: re.Match[str]) -> str:
+        target = (page.parent / link[2]).resolve()
+        if target.is_relative_to(DOCS) or not target.exists():  # Zensical reports a broken link
+            return link[0]
+        path = target.relative_to(ROOT).as_posix()
+        return f"`{path}`" if path.endswith(link[1].strip("`/")) else f"{link[1]} (`{path}`)"
+
+    parts = FENCED.split(page.read_text("utf-8"))
+    for index, part in enumerate(parts):
+        if index % 2:
+            # A block in a list needs four spaces. The theme would load Mermaid from another host.
+            indent = len(part) - len(part.lstrip(" "))
+            part = re.sub(r"(?m)^", " " * (-indent % 4), part).replace("```mermaid", "```text")
+        else:
+            part = LINK.sub(unlink_outside, part)
+            part = re.sub(r"`[^`\n]*`", lambda code: code[0].replace(r"\|", "|"), part)
+            part = re.sub(r"(?m)^ {2,3}(?=\S)", "    ", part)
+        parts[index] = part
+    return "".join(parts)
+
+
+def collect_pages() -> dict[str, str]:
+    """Return the Markdown of all pages, by their paths."""
+    pages = {page.relative_to(DOCS).as_posix(): adapt(page) for page in sorted(DOCS.rglob("*.md"))}
+    for name, generator in (("python", python_reference), ("cli", cli_reference)):
+        reference = generator.Reference()
+        introduction, marker, _ = pages[f"reference/{name}.md"].partition("<!-- generated -->")
+        assert marker, f"docs/reference/{name}.md has lost its marker"
+        pages[f"reference/{name}.md"] = f"{introduction}{reference.index(name)}\n"
+        pages |= {f"reference/{name}/{file}": text for file, text in reference.pages().items()}
+    return pages
+
+
+def navigation(pages: dict[str, str]) -> list[Any]:
+    """List the pages under the headings of README.md. `x/*.md` go below `x.md` or `x/README.md`."""
+    sections: list[Any] = [{"Home": "README.md"}]
+    for section in pages["README.md"].split("\n## ")[1:]:
+        items: list[Any] = []
+        cells = re.findall(r"^\|([^|]*)\|", section, re.MULTILINE)
+        for label, path, _ in LINK.findall("".join(cells)):
+            directory = path.removesuffix(".md").removesuffix("/README")
+            below = [x for x in pages if x.startswith(f"{directory}/") and x != path]
+            title = label[0].upper() + label[1:]
+            items.append({title: [{"Overview": path}, *below] if below else path})
+        sections.append({section.partition("\n")[0]: items})
+    return sections
+
+
+def main() -> None:
+    """Build the site. Exits with an error if a link or an anchor is broken."""
+    staged, pages = BUILD / "docs", collect_pages()
+    shutil.rmtree(staged, ignore_errors=True)
+    shutil.copytree(DOCS / "images", staged / "images")
+    shutil.copy(HERE / "site.css", staged)
+    shutil.copy(ROOT / "cluster/ui/static/icon.svg", staged)
+    for path, text in pages.items():
+        (staged / path).parent.mkdir(parents=True, exist_ok=True)
+        (staged / path).write_text(text, "utf-8")
+    config = BUILD / "zensical.yml"
+    settings = (HERE / "zensical.yml").read_text("utf-8")
+    config.write_text(f"{settings}nav: {json.dumps(navigation(pages))}\n", "utf-8")
+    command = ("-m", "zensical", "build", "--strict", "--clean", "--config-file", config)
+    sys.exit(subprocess.run([sys.executable, "-P", *command], cwd=BUILD, check=False).returncode)
+
+
+main()

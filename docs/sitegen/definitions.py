@@ -1,0 +1,95 @@
+"""Reads definitions from the source, which has what objects lack: field docstrings, type stubs."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import itertools
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+
+class Definition(NamedTuple):
+    """A class, function or assignment, with its docstring and the module that contains it."""
+
+    name: str
+    node: Any
+    doc: str
+    module: str
+
+    @property
+    def is_function(self) -> bool:
+        """Whether it is a function, method or property."""
+        return isinstance(self.node, ast.FunctionDef | ast.AsyncFunctionDef)
+
+    @property
+    def decorators(self) -> list[str]:
+        """The source text of its decorators."""
+        return [ast.unparse(each) for each in getattr(self.node, "decorator_list", ())]
+
+
+def _definitions(body: Sequence[ast.stmt], module: str) -> Iterator[Definition]:
+    for node, following in itertools.zip_longest(body, body[1:]):
+        if isinstance(node, ast.If):  # TYPE_CHECKING
+            yield from _definitions(node.body, module)
+        elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            definition = Definition(node.name, node, ast.get_docstring(node) or "", module)
+            if not any(each.endswith(".setter") for each in definition.decorators):
+                yield definition
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            text = getattr(following.value, "value", "") if isinstance(following, ast.Expr) else ""
+            doc = inspect.cleandoc(text) if isinstance(text, str) else ""
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                for name in getattr(target, "elts", [target]):
+                    yield Definition(ast.unparse(name), node, doc, module)
+
+
+@functools.cache
+def _in_module(module: str) -> dict[str, Definition]:
+    tree = ast.parse(Path(inspect.getfile(sys.modules[module])).read_text("utf-8"))
+    return {each.name: each for each in _definitions(tree.body, module)}
+
+
+@functools.cache
+def find(module: str, name: str) -> Definition | None:
+    """Return the definition of a name that a module defines or imports, if it is the client's."""
+    value = getattr(sys.modules[module], name, None)
+    candidates = [module, str(getattr(value, "__module__", ""))]
+    if value is not None and not inspect.isclass(value):
+        candidates += [
+            other
+            for other, loaded in sys.modules.items()
+            if other.startswith("timeball.client.") and vars(loaded).get(name) is value
+        ]
+    for candidate in candidates:
+        if candidate.startswith("timeball.client") and name in _in_module(candidate):
+            return _in_module(candidate)[name]
+    return None
+
+
+def bases(cls: Definition) -> list[Definition]:
+    """Return the direct base classes that are the client's."""
+    names = [ast.unparse(base).partition("[")[0] for base in cls.node.bases]
+    return [base for name in names if (base := find(cls.module, name))]
+
+
+def own_members(cls: Definition) -> dict[str, Definition]:
+    """Return what a class's body defines, and what its constructor assigns to `self`."""
+    members = {each.name: each for each in _definitions(cls.node.body, cls.module)}
+    if constructor := members.get("__init__"):
+        for each in _definitions(constructor.node.body, cls.module):
+            owner, _, name = each.name.partition(".")
+            if owner == "self" and name.isidentifier():
+                members.setdefault(name, each._replace(name=name))
+    return members
+
+
+def all_members(cls: Definition) -> dict[str, Definition]:
+    """Return a class's own members, then those that it inherits."""
+    members = own_members(cls)
+    for base in bases(cls):
+        members |= {name: each for name, each in all_members(base).items() if name not in members}
+    return members

@@ -1,0 +1,127 @@
+"""What the Python reference shows, on which page, and which released names it leaves out."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+CLIENT = "timeball.client"
+MESSAGES = "timeball.client.messages"
+
+
+class Page(NamedTuple):
+    """A page of the reference. It begins with the docstring of `introduced_by`, if that is set."""
+
+    title: str
+    names: dict[str, str]
+    """For each module to import from, its names on this page, separated by spaces."""
+    introduced_by: str = ""
+
+
+PAGES = {
+    "tasks": Page(
+        "Tasks",
+        {CLIENT: "task Task TaskJob SyncTaskJob TaskFailed InvalidArguments UnknownTask Envelope"},
+    ),
+    "handlers": Page(
+        "Inside a task",
+        {
+            CLIENT: "current_execution ExecutionContext Signal RetryLater NonRetryable "
+            "ExecutionCancelled Handler"
+        },
+    ),
+    "schedules": Page(
+        "Schedules and job options",
+        {
+            CLIENT: "At After Every Cron Union EveryRule CronRule AtRule DatesExcluded "
+            "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency",
+            MESSAGES: "Recurring JobOptions Duration Time",
+        },
+    ),
+    "workflows": Page(
+        "Workflows", {CLIENT: "Workflow Step WorkflowRun SyncWorkflowRun WorkflowFailed"}
+    ),
+    "clients": Page(
+        "Clients", {CLIENT: "Client SyncClient Backoff DEFAULT_URLS InsecureKeyWarning"}
+    ),
+    "workers": Page(
+        "Workers",
+        {
+            CLIENT: "run_worker on_startup on_shutdown Worker RunIn WorkerStartError ProcessDied",
+            f"{CLIENT}.runners": "CommandRunner WebhookRunner",
+        },
+    ),
+    "errors": Page(
+        "Request errors",
+        {
+            CLIENT: "TimeballError InvalidRequest TooLarge KeyReused Unauthenticated "
+            "PermissionDenied NotFound Conflict LeaseLost DuplicateJob QueueDraining EventsGone "
+            "PreconditionFailed Overloaded Unavailable NotCaughtUp StorageFull OutcomeUnknown "
+            "InternalError IncompleteHistoryWarning",
+            f"{CLIENT}.errors": "MethodNotAllowed UnsupportedMediaType NotAcceptable",
+        },
+        introduced_by=f"{CLIENT}.errors",
+    ),
+    "messages": Page("Requests and responses", {}, introduced_by=MESSAGES),
+    "middleware": Page(
+        "Middleware and tracing",
+        {
+            CLIENT: "HandlerMiddleware CreateMiddleware",
+            f"{CLIENT}.middleware": "Handle Create CreateMany CreateManyMiddleware for_create_many",
+            f"{CLIENT}.otel": "trace_create trace_handler",
+        },
+        introduced_by=f"{CLIENT}.middleware",
+    ),
+    "fencing": Page(
+        "Fencing",
+        {
+            f"{CLIENT}.fencing": "StaleToken check",
+            f"{CLIENT}.fencing.postgres": "create_tables fenced fenced_async once once_async hold "
+            "forget TABLES",
+            f"{CLIENT}.fencing.sqlite": "create_tables fenced once forget TABLES",
+        },
+        introduced_by=f"{CLIENT}.fencing",
+    ),
+    "testing": Page(
+        "Testing",
+        {f"{CLIENT}.testing": "VirtualCluster SyncVirtualCluster NotIdle TimeStood Instant"},
+    ),
+}
+"""The page "messages" gets the message types that `timeball.client` exports or that a shown
+signature or field uses. The rest of that module describes HTTP bodies and their limits, which the
+protocol reference covers."""
+
+INTERNAL = {
+    f"{CLIENT}.errors": "PROBLEM_PREFIX ACCESS_ERRORS from_problem",
+    f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
+    f"{CLIENT}.middleware": "Given Made around_create_many chain",
+    "Backoff": "bound_ms draw_ms",
+    "Client": "connection_settings direct_urls rng surroundings",
+    "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
+    "set_packed_progress stop tell_progress worker_access",
+    "InvalidRequest": "at",
+    "MethodNotAllowed": "among",
+    "EventsGone": "before",
+    "NotFound": "at",
+    "QueueDraining": "at",
+    "Signal": "calling set",
+    "SyncClient": "stepped",
+    "SyncTaskJob": "of",
+    "Task": "apply_async arguments declared_options delay handling",
+    "TaskJob": "of",
+    "VirtualCluster": "way",
+}
+"""For each module or class, the released names that only Timeball itself should use."""
+
+CREATED_BY_TIMEBALL = {"ExecutionContext", "Signal", "Step", "Task"}
+"""Classes whose constructors are left out, as are those of exceptions that users do not raise."""
+RAISED_BY_USERS = {"RetryLater"}
+
+TEST_ARGUMENTS = {
+    *("monotonic_ms", "now_ms", "pause", "rng", "surroundings", "transport", "wall_clock_ms"),
+}
+"""Constructor arguments through which Timeball's own tests replace clocks and the network."""
+
+
+def is_internal(owner: str, name: str) -> bool:
+    """Return whether the reference leaves out this name of a module or class."""
+    return name.startswith("_") or name in INTERNAL.get(owner, "").split()

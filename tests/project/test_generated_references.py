@@ -1,0 +1,68 @@
+"""The generated references cover the public interface, and show nothing internal."""
+
+import inspect
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from compatibility.python_interface import PUBLIC_MODULES, describe, exported_names
+from sitegen import cli_reference, python_reference
+from sitegen.public_api import INTERNAL, MESSAGES, is_internal
+
+ROOT = Path(__file__).resolve().parents[2]
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def reference():
+    return python_reference.Reference()
+
+
+def test_every_exported_name_is_in_the_reference_or_deliberately_left_out(reference):
+    # HTTP bodies are in the protocol reference, and the timing wheel is a part of the server.
+    modules = set(PUBLIC_MODULES) - {MESSAGES, "timeball.wheel"}
+    shown = {(entry.name, id(entry.value)) for entry in reference.entries}
+    missing = []
+    for module, name in (exported.split(":") for exported in exported_names()):
+        if module in modules and not is_internal(module, name):
+            value = getattr(__import__(module, fromlist=[name]), name)
+            if (name, id(value)) not in shown:
+                missing.append(f"{module}.{name}")
+    assert missing == [], "add them to PAGES or INTERNAL in docs/sitegen/public_api.py"
+
+
+def test_every_public_member_is_in_the_reference_or_deliberately_left_out(reference):
+    classes = {entry.value: entry for entry in reference.entries if inspect.isclass(entry.value)}
+    missing = []
+    for cls, entry in classes.items():
+        lineage = [classes[base] for base in cls.__mro__ if base in classes]
+        for subject in describe([f"{entry.module}:{entry.name}"]):
+            member = subject.partition(":")[2].partition(".")[2]
+            if member and not any(
+                member in each.members or is_internal(each.name, member) for each in lineage
+            ):
+                missing.append(subject)
+    assert missing == []
+
+
+def test_the_reference_leaves_out_internals_and_arguments_for_tests(reference):
+    text = "".join(reference.pages().values())
+    assert "### `ExecutionContext.progress`" in text
+    assert "tell_progress" in INTERNAL["ExecutionContext"]
+    for internal in ("tell_progress", "set_packed_progress", "surroundings", "For tests:"):
+        assert internal not in text
+
+
+def test_signatures_list_job_options_with_their_defaults(reference):
+    entries = {entry.title: entry.markdown for entry in reference.entries}
+    assert "    queue: str = 'default',\n" in entries["task"]
+    assert "    overlap: Literal['allow', " in entries["Cron"]
+
+
+def test_the_command_line_reference_includes_commands_from_entry_points():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    pages = cli_reference.Reference().pages()
+    assert {f"{name}.md" for name in project["entry-points"]["timeball.commands"]} < pages.keys()
+    assert "`--base-port " in pages["dev.md"]
+    assert "## timeball job create\n" in pages["job.md"]
