@@ -21,14 +21,15 @@ from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
     Job,
+    JobRecord,
     JobState,
     Outcome,
+    RecurrenceRecord,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.snapshot.format import JobRecord, RecurrenceRecord
-from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
+from timeball.cluster.state.snapshot.writer import job_fields
 
 PART_BYTES: Final = 512 * 1024
 """The rows of an entry are cut into parts of about this size, by `sizes.kept_bytes`."""
@@ -153,7 +154,7 @@ class Capture:
             fields = _for_one_run(fields, execution.nominal_ms)
             if job.options.workflow is not None:
                 size += len(job.options.workflow.steps)
-        body = (fields, None if job.executions is execution else execution_fields(execution))
+        body = (fields, None if job.executions is execution else execution.stored())
         step = self._step_of(execution) if self._has_steps else None
         if step is not None:
             labels += (rows.LABEL + rows.workflow_label(step[0]),)

@@ -15,10 +15,9 @@ from timeball.cluster.archive.queries import (
     StatisticsQuery,
     WorkflowFilter,
 )
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import Execution, Job, JobRecord
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.workflows import StepEnd
-from timeball.cluster.state.snapshot.format import JobRecord
 
 DIRECTORY = "archive"
 """The archive's directory within a data directory."""

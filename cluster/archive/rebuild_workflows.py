@@ -7,6 +7,7 @@ import msgspec
 from timeball.cluster.archive.rows import Row
 from timeball.cluster.state.model.workflows import Graph, Subgraph, Workflow, WorkflowState
 from timeball.cluster.state.schema.definitions import NewJob, Options
+from timeball.cluster.state.schema.layouts import NamedFields
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 
@@ -39,6 +40,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """For a subgraph's first step: its number, its owner's (-1: none), and the adding step."""
 
 
+SUMMARY_FIELDS = NamedFields(SummaryRecord, "queues", "parts")
 _decode_summary = msgspec.msgpack.Decoder(SummaryRecord).decode
 decode_steps = msgspec.msgpack.Decoder(list[StepRecord]).decode
 
@@ -49,12 +51,10 @@ class WorkflowBuilder:
     def __init__(self, row: Row) -> None:
         record = _decode_summary(row.body)
         self.parts = record.parts
-        workflow = Workflow(row.job, record.name, min(record.created_ms, row.finished_ms))
-        workflow.state, workflow.finished_ms = record.state, row.finished_ms
-        workflow.cancel, workflow.retries = record.cancel, record.retries
-        workflow.started_by, workflow.subgraphs_made = record.started_by, record.subgraphs_made
-        workflow.counts, workflow.queues = record.counts, dict.fromkeys(record.queues, 1)
-        self.workflow = workflow
+        workflow = self.workflow = Workflow(row.job, record.name, record.created_ms)
+        SUMMARY_FIELDS.load(record, workflow)
+        workflow.finished_ms, workflow.queues = row.finished_ms, dict.fromkeys(record.queues, 1)
+        workflow.rewind(row.finished_ms)  # a repair of log time changes only the row
         self._jobs: dict[tuple[str, str], NewJob] = {}
         self._begun = (0, -1, 0)
         self._graph = Graph(0)
@@ -73,7 +73,8 @@ class WorkflowBuilder:
                 self._jobs[step.queue, step.task] = job
             self._graph.append(StepDefinition(step.name, job, step.after, step.when))
             self._states.append(step.state)
-            self._ends.append(step.end)
+            end, ended_ms = step.end, self.workflow.finished_ms
+            self._ends.append(end.rewound(ended_ms) if end and end.finished_ms > ended_ms else end)
         self.parts -= 1
         if not self.parts:
             self._end_subgraph()

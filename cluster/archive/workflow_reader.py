@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from msgspec.structs import replace
+
 from timeball.cluster.archive.commands import Found, ListSteps, ListWorkflows, Read
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, WorkflowFilter
@@ -80,7 +82,8 @@ class WorkflowReader:
                     self._last = None
                     raise ArchiveUnavailable("the workflow has just left this node's archive")
                 part = [step.end for step in decode_steps(rows[0].body)]
-            whole.append(end if found is None else part[found[1]] or end)
+            full = end if found is None else part[found[1]] or end
+            whole.append(replace(end, result=full.result, error=full.error))
             size += len(whole[-1].result) + len(whole[-1].error)
         return whole
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from timeball.cluster.archive.rebuild_workflows import SUMMARY_FIELDS
 from timeball.cluster.state.model.workflows import Workflow
 
 _PART_BYTES: Final = 64 * 1024
@@ -41,17 +42,6 @@ def step_parts(workflow: Workflow) -> list[tuple[list[Any], int]]:
     return parts
 
 
-def summary_fields(workflow: Workflow, parts: int) -> tuple[Any, ...]:
+def summary_fields(workflow: Workflow, parts: int) -> list[Any]:
     """Return the fields of a `SummaryRecord`."""
-    return (
-        workflow.name,
-        workflow.state,
-        workflow.created_ms,
-        workflow.cancel,
-        workflow.retries,
-        workflow.started_by,
-        workflow.subgraphs_made,
-        workflow.counts.copy(),
-        sorted(workflow.queues),
-        parts,
-    )
+    return SUMMARY_FIELDS.stored(workflow, sorted(workflow.queues), parts)

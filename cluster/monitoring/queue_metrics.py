@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema.settings import PAUSED, QUEUE_STATES
 
 LABELLED_QUEUES: Final = 100

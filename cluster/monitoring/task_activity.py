@@ -10,8 +10,8 @@ from collections.abc import Mapping
 
 from timeball.cluster.monitoring.queue_activity import REPORTED, Series, label
 from timeball.cluster.monitoring.queue_metrics import OTHER_QUEUES
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import TaskTransitions
-from timeball.cluster.state.model.records import QueueCounts
 
 LABELLED_TASKS = 200
 _PREFIX = "timeball_task"

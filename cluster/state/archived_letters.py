@@ -13,16 +13,10 @@ from __future__ import annotations
 from timeball.cluster.state.apply import budget, dead_letters
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.model.counts import Counters
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
-from timeball.cluster.state.model.records import (
-    Counters,
-    Execution,
-    ExecutionState,
-    Job,
-    JobState,
-    Origin,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
 from timeball.cluster.state.model.sizes import Usage, add_usage, kept_bytes
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.limits import max_queues

@@ -42,16 +42,9 @@ from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
-from timeball.cluster.state.model.records import (
-    ConfiguredQueue,
-    Counters,
-    Execution,
-    ExecutionState,
-    Job,
-    JobState,
-    QueueCounts,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import limits, operations

@@ -27,15 +27,9 @@ from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import EventBatch
-from timeball.cluster.state.model.records import (
-    ConfiguredQueue,
-    Counters,
-    Execution,
-    ExecutionState,
-    Job,
-    QueueCounts,
-)
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow

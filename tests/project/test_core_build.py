@@ -177,14 +177,15 @@ async def work():
 
 
 def test_compiled_modules_define_no_msgspec_struct(compiled_modules: list[Path]) -> None:
-    """A compiled struct would lose its class keywords, such as `array_like`."""
+    """A compiled struct would lose its class keywords, such as `array_like`. `layout` is safe."""
     structs = [
         (module.__name__, name)
-        for module in map(module_of, compiled_modules)
+        for path, module in zip(compiled_modules, map(module_of, compiled_modules), strict=True)
         for name, one in vars(module).items()
         if isinstance(one, type)
         and issubclass(one, msgspec.Struct)
         and one.__module__ == module.__name__
+        and f"{name}: Any = layout(" not in (ROOT / path).read_text("utf-8")
     ]
     assert structs == []
 

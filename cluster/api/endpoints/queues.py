@@ -33,7 +33,7 @@ from timeball.cluster.api.spec import (
     Endpoints,
     Reply,
 )
-from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured

@@ -38,7 +38,8 @@ from timeball.cluster.api.views.jobs import job_size, job_view
 from timeball.cluster.api.views.timetable_history import history_views
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
-from timeball.cluster.state.model.records import Job, QueueCounts
+from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
 from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 from timeball.cluster.state.schema import limits, operations

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by
 from timeball.cluster.state.model.overlap import first_in_line
@@ -19,7 +20,6 @@ from timeball.cluster.state.model.records import (
     JobState,
     Origin,
     OutcomeKind,
-    QueueCounts,
     Recurrence,
     origin_of,
 )

@@ -14,7 +14,8 @@ rounding error accumulates. A lease that is released unused stays charged.
 
 from __future__ import annotations
 
-from timeball.cluster.state.model.records import ConfiguredQueue, Execution
+from timeball.cluster.state.model.counts import ConfiguredQueue
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,

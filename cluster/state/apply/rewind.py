@@ -5,7 +5,8 @@ present or before. So every such timestamp becomes the present. That keeps their
 ends no delay, backoff, key window or retention period early: these start again. Absolute times that
 a user gave are unchanged, and so is the identity of every execution.
 
-Every log time that is stored in the state must be handled here.
+Every log time that is stored in the state must be handled here, or in the `rewind` method of its
+record, which the archive uses too.
 """
 
 # Compiled with mypyc.
@@ -39,7 +40,7 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
             reopened.append(job)
         for execution in store.executions_of(job):
             _rewind_execution(store, execution, from_ms)
-        job.created_ms = min(job.created_ms, now_ms)
+        job.rewind(now_ms)
     forget_skipped(store, forgotten, reopened)
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)
@@ -62,11 +63,7 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     if delay_ms >= 0 and options.expires_after_ms:  # it counts from the nominal time, which stays
         by_ms = max(execution.due_ms, now_ms) + options.expires_after_ms
         job.options = replace(options, expires_ms=min(options.expires_ms or by_ms, by_ms))
-    execution.finished_ms = min(execution.finished_ms, now_ms)
-    for attempt in execution.attempts:
-        attempt.claimed_ms = min(attempt.claimed_ms, now_ms)
-        attempt.started_ms = min(attempt.started_ms, now_ms)
-        attempt.finished_ms = min(attempt.finished_ms, now_ms)
+    execution.rewind(now_ms)
 
 
 def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
@@ -101,21 +98,11 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
 
 
 def _rewind_workflows(store: Store) -> None:
-    """A waiting step holds no log time: its delay counts from its release."""
     now_ms, drafts = store.log_time_ms, store.workflows.drafts
     for graph_id, since_ms in drafts.items():
         drafts[graph_id] = min(since_ms, now_ms)
     for workflow in store.workflows.by_id.values():
-        workflow.created_ms = min(workflow.created_ms, now_ms)
-        workflow.finished_ms = min(workflow.finished_ms, now_ms)
-        for subgraph in workflow.subgraphs.values():
-            for place, end in enumerate(subgraph.ends):
-                if end is not None and max(end.started_ms, end.finished_ms) > now_ms:
-                    started_ms = min(end.started_ms, now_ms)
-                    finished_ms = min(end.finished_ms, now_ms)
-                    subgraph.ends[place] = replace(
-                        end, started_ms=started_ms, finished_ms=finished_ms
-                    )
+        workflow.rewind(now_ms)
 
 
 def _rewind_the_rest(store: Store, from_ms: int) -> None:

@@ -45,7 +45,6 @@ def rewind_timetable(store: Store, job: Job, from_ms: int, forgotten: list[Execu
     """
     recurrence, now_ms = job.recurrence, store.log_time_ms
     assert recurrence is not None
-    recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
     present_ms = now_ms - jitter_offset(job.id, recurrence.timetable.jitter_ms)
     recurrence.skip_to_ms = min(recurrence.skip_to_ms, max(present_ms, 0))
     if job.state is JobState.CANCELLED or not _went_ahead(recurrence, present_ms):

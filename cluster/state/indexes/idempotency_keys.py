@@ -190,6 +190,9 @@ class IdempotencyKeys:
         for record in records:
             counts = self._shards[hash(record.name) % _SHARDS][record.name] is record
             record.since_ms = min(record.since_ms, now_ms if counts else now_ms - record.window_ms)
+        for shard in self._of_jobs:
+            for record in shard.values():
+                record.since_ms = min(record.since_ms, now_ms)
 
     # Until the job has ended.
 

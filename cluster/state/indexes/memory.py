@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.model.records import QueueCounts
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.sizes import Usage, add_usage
 from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.limits import MAX_SETTING

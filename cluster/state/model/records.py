@@ -1,8 +1,12 @@
 """The records of the replicated state: jobs, executions and attempts.
 
-A node may hold millions of them. When compiled, they store integers inline and have no garbage
-collector header (`acyclic`). Counts and timetables are fewer and are plain dataclasses. Only the
-state machine changes a record.
+Each record is defined once, here. Its layout (`ExecutionRecord`, for example) declares the stored
+fields; add one only at the end, with a default. `stored` and `from_record` convert to and from the
+layout for snapshots and the archive alike, and `rewind` sets the log times back for `repair-time`.
+They name each field, because that compiles to direct accesses. A generated test finds omissions.
+
+A node may hold millions of records. When compiled, they store integers inline and have no garbage
+collector header (`acyclic`). Only the state machine changes a record.
 """
 
 # Compiled with mypyc.
@@ -11,12 +15,14 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
-from typing import Final
+from operator import attrgetter
+from typing import Any, Final
 
+from msgspec.structs import asdict
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.model.jitter import jitter_offset
-from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import (
     AttemptError,
     Definition,
@@ -24,9 +30,9 @@ from timeball.cluster.state.schema.definitions import (
     RetryPolicy,
     Timetable,
 )
-from timeball.cluster.state.schema.limits import MAX_TIME_MS, max_requirements
+from timeball.cluster.state.schema.layouts import layout, slots
+from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.state.schema.settings import QueueSettings
 
 
 class JobState(enum.IntEnum):
@@ -65,6 +71,23 @@ class Outcome(enum.IntEnum):
 _OPEN: Final = Outcome.OPEN
 _ACTIVE: Final = JobState.ACTIVE
 
+AttemptRecord: Any = layout(
+    __name__,
+    "AttemptRecord",
+    ("token", "int"),
+    ("worker", "str"),
+    ("lease_ms", "int"),
+    ("claimed_ms", "int"),
+    ("started_ms", "int"),
+    ("finished_ms", "int"),
+    ("outcome", "Outcome"),
+    ("error", "AttemptError | None"),
+    ("number", "int"),
+    ("progress", "bytes"),
+    ("reserved", "bool", False),  # feature level 2
+    ("output", "bytes", b""),  # feature level 4
+)
+
 
 @mypyc_attr(acyclic=True)
 class Attempt:
@@ -77,20 +100,7 @@ class Attempt:
     `reserved` means that the worker may buffer the lease (see `leases`). `output` is UTF-8.
     """
 
-    __slots__ = (
-        "claimed_ms",
-        "error",
-        "finished_ms",
-        "lease_ms",
-        "number",
-        "outcome",
-        "output",
-        "progress",
-        "reserved",
-        "started_ms",
-        "token",
-        "worker",
-    )
+    __slots__ = slots(AttemptRecord)
 
     def __init__(
         self,
@@ -115,6 +125,62 @@ class Attempt:
         self.output = b""
         self.reserved = reserved
 
+    def stored(self) -> tuple[Any, ...]:
+        """Return the fields of an `AttemptRecord`, without trailing defaults."""
+        fields: tuple[Any, ...] = (
+            self.token,
+            self.worker,
+            self.lease_ms,
+            self.claimed_ms,
+            self.started_ms,
+            self.finished_ms,
+            self.outcome,
+            self.error,
+            self.number,
+            self.progress,
+        )
+        if len(self.output) > 0:
+            return (*fields, self.reserved, self.output)
+        return (*fields, True) if self.reserved else fields
+
+    @staticmethod
+    def from_record(record: AttemptRecord) -> Attempt:
+        """Undo `stored`."""
+        attempt = Attempt(record.token, record.worker, record.lease_ms, record.claimed_ms)
+        attempt.started_ms = record.started_ms
+        attempt.finished_ms = record.finished_ms
+        attempt.outcome = record.outcome
+        attempt.error = record.error
+        attempt.number = record.number
+        attempt.progress = record.progress
+        attempt.reserved = record.reserved
+        attempt.output = record.output
+        return attempt
+
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it."""
+        self.claimed_ms = min(self.claimed_ms, now_ms)
+        self.started_ms = min(self.started_ms, now_ms)
+        self.finished_ms = min(self.finished_ms, now_ms)
+
+
+ExecutionRecord: Any = layout(
+    __name__,
+    "ExecutionRecord",
+    ("job", "int"),
+    ("nominal_ms", "int"),
+    ("due_ms", "int"),
+    ("sequence", "int"),
+    ("state", "ExecutionState"),
+    ("token", "int"),
+    ("attempts_used", "int"),
+    ("cancel_requested", "bool"),
+    ("finished_ms", "int"),
+    ("reason", "str"),
+    ("result", "bytes"),
+    ("attempts", "list[AttemptRecord] | None"),
+)
+
 
 @mypyc_attr(acyclic=True)
 class Execution:
@@ -127,20 +193,7 @@ class Execution:
     would be one more object for the garbage collector to scan.
     """
 
-    __slots__ = (
-        "attempts_used",
-        "cancel_requested",
-        "due_ms",
-        "finished_ms",
-        "job",
-        "nominal_ms",
-        "reason",
-        "result",
-        "sequence",
-        "size",
-        "state",
-        "tries",
-    )
+    __slots__ = slots(ExecutionRecord, "size", "tries", without=("token", "attempts"))
 
     def __init__(
         self,
@@ -164,6 +217,48 @@ class Execution:
         self.tries: Attempt | tuple[Attempt, ...] | None = None
         self.size = 0
         """The bytes that it is charged for (see `sizes.execution_bytes`)."""
+
+    def stored(self) -> tuple[Any, ...]:
+        """Return the fields of an `ExecutionRecord`, without trailing defaults."""
+        return (
+            self.job.id,
+            self.nominal_ms,
+            self.due_ms,
+            self.sequence,
+            self.state,
+            self.token,
+            self.attempts_used,
+            self.cancel_requested,
+            self.finished_ms,
+            self.reason,
+            self.result,
+            None if self.tries is None else [one.stored() for one in self.attempts],
+        )
+
+    @staticmethod
+    def from_record(record: ExecutionRecord, job: Job) -> Execution:
+        """Undo `stored`. The execution is not added to its job."""
+        execution = Execution(job, record.nominal_ms, record.due_ms, record.sequence, record.state)
+        execution.attempts_used = record.attempts_used
+        execution.cancel_requested = record.cancel_requested
+        execution.finished_ms = record.finished_ms
+        execution.reason = record.reason
+        execution.result = record.result
+        if record.attempts:
+            attempts = [Attempt.from_record(one) for one in record.attempts]
+            execution.tries = attempts[0] if len(attempts) == 1 else tuple(attempts)
+        return execution
+
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it.
+
+        The due time is one of them only if a lease has shown that it was reached.
+        """
+        if self.token and self.state is not ExecutionState.SCHEDULED:
+            self.due_ms = min(self.due_ms, now_ms)
+        self.finished_ms = min(self.finished_ms, now_ms)
+        for attempt in self.attempts:
+            attempt.rewind(now_ms)
 
     @property
     def token(self) -> int:
@@ -212,6 +307,31 @@ class Origin(enum.IntEnum):
     BACKFILL = 2
 
 
+RecurrenceRecord: Any = layout(
+    __name__,
+    "RecurrenceRecord",
+    ("timetable", "Timetable"),
+    ("planned_ms", "int"),
+    ("passed_ms", "int"),
+    ("name", "str"),
+    ("made", "int"),
+    ("fired", "int"),
+    ("coalesced", "int"),
+    ("skipped", "int"),
+    ("missed", "int"),
+    ("ended", "bool"),
+    ("paused_ms", "int"),
+    ("pause_reason", "str"),
+    ("parked", "str"),
+    ("skip_to_ms", "int"),
+    ("history", "list[OccurrenceOutcome]"),
+    ("asked", "dict[int, Origin]"),
+    ("begun", "dict[int, Definition]"),
+    ("ran_early", "list[tuple[int, int]]", []),  # feature level 2
+)
+_recurrence_fields: Any = attrgetter(*RecurrenceRecord.__struct_fields__)
+
+
 @dataclass(eq=False)
 class Recurrence:
     """The progress of a recurring job's timetable, and the outcomes of its nominal times.
@@ -255,6 +375,11 @@ class Recurrence:
     size: int = 0
     """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
 
+    def stored(self) -> tuple[Any, ...]:
+        """Return the fields of a `RecurrenceRecord`, without trailing defaults."""
+        fields: tuple[Any, ...] = _recurrence_fields(self)
+        return fields if self.ran_early else fields[:-1]
+
     @property
     def moves(self) -> bool:
         """Whether the planner should advance it: it has not ended and is not paused or parked."""
@@ -265,6 +390,31 @@ NOT_RECORDED: Final = -1
 """`Job.delay_ms` of a job that was due at once, or was planned before feature level 2."""
 AT_INSTANT: Final = -2
 """`Job.delay_ms` of a job that was scheduled for an absolute time."""
+
+HeldKey: Any = layout(
+    __name__, "HeldKey", ("within_queue", "bool"), ("fingerprint", "int"), ("nominal_ms", "int")
+)
+"""An idempotency key that a job holds, or held, until it ends. The job has its other fields."""
+JobRecord: Any = layout(
+    __name__,
+    "JobRecord",
+    ("id", "int"),
+    ("queue", "str"),
+    ("payload", "bytes"),
+    ("created_ms", "int"),
+    ("retry", "RetryPolicy | None"),  # None for the default policy
+    ("priority", "int"),
+    ("partition_key", "str"),
+    ("timeout_ms", "int"),
+    ("idempotency_key", "str"),
+    ("state", "JobState"),
+    ("version", "int"),
+    ("options", "Options | None"),  # None without optional settings
+    ("held_key", "HeldKey | None"),
+    ("recurrence", "RecurrenceRecord | None"),
+    ("execution", "ExecutionRecord | None"),  # of a one-shot job
+    ("delay_ms", "int", NOT_RECORDED),  # feature level 2
+)
 
 
 @mypyc_attr(acyclic=True)
@@ -277,24 +427,7 @@ class Job:
     settings are in `options`, so a new one adds no attribute here.
     """
 
-    __slots__ = (
-        "created_ms",
-        "delay_ms",
-        "executions",
-        "id",
-        "idempotency_key",
-        "options",
-        "partition_key",
-        "payload",
-        "priority",
-        "queue",
-        "recurrence",
-        "retry",
-        "size",
-        "state",
-        "timeout_ms",
-        "version",
-    )
+    __slots__ = slots(JobRecord, "executions", "size", without=("held_key", "execution"))
 
     def __init__(
         self,
@@ -329,6 +462,59 @@ class Job:
         self.options = options
         self.size = 0
         """See `sizes.job_bytes`."""
+
+    def stored(self, held_key: object) -> tuple[Any, ...]:
+        """Return the fields of a `JobRecord` with this `HeldKey`, without trailing defaults."""
+        executions, recurrence = self.executions, self.recurrence
+        fields: tuple[Any, ...] = (
+            self.id,
+            self.queue,
+            self.payload,
+            self.created_ms,
+            None if self.retry is DEFAULT_POLICY else self.retry,
+            self.priority,
+            self.partition_key,
+            self.timeout_ms,
+            self.idempotency_key,
+            self.state,
+            self.version,
+            None if self.options is NO_OPTIONS else self.options.stored(),
+            held_key,
+            None if recurrence is None else recurrence.stored(),
+            None if isinstance(executions, dict) else executions.stored(),
+        )
+        return fields if self.delay_ms == NOT_RECORDED else (*fields, self.delay_ms)
+
+    @staticmethod
+    def from_record(record: JobRecord) -> Job:
+        """Undo `stored`, except for the execution and the held key."""
+        recurrence = record.recurrence
+        job = Job(
+            record.id,
+            record.queue,
+            record.payload,
+            record.created_ms,
+            record.retry or DEFAULT_POLICY,
+            record.priority,
+            record.partition_key,
+            record.timeout_ms,
+            record.idempotency_key,
+            {},
+            None if recurrence is None else Recurrence(**asdict(recurrence)),
+            record.options or NO_OPTIONS,
+        )
+        job.state = record.state
+        job.version = record.version
+        job.delay_ms = record.delay_ms
+        return job
+
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it, except in the executions."""
+        self.created_ms = min(self.created_ms, now_ms)
+        recurrence = self.recurrence
+        if recurrence is not None:
+            recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
+            recurrence.skip_to_ms = min(recurrence.skip_to_ms, now_ms)
 
     @property
     def timetable(self) -> Timetable | None:
@@ -399,115 +585,3 @@ def origin_of(execution: Execution) -> Origin:
     if recurrence is None:
         return Origin.TIMETABLE
     return recurrence.asked.get(execution.nominal_ms, Origin.TIMETABLE)
-
-
-@dataclass
-class QueueCounts:
-    """A queue's current counts and its totals.
-
-    A queue exists while it has a stored job. `leased` includes running executions.
-    """
-
-    name: str
-    jobs: int = 0
-    scheduled: int = 0
-    leased: int = 0
-    succeeded: int = 0
-    dead: int = 0
-    cancelled: int = 0
-    skipped: int = 0
-    total_created: int = 0
-    """This and the following totals count executions since the queue was created."""
-    total_succeeded: int = 0
-    total_dead: int = 0
-    total_cancelled: int = 0
-    total_skipped: int = 0
-    """Includes occurrences withdrawn before they were due."""
-    size: int = 0
-    """The bytes of its unfinished executions and of its schedules."""
-    leased_to_workflows: int = 0
-    """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
-    leased_by_key: dict[str, int] = field(default_factory=dict)
-    """Leased executions by concurrency key, for jobs that have one."""
-    requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
-    """The number of jobs that require each non-empty tag set."""
-    tasks: dict[str, int] = field(default_factory=dict)
-    """The number of jobs of each task."""
-
-    def count_options(self, options: Options, one: int) -> None:
-        """Add (1) or remove (-1) a job with these options."""
-        task, requires = options.task, options.requires
-        if task:
-            count = self.tasks.get(task, 0) + one
-            if count:
-                self.tasks[task] = count
-            else:
-                del self.tasks[task]
-        if requires:
-            count = self.requirements.get(requires, 0) + one
-            if count:
-                self.requirements[requires] = count
-            else:
-                del self.requirements[requires]
-
-    @property
-    def leased_to_workers(self) -> int:
-        """The leases that count against `max_concurrency`."""
-        return self.leased - self.leased_to_workflows
-
-    def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
-        """Whether a job may require these tags, at this feature level."""
-        known = not requires or requires in self.requirements
-        return known or len(self.requirements) < max_requirements(level)
-
-
-@dataclass
-class ConfiguredQueue:
-    """A queue with non-default settings, with or without jobs.
-
-    `charged` is the rate limit's charge at log time `charged_ms`. Each lease adds `per_ms`, and
-    each millisecond subtracts `executions` (see `queues`).
-    """
-
-    settings: QueueSettings
-    version: int
-    charged: int = 0
-    charged_ms: int = 0
-
-
-@dataclass
-class Counters:
-    """Totals since the start of the log, equal on every node. Snapshots store them by position."""
-
-    created: int = 0
-    """Executions created, of one-shot and recurring jobs."""
-    duplicates: int = 0
-    """Creates that returned an earlier job, by idempotency key or request id."""
-    claimed: int = 0
-    succeeded: int = 0
-    failed: int = 0
-    expired: int = 0
-    released: int = 0
-    stale: int = 0
-    """Reports rejected because the token was stale or the execution had ended."""
-    retried: int = 0
-    died: int = 0
-    replayed: int = 0
-    cancelled: int = 0
-    coalesced: int = 0
-    missed: int = 0
-    skipped: int = 0
-    withdrawn: int = 0
-    """Occurrences withdrawn before they were due, by a pause or a schedule edit."""
-    caught_up: int = 0
-    """Catch-up runs created."""
-    purged: int = 0
-    """Dead executions deleted on request."""
-    rejected: int = 0
-    """Creates rejected as duplicates because they asked for that."""
-    keys_forgotten: int = 0
-    """Idempotency keys evicted before the end of their window."""
-    skipped_expired: int = 0
-    """Executions skipped because they expired, including those of timetables."""
-    configured: int = 0
-    """Changes of queue settings. Each change uses this number as the queue's version."""

@@ -228,6 +228,18 @@ class Workflow:
             subgraph = subgraph.added.get(place)
         return found
 
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it.
+
+        A waiting step holds no log time: its delay counts from its release.
+        """
+        self.created_ms = min(self.created_ms, now_ms)
+        self.finished_ms = min(self.finished_ms, now_ms)
+        for subgraph in self.subgraphs.values():
+            for place, end in enumerate(subgraph.ends):
+                if end is not None:
+                    subgraph.ends[place] = end.rewound(now_ms)
+
     def copy(self) -> Workflow:
         """Return a copy that shares only the subgraphs with this record."""
         twin = Workflow(self.id, self.name, self.created_ms)

@@ -113,6 +113,13 @@ class StepEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
     result: bytes = b""
     error: str = ""
 
+    def rewound(self, now_ms: int) -> StepEnd:
+        """Return it with the log times that are later than `now_ms` set back to that."""
+        if max(self.started_ms, self.finished_ms) <= now_ms:
+            return self
+        started_ms, finished_ms = min(self.started_ms, now_ms), min(self.finished_ms, now_ms)
+        return msgspec.structs.replace(self, started_ms=started_ms, finished_ms=finished_ms)
+
 
 PENDING, QUEUES, KEYS, DRAFT, SIZE, DEPTH = "pending", "queues", "keys", "draft", "size", "depth"
 """The limit that a refusal is about."""

@@ -12,13 +12,14 @@ from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
     Job,
+    JobRecord,
     JobState,
     Origin,
+    RecurrenceRecord,
     definition_of,
     origin_of,
 )
 from timeball.cluster.state.schema.definitions import Definition
-from timeball.cluster.state.snapshot.format import JobRecord, RecurrenceRecord
 from timeball.cluster.state.snapshot.job_loader import JobLoader
 
 

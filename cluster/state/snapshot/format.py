@@ -1,6 +1,7 @@
 """The snapshot format: a header, sections of records, and an end marker.
 
-`writer` writes it and `loader` reads it. Fields keep their positions within a `VERSION`.
+`writer` writes it and `loader` reads it. Fields keep their positions within a `VERSION`. The
+layouts of jobs, executions and attempts are in `model.records`.
 """
 
 from __future__ import annotations
@@ -9,26 +10,12 @@ from typing import Any, Final
 
 import msgspec
 
-from timeball.cluster.state.model.records import (
-    NOT_RECORDED,
-    ExecutionState,
-    JobState,
-    Origin,
-    Outcome,
-)
+from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration
-from timeball.cluster.state.schema.definitions import (
-    AttemptError,
-    Definition,
-    Options,
-    RetryPolicy,
-    Timetable,
-)
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
-from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
 from timeball.cluster.state.snapshot.workflow_format import AnyWorkflowRecord
@@ -136,74 +123,6 @@ class InstructedRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     since_ms: int
 
 
-class AttemptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of `Attempt`. The writer emits them in this order."""
-
-    token: int
-    worker: str
-    lease_ms: int
-    claimed_ms: int
-    started_ms: int
-    finished_ms: int
-    outcome: Outcome
-    error: AttemptError | None
-    number: int
-    progress: bytes
-    reserved: bool = False
-    """Written only if true, which needs level 2, or if output follows."""
-    output: bytes = b""
-    """Written only if there is any, which needs level 4."""
-
-
-class ExecutionRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of `Execution`. The writer emits them in this order."""
-
-    job: int
-    nominal_ms: int
-    due_ms: int
-    sequence: int
-    state: ExecutionState
-    token: int
-    attempts_used: int
-    cancel_requested: bool
-    finished_ms: int
-    reason: str
-    result: bytes
-    attempts: list[AttemptRecord] | None
-
-
-class RecurrenceRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of `Recurrence`, except those derived from the executions."""
-
-    timetable: Timetable
-    planned_ms: int
-    passed_ms: int
-    name: str
-    made: int
-    fired: int
-    coalesced: int
-    skipped: int
-    missed: int
-    ended: bool
-    paused_ms: int
-    pause_reason: str
-    parked: str
-    skip_to_ms: int
-    history: list[OccurrenceOutcome]
-    asked: dict[int, Origin]
-    begun: dict[int, Definition]
-    ran_early: list[tuple[int, int]] = []
-    """Written only if there are any, which needs level 2."""
-
-
-class HeldKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An idempotency key that is held until its job ends, without the fields of the job record."""
-
-    within_queue: bool
-    fingerprint: int
-    nominal_ms: int
-
-
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The fields of an `IdempotencyKey` with a window."""
 
@@ -247,31 +166,6 @@ class ReceiptRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     key: str
     since_ms: int
     recorded: Recorded
-
-
-class JobRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The fields of `Job`, including the execution of a one-shot job."""
-
-    id: int
-    queue: str
-    payload: bytes
-    created_ms: int
-    retry: RetryPolicy | None
-    """None for the default policy."""
-    priority: int
-    partition_key: str
-    timeout_ms: int
-    idempotency_key: str
-    state: JobState
-    version: int
-    options: Options | None
-    """None if the job has no optional settings."""
-    held_key: HeldKey | None
-    """Set if the job holds, or held, its idempotency key until it ends."""
-    recurrence: RecurrenceRecord | None
-    execution: ExecutionRecord | None
-    delay_ms: int = NOT_RECORDED
-    """Written only if it is recorded, which needs level 2."""
 
 
 decode_frame = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw]).decode

@@ -14,30 +14,24 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
     key_name,
 )
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import (
-    Attempt,
     Execution,
+    ExecutionRecord,
     ExecutionState,
+    HeldKey,
     Job,
+    JobRecord,
     JobState,
     Outcome,
-    QueueCounts,
-    Recurrence,
 )
 from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.validation import (
     is_valid_options,
-)
-from timeball.cluster.state.snapshot.format import (
-    AttemptRecord,
-    ExecutionRecord,
-    HeldKey,
-    JobRecord,
 )
 from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
 
@@ -86,41 +80,16 @@ class JobLoader:
         return execution, self._store.keys.kept(job.id)
 
     def _job(self, record: JobRecord) -> None:
-        recurrence, execution = record.recurrence, record.execution
-        if not self._last_job < record.id <= self._highest_number:
-            refuse(f"job id {record.id} is out of order or beyond the log position")
-        if record.queue not in self._store.queues:
-            refuse(f"job {record.id} belongs to an unknown queue")
-        if (recurrence is None) is (execution is None):
-            refuse(f"job {record.id} is neither one-shot nor recurring")
-        if recurrence is not None:
-            self._check_time(recurrence.planned_ms)
-            if recurrence.name and recurrence.name in self._store.names:
-                refuse(f"the name {recurrence.name!r} appears twice")
-            if not recurrence.ended and record.state is not JobState.ACTIVE:
-                refuse(f"job {record.id} has ended, but its schedule has not")
-        self._check_time(record.created_ms)
-        if record.options is not None and not is_valid_options(record.options):
-            refuse(f"job {record.id} has invalid options")
-        if record.version < 1:
-            refuse(f"job {record.id} has the invalid version {record.version}")
-        self._last_job = record.id
-        job = Job(
-            record.id,
-            record.queue,
-            record.payload,
-            record.created_ms,
-            self._policy(record),
-            record.priority,
-            self._share(record.partition_key),
-            record.timeout_ms,
-            record.idempotency_key,
-            NO_EXECUTIONS if recurrence is None else {},
-            None if recurrence is None else Recurrence(**msgspec.structs.asdict(recurrence)),
-            record.options or NO_OPTIONS,
-        )
-        job.state = record.state
-        job.version, job.delay_ms = record.version, record.delay_ms
+        job, execution = Job.from_record(record), record.execution
+        if (job.recurrence is None) is (execution is None):
+            refuse(f"job {job.id} is neither one-shot nor recurring")
+        self._check_job(job)
+        policy = shared_policy(self._store, record.retry)
+        if policy is None:
+            refuse(f"job {job.id} has an invalid retry policy")
+        self._last_job = job.id
+        job.retry = policy
+        job.partition_key = self._share(job.partition_key)
         job.size = job_bytes(job)
         self._store.add_job(job)
         if record.held_key is not None:
@@ -135,12 +104,23 @@ class JobLoader:
         else:
             self._recurring.append(job)
 
-    def _policy(self, record: JobRecord) -> RetryPolicy:
-        """Return the interned retry policy of a job record."""
-        policy = shared_policy(self._store, record.retry)
-        if policy is None:
-            refuse(f"job {record.id} has an invalid retry policy")
-        return policy
+    def _check_job(self, job: Job) -> None:
+        if not self._last_job < job.id <= self._highest_number:
+            refuse(f"job id {job.id} is out of order or beyond the log position")
+        if job.queue not in self._store.queues:
+            refuse(f"job {job.id} belongs to an unknown queue")
+        recurrence = job.recurrence
+        if recurrence is not None:
+            self._check_time(recurrence.planned_ms)
+            if recurrence.name and recurrence.name in self._store.names:
+                refuse(f"the name {recurrence.name!r} appears twice")
+            if not recurrence.ended and job.state is not _ACTIVE:
+                refuse(f"job {job.id} has ended, but its schedule has not")
+        self._check_time(job.created_ms)
+        if job.options is not NO_OPTIONS and not is_valid_options(job.options):
+            refuse(f"job {job.id} has invalid options")
+        if job.version < 1:
+            refuse(f"job {job.id} has the invalid version {job.version}")
 
     def _occurrence(self, record: ExecutionRecord) -> None:
         job = self._store.jobs.get(record.job)
@@ -154,55 +134,34 @@ class JobLoader:
             job.recurrence.live[record.nominal_ms] = execution
 
     def _execution(self, job: Job, record: ExecutionRecord) -> Execution:
-        self._check_execution(record)
-        execution = Execution(job, record.nominal_ms, record.due_ms, record.sequence, record.state)
-        execution.attempts_used = record.attempts_used
-        execution.cancel_requested = record.cancel_requested
-        execution.finished_ms = record.finished_ms
-        execution.reason = self._share(record.reason)
-        execution.result = record.result
-        execution.tries = self._tries(record.attempts)
+        execution = Execution.from_record(record, job)
+        self._check_execution(execution, record)
+        execution.reason = self._share(execution.reason)
+        if execution.tries is not None:
+            for attempt in execution.attempts:
+                attempt.worker = self._share(attempt.worker)
         self._index(execution)
         self._store.charge(execution)
         return execution
 
-    def _tries(self, records: list[AttemptRecord] | None) -> Attempt | tuple[Attempt, ...] | None:
-        """Convert attempt records to the form of `Execution.tries`."""
-        if records is None:
-            return None
-        attempts = tuple([self._attempt(record) for record in records])
-        return attempts[0] if len(attempts) == 1 else attempts
-
-    def _attempt(self, record: AttemptRecord) -> Attempt:
-        worker = self._share(record.worker)
-        attempt = Attempt(record.token, worker, record.lease_ms, record.claimed_ms, record.number)
-        attempt.started_ms = record.started_ms
-        attempt.finished_ms = record.finished_ms
-        attempt.outcome = record.outcome
-        attempt.error = record.error
-        attempt.progress = record.progress
-        attempt.reserved = record.reserved
-        attempt.output = record.output
-        return attempt
-
-    def _check_execution(self, record: ExecutionRecord) -> None:
-        self._check_time(record.nominal_ms)
-        self._check_time(record.due_ms)
-        self._check_time(record.finished_ms)
-        if not 0 < record.sequence <= self._highest_number:
+    def _check_execution(self, execution: Execution, record: ExecutionRecord) -> None:
+        self._check_time(execution.nominal_ms)
+        self._check_time(execution.due_ms)
+        self._check_time(execution.finished_ms)
+        if not 0 < execution.sequence <= self._highest_number:
             refuse(f"execution {record.job}-{record.nominal_ms} has an invalid sequence number")
-        attempts = record.attempts
-        if attempts is None:
-            valid = record.token == 0 and record.state not in _HELD
+        if record.attempts is None:
+            valid = record.token == 0 and execution.state not in _HELD
         else:
+            attempts = execution.attempts
             valid = (
                 0 < len(attempts) <= limits.ATTEMPTS_KEPT
-                and attempts[-1].token == record.token <= self._highest_number
-                and (attempts[-1].outcome is Outcome.OPEN) is (record.state in _HELD)
+                and record.token == execution.token <= self._highest_number
+                and (attempts[-1].outcome is Outcome.OPEN) is (execution.state in _HELD)
                 and all(len(one.progress) <= limits.MAX_PROGRESS_BYTES for one in attempts)
                 and all(len(one.output) <= limits.MAX_OUTPUT_BYTES for one in attempts)
             )
-        if not valid or (record.state in TERMINAL) is not (record.finished_ms > 0):
+        if not valid or (execution.state in TERMINAL) is not (execution.finished_ms > 0):
             name = f"{record.job}-{record.nominal_ms}"
             refuse(f"state, token and attempts of execution {name} do not agree")
 

@@ -24,13 +24,8 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     key_name,
     window_class,
 )
-from timeball.cluster.state.model.records import (
-    ConfiguredQueue,
-    Counters,
-    Execution,
-    ExecutionState,
-    QueueCounts,
-)
+from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits

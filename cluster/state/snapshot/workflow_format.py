@@ -9,39 +9,40 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.model.workflows import WorkflowState
+from timeball.cluster.state.schema.layouts import NamedFields
 from timeball.cluster.state.schema.workflows import StepDefinition, StepEnd
 
 
-class _Record(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=True):
+class _Tagged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=True):
     pass
 
 
-class TotalsRecord(_Record, frozen=True, tag=0):
+class TotalsRecord(_Tagged, frozen=True, tag=0):
     """`Workflows.totals`. Written only once there has been a workflow."""
 
     totals: list[int]
 
 
-class GraphRecord(_Record, frozen=True, tag=1):
+class GraphRecord(_Tagged, frozen=True, tag=1):
     """Begins a graph."""
 
     id: int
 
 
-class DefinitionRecord(_Record, frozen=True, tag=2):
+class DefinitionRecord(_Tagged, frozen=True, tag=2):
     """The next step of the graph. It is written as `StepDefinition.stored` returns it."""
 
     step: StepDefinition
 
 
-class DraftRecord(_Record, frozen=True, tag=3):
+class DraftRecord(_Tagged, frozen=True, tag=3):
     """The next item of `Workflows.drafts`."""
 
     graph: int
     since_ms: int
 
 
-class WorkflowRecord(_Record, frozen=True, tag=4):
+class WorkflowRecord(_Tagged, frozen=True, tag=4):
     """The fields of `Workflow` that are not derived."""
 
     id: int
@@ -57,7 +58,7 @@ class WorkflowRecord(_Record, frozen=True, tag=4):
     schedule_queue: str
 
 
-class SubgraphRecord(_Record, frozen=True, tag=5):
+class SubgraphRecord(_Tagged, frozen=True, tag=5):
     """Begins a subgraph of the workflow. `owner` is -1 for the root."""
 
     number: int
@@ -68,7 +69,7 @@ class SubgraphRecord(_Record, frozen=True, tag=5):
     result_bytes: int
 
 
-class StepRecord(_Record, frozen=True, tag=6):
+class StepRecord(_Tagged, frozen=True, tag=6):
     """The next step of the subgraph."""
 
     state: int
@@ -79,23 +80,25 @@ class StepRecord(_Record, frozen=True, tag=6):
     end: StepEnd | None
 
 
-class TaskRecord(_Record, frozen=True, tag=7):
+class TaskRecord(_Tagged, frozen=True, tag=7):
     """The next task in the workflow's agenda."""
 
     task: tuple[int, int, int, int]
 
 
-class BusyRecord(_Record, frozen=True, tag=8):
+class BusyRecord(_Tagged, frozen=True, tag=8):
     """The next item of `Workflows.busy`."""
 
     workflow: int
 
 
-class EndedRecord(_Record, frozen=True, tag=9):
+class EndedRecord(_Tagged, frozen=True, tag=9):
     """The next item of the workflow's retention list."""
 
     workflow: int
 
+
+WORKFLOW_FIELDS = NamedFields(WorkflowRecord)
 
 AnyWorkflowRecord = (
     TotalsRecord

@@ -23,6 +23,7 @@ from timeball.cluster.state.model.workflows import (
 )
 from timeball.cluster.state.snapshot.job_loader import refuse
 from timeball.cluster.state.snapshot.workflow_format import (
+    WORKFLOW_FIELDS,
     BusyRecord,
     DefinitionRecord,
     DraftRecord,
@@ -117,10 +118,7 @@ class WorkflowLoader:
         ):
             refuse(f"workflow {record.id} is invalid or out of order")
         workflow = self._workflow = Workflow(record.id, record.name, record.created_ms)
-        workflow.finished_ms, workflow.state = record.finished_ms, record.state
-        workflow.cancel, workflow.retries = record.cancel, record.retries
-        workflow.started_by, workflow.dropping = record.started_by, record.dropping
-        workflow.subgraphs_made = record.subgraphs_made
+        WORKFLOW_FIELDS.load(record, workflow)
         workflow.set_schedule_queue(record.schedule_queue)
         self._index.add(workflow)
         self._unlisted += not (running or record.dropping)

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from timeball.cluster.state.indexes.workflows import WorkflowsView
-from timeball.cluster.state.model.workflows import Subgraph, Workflow
+from timeball.cluster.state.model.workflows import Subgraph
 from timeball.cluster.state.snapshot.workflow_format import (
+    WORKFLOW_FIELDS,
     BusyRecord,
     DefinitionRecord,
     DraftRecord,
@@ -19,7 +20,6 @@ from timeball.cluster.state.snapshot.workflow_format import (
     SubgraphRecord,
     TaskRecord,
     TotalsRecord,
-    WorkflowRecord,
 )
 
 _DEFINITION: Final = DefinitionRecord.__struct_config__.tag
@@ -38,7 +38,7 @@ def workflow_records(view: WorkflowsView) -> Iterator[object]:
         yield DraftRecord(graph_id, since_ms)
     for current in view.workflows:
         workflow = view.read_workflow(current)
-        yield _workflow_record(workflow)
+        yield WORKFLOW_FIELDS.stored(workflow)
         for subgraph in workflow.subgraphs.values():
             yield from _subgraph_records(view.read_subgraph(subgraph))
         for task in workflow.agenda:
@@ -47,22 +47,6 @@ def workflow_records(view: WorkflowsView) -> Iterator[object]:
         yield BusyRecord(workflow_id)
     for workflow_id in view.ended:
         yield EndedRecord(workflow_id)
-
-
-def _workflow_record(workflow: Workflow) -> WorkflowRecord:
-    return WorkflowRecord(
-        workflow.id,
-        workflow.name,
-        workflow.created_ms,
-        workflow.finished_ms,
-        workflow.state,
-        workflow.cancel,
-        workflow.retries,
-        workflow.started_by,
-        workflow.dropping,
-        workflow.subgraphs_made,
-        workflow.schedule_queue,
-    )
 
 
 def _subgraph_records(subgraph: Subgraph) -> Iterator[object]:

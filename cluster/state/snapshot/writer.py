@@ -19,7 +19,6 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import astuple
-from operator import attrgetter
 from struct import Struct as Layout
 from typing import Any, Final
 
@@ -27,14 +26,7 @@ import msgspec
 
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.workflows import WorkflowsView
-from timeball.cluster.state.model.records import (
-    NOT_RECORDED,
-    Attempt,
-    Execution,
-    Job,
-    Recurrence,
-)
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot.format import (
     API_KEYS,
@@ -58,7 +50,6 @@ from timeball.cluster.state.snapshot.format import (
     WORKFLOWS,
     CreatedRecord,
     Header,
-    RecurrenceRecord,
     sections_at,
 )
 from timeball.cluster.state.snapshot.workflow_writer import workflow_records
@@ -75,52 +66,8 @@ _PAIR, _ARRAY_32 = 0x92, 0xDD
 """MessagePack's marks of an array of two, and of one whose length follows in four bytes."""
 
 
-def _attempt_fields(attempt: Attempt) -> tuple[Any, ...]:
-    fields: tuple[Any, ...] = (
-        attempt.token,
-        attempt.worker,
-        attempt.lease_ms,
-        attempt.claimed_ms,
-        attempt.started_ms,
-        attempt.finished_ms,
-        attempt.outcome,
-        attempt.error,
-        attempt.number,
-        attempt.progress,
-    )
-    if len(attempt.output) > 0:
-        return (*fields, attempt.reserved, attempt.output)
-    return (*fields, True) if attempt.reserved else fields
-
-
-def execution_fields(execution: Execution) -> tuple[Any, ...]:
-    """Return the fields of an `ExecutionRecord`."""
-    return (
-        execution.job.id,
-        execution.nominal_ms,
-        execution.due_ms,
-        execution.sequence,
-        execution.state,
-        execution.token,
-        execution.attempts_used,
-        execution.cancel_requested,
-        execution.finished_ms,
-        execution.reason,
-        execution.result,
-        [_attempt_fields(one) for one in execution.attempts] or None,
-    )
-
-
 def _execution_record(execution: Execution) -> bytes:
-    return _encode(execution_fields(execution))
-
-
-_recurrence_fields = attrgetter(*RecurrenceRecord.__struct_fields__)
-
-
-def _recurrence_record(recurrence: Recurrence) -> tuple[Any, ...]:
-    fields: tuple[Any, ...] = _recurrence_fields(recurrence)
-    return fields if recurrence.ran_early else fields[:-1]
+    return _encode(execution.stored())
 
 
 def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
@@ -128,27 +75,8 @@ def _job_record(job: Job, keys: IdempotencyKeys) -> bytes:
 
 
 def job_fields(job: Job, keys: IdempotencyKeys) -> tuple[Any, ...]:
-    """Return the fields of a `JobRecord`."""
-    executions = job.executions
-    recurrence = job.recurrence
-    fields: tuple[Any, ...] = (
-        job.id,
-        job.queue,
-        job.payload,
-        job.created_ms,
-        None if job.retry is DEFAULT_POLICY else job.retry,
-        job.priority,
-        job.partition_key,
-        job.timeout_ms,
-        job.idempotency_key,
-        job.state,
-        job.version,
-        None if job.options is NO_OPTIONS else job.options.stored(),
-        _held_key(keys.kept(job.id)) if job.idempotency_key else None,
-        None if recurrence is None else _recurrence_record(recurrence),
-        None if isinstance(executions, dict) else execution_fields(executions),
-    )
-    return fields if job.delay_ms == NOT_RECORDED else (*fields, job.delay_ms)
+    """Return the fields of a `JobRecord`, with the key that the job holds until it ends."""
+    return job.stored(_held_key(keys.kept(job.id)) if job.idempotency_key else None)
 
 
 def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:

@@ -20,7 +20,7 @@ import msgspec
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.budget import Budget
@@ -94,7 +94,6 @@ from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange,
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
-from timeball.cluster.state.snapshot.format import ExecutionRecord, JobRecord
 from timeball.cluster.state.snapshot.job_loader import JobLoader
 from timeball.wheel import TimeBuckets
 

@@ -22,7 +22,7 @@ from timeball.cluster.state.schema.operations import (
     PurgeDead,
     Replay,
 )
-from timeball.cluster.state.snapshot.writer import execution_fields, job_fields
+from timeball.cluster.state.snapshot.writer import job_fields
 
 DEAD = (int(ExecutionState.DEAD),)
 
@@ -41,12 +41,12 @@ async def test_an_archived_execution_equals_the_one_in_memory(tmp_path):
         await cluster.finish(holds, worker="second")
         state = cluster.nodes["a"].group.state
         original = state.execution(*holds[0])
-        expected = (execution_fields(original), job_fields(original.job, state.keys)[:14])
+        expected = (original.stored(), job_fields(original.job, state.keys)[:14])
         await cluster.run(20)
         assert state.execution(*holds[0]) is None
 
         found = (await cluster.archive().execution(*holds[0])).execution
-        assert (execution_fields(found), job_fields(found.job, state.keys)[:14]) == expected
+        assert (found.stored(), job_fields(found.job, state.keys)[:14]) == expected
         assert (await cluster.archive().job(holds[0][0])).state is JobState.COMPLETED
         assert await cluster.archive().execution(holds[0][0], 1) is None
         assert await cluster.archive().job(holds[0][0] + 1) is None

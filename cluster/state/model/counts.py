@@ -1,0 +1,123 @@
+"""What the state counts and keeps for each queue, and for the whole cluster."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from timeball.cluster.state.schema.definitions import Options
+from timeball.cluster.state.schema.limits import max_requirements
+from timeball.cluster.state.schema.settings import QueueSettings
+
+
+@dataclass
+class QueueCounts:
+    """A queue's current counts and its totals.
+
+    A queue exists while it has a stored job. `leased` includes running executions.
+    """
+
+    name: str
+    jobs: int = 0
+    scheduled: int = 0
+    leased: int = 0
+    succeeded: int = 0
+    dead: int = 0
+    cancelled: int = 0
+    skipped: int = 0
+    total_created: int = 0
+    """This and the following totals count executions since the queue was created."""
+    total_succeeded: int = 0
+    total_dead: int = 0
+    total_cancelled: int = 0
+    total_skipped: int = 0
+    """Includes occurrences withdrawn before they were due."""
+    size: int = 0
+    """The bytes of its unfinished executions and of its schedules."""
+    leased_to_workflows: int = 0
+    """The part of `leased` that occupies no worker: occurrences whose workflows are running."""
+    leased_by_key: dict[str, int] = field(default_factory=dict)
+    """Leased executions by concurrency key, for jobs that have one."""
+    requirements: dict[tuple[str, ...], int] = field(default_factory=dict)
+    """The number of jobs that require each non-empty tag set."""
+    tasks: dict[str, int] = field(default_factory=dict)
+    """The number of jobs of each task."""
+
+    def count_options(self, options: Options, one: int) -> None:
+        """Add (1) or remove (-1) a job with these options."""
+        task, requires = options.task, options.requires
+        if task:
+            count = self.tasks.get(task, 0) + one
+            if count:
+                self.tasks[task] = count
+            else:
+                del self.tasks[task]
+        if requires:
+            count = self.requirements.get(requires, 0) + one
+            if count:
+                self.requirements[requires] = count
+            else:
+                del self.requirements[requires]
+
+    @property
+    def leased_to_workers(self) -> int:
+        """The leases that count against `max_concurrency`."""
+        return self.leased - self.leased_to_workflows
+
+    def can_add_requirements(self, requires: tuple[str, ...], level: int) -> bool:
+        """Whether a job may require these tags, at this feature level."""
+        known = not requires or requires in self.requirements
+        return known or len(self.requirements) < max_requirements(level)
+
+
+@dataclass
+class ConfiguredQueue:
+    """A queue with non-default settings, with or without jobs.
+
+    `charged` is the rate limit's charge at log time `charged_ms`. Each lease adds `per_ms`, and
+    each millisecond subtracts `executions` (see `queues`).
+    """
+
+    settings: QueueSettings
+    version: int
+    charged: int = 0
+    charged_ms: int = 0
+
+
+@dataclass
+class Counters:
+    """Totals since the start of the log, equal on every node. Snapshots store them by position."""
+
+    created: int = 0
+    """Executions created, of one-shot and recurring jobs."""
+    duplicates: int = 0
+    """Creates that returned an earlier job, by idempotency key or request id."""
+    claimed: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    expired: int = 0
+    released: int = 0
+    stale: int = 0
+    """Reports rejected because the token was stale or the execution had ended."""
+    retried: int = 0
+    died: int = 0
+    replayed: int = 0
+    cancelled: int = 0
+    coalesced: int = 0
+    missed: int = 0
+    skipped: int = 0
+    withdrawn: int = 0
+    """Occurrences withdrawn before they were due, by a pause or a schedule edit."""
+    caught_up: int = 0
+    """Catch-up runs created."""
+    purged: int = 0
+    """Dead executions deleted on request."""
+    rejected: int = 0
+    """Creates rejected as duplicates because they asked for that."""
+    keys_forgotten: int = 0
+    """Idempotency keys evicted before the end of their window."""
+    skipped_expired: int = 0
+    """Executions skipped because they expired, including those of timetables."""
+    configured: int = 0
+    """Changes of queue settings. Each change uses this number as the queue's version."""

@@ -1,0 +1,354 @@
+"""Snapshots, the archive and `repair-time` forget no field of any stored record.
+
+The records come from a golden journal, and their fields are found by inspection. So a new field
+needs no edit here, unless it is an exception that belongs in one of the lists below.
+"""
+
+from __future__ import annotations
+
+import ast
+import enum
+import functools
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from compatibility.golden import record as golden
+from support.workflows.state_driver import Driver
+from timeball.cluster.archive import rebuild, rows
+from timeball.cluster.archive.capture import Capture
+from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder
+from timeball.cluster.state.indexes.fifo import Fifo
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.operations import RewindLogTime, encode_entry
+from timeball.cluster.state.snapshot.loader import LevelTooHigh
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[2]
+SCALARS = (int, float, str, bytes, bytearray, enum.Enum, type(None))
+CONTENTS = {
+    Fifo: iter,
+    JobMap: JobMap.newest_first,
+    IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
+}
+"""Collections whose internals depend on their past, and how to read their items."""
+SAMPLED_ENTRIES = (800, 390, 200)
+DAY_MS = 86_400_000
+PRESENT_MS = golden.EPOCH_MS - DAY_MS
+"""The time to which a repair goes back. It is before everything in the journal."""
+
+
+def fields(**names_by_class: str) -> set[str]:
+    return {f"{kind}.{name}" for kind, names in names_by_class.items() for name in names.split()}
+
+
+NOT_IN_SNAPSHOTS = fields(
+    Store="dump policies _options touched reconfigured instructed ended_workflows events"
+    " _next_job _next_token _next_occurrence",
+    Workflows="views stopping",
+    QueueCounts="leased_by_key leased_to_workflows",
+    RecurringJobs="_bounds",
+    Declarations="_by_module",
+    Receipt="_numbers",
+)
+"""Caches, what lasts for one entry, and derived fields that have one value in all samples."""
+NOT_IN_ARCHIVE = fields(
+    Job="executions size",
+    Execution="size",
+    Recurrence="live history asked begun size",
+    Workflow="agenda dropping schedule_queue queues edges size usage memory_bytes",
+    Subgraph="causes failed jobs open open_steps unmet result_bytes",
+    Graph="id users requirements size job_sizes usage",
+    StepDefinition="job",
+)
+"""What only scheduling or the memory budget needs, and what the rows of other executions hold."""
+NOT_LOG_TIMES = fields(
+    Job="executions",
+    Execution="nominal_ms due_ms",
+    Recurrence="planned_ms passed_ms live asked begun ran_early",
+    OccurrenceOutcome="first_ms last_ms",
+    Timetable="start_ms until_ms catch_up_window_ms",
+    Every="anchor_ms",
+    At="times_ms",
+    Options="expires_ms",
+    Definition="timeout_ms",
+    NewJob="first_ms",
+    IdempotencyKey="nominal_ms",
+    ApiKey="expires_ms",
+    Workflow="started_by",
+    StepEnd="nominal_ms",
+)
+"""Times that a user gave or that follow from those, and durations that are 0 in all samples."""
+
+
+@functools.cache
+def field_names(kind: type) -> tuple[str, ...]:
+    """The fields of a class of the state. Compiled classes do not list them, so read the source."""
+    if not kind.__module__.startswith("timeball.cluster.state."):
+        return ()
+    if issubclass(kind, msgspec.Struct):
+        return kind.__struct_fields__
+    source = ROOT.joinpath(*kind.__module__.split(".")[1:]).with_suffix(".py").read_text("utf-8")
+    (body,) = [one for one in ast.parse(source).body if getattr(one, "name", "") == kind.__name__]
+    declared = [one.target.id for one in body.body if isinstance(one, ast.AnnAssign)]
+    assigned = [
+        node.attr
+        for node in ast.walk(body)
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and getattr(node.value, "id", "") == "self"
+    ]
+    inherited = [name for base in kind.__bases__ for name in field_names(base)]
+    return tuple(dict.fromkeys([*inherited, *declared, *assigned]))
+
+
+def flatten(value: object) -> Iterator[object]:
+    """The scalars and objects in a value, however its collections are nested."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    elif type(value) in CONTENTS:
+        value = list(CONTENTS[type(value)](value))
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        for item in value:
+            yield from flatten(item)
+    else:
+        yield value
+
+
+def find_fields(roots: list, skip=frozenset()) -> dict[str, list[object]]:
+    """Map each field, as "Class.name", to the records that have it and are reachable from a root.
+
+    A field in `skip` is neither listed nor followed. Structs are values: they count once per use.
+    """
+    found = defaultdict(list)
+    for root in roots:
+        waiting, seen = [root], {id(root)}
+        while waiting:
+            record = waiting.pop()
+            for name in field_names(type(record)):
+                field = f"{type(record).__name__}.{name}"
+                if field in skip:
+                    continue
+                found[field].append(record)
+                for item in flatten(getattr(record, name)):
+                    if isinstance(item, msgspec.Struct):
+                        waiting.append(item)
+                    elif not isinstance(item, SCALARS) and id(item) not in seen:
+                        seen.add(id(item))
+                        waiting.append(item)
+    return found
+
+
+def value_of(record: object, field: str) -> object:
+    return getattr(record, field.partition(".")[2])
+
+
+def _text_of(item: object) -> str:
+    if isinstance(item, int):
+        return str(int(item))  # an enum member may come back as its number
+    return repr(item) if isinstance(item, SCALARS) else type(item).__name__
+
+
+def values_of(records: list, field: str) -> Counter:
+    """Count the values of a field. A nested record stands for itself by its class's name."""
+
+    def describe(value):
+        items = [_text_of(item) for item in flatten(value)]
+        return tuple(sorted(items) if isinstance(value, set | dict) else items)
+
+    return Counter(describe(value_of(record, field)) for record in records)
+
+
+def set_value(record: object, field: str, value: object) -> None:
+    assign = msgspec.structs.force_setattr if isinstance(record, msgspec.Struct) else setattr
+    assign(record, field.partition(".")[2], value)
+
+
+def other_values(value: object) -> list[object]:
+    """Values to try in place of this one. The type of None or an empty collection is a guess."""
+    if isinstance(value, enum.Enum):
+        return [member for member in type(value) if member is not value]
+    if isinstance(value, bool):
+        return [not value]
+    steps = [1, 0.5, "x", b"x"]
+    if value is None:
+        return [*steps, True, (1, 1)]
+    if isinstance(value, dict):
+        return [{key: item} for key in (1, "x") for item in steps]
+    if isinstance(value, list | tuple | deque):
+        return [type(value)([*value, item]) for item in (*steps, (1, 1), (1, 1, 1, 1))]
+    return [value + step for step in steps if type(step) is type(value)]
+
+
+def lost_fields(states, select, transfer, skip) -> set[str]:
+    """The fields that differ between the records of `select(state)` and `transfer(state)`."""
+    lost, values, holders = set(), defaultdict(set), {}
+    for state in states:
+        after = find_fields(transfer(state), skip)
+        for field, records in find_fields(select(state), skip).items():
+            before = values_of(records, field)
+            if before != values_of(after[field], field):
+                lost.add(field)
+            values[field] |= before.keys()
+            holders[field] = state, records
+    assert holders
+    # A field that has one value everywhere, as a new one has, may just have got its default back.
+    constant = [field for field in values if len(values[field]) == 1]
+    return lost | {
+        field
+        for field in constant
+        if can_be_forgotten(field, holders[field][1][0])
+        and not keeps_a_change(field, *holders[field], transfer, skip)
+    }
+
+
+def can_be_forgotten(field: str, record: object) -> bool:
+    """The loss of a nested record shows in its own fields, and msgspec writes a struct whole."""
+    if not all(isinstance(item, SCALARS) for item in flatten(value_of(record, field))):
+        return False
+    return not isinstance(record, msgspec.Struct) or hasattr(record, "stored")
+
+
+def keeps_a_change(field, state, records, transfer, skip) -> bool:
+    for record in list({id(one): one for one in records}.values())[-3:]:
+        original = value_of(record, field)
+        for value in other_values(original):
+            try:
+                set_value(record, field, value)
+                after = find_fields(transfer(state), skip)[field]
+                if values_of([record], field).keys() <= values_of(after, field).keys():
+                    return True
+            except (TypeError, AttributeError, msgspec.ValidationError):
+                continue  # a wrong guess of the type
+            except (ValueError, LevelTooHigh) as refusal:
+                if refusal.__cause__ is None:  # the value has reached the loader's checks
+                    return True
+            finally:
+                set_value(record, field, original)
+    return False
+
+
+def times_ahead(roots, skip) -> set[str]:
+    """The fields that hold a time after the present, whatever their names are."""
+    return {
+        field
+        for field, records in find_fields(roots, skip).items()
+        for record in records
+        for item in flatten(value_of(record, field))
+        if type(item) is int and PRESENT_MS < item < 1.5 * PRESENT_MS
+    }
+
+
+@contextmanager
+def unused_times_set(roots, skip):
+    """Put a log time into each field named `*_ms` that is 0 everywhere, as a new one is."""
+    with ExitStack() as undo:
+        for field, records in find_fields(roots, skip).items():
+            unused = field.endswith("_ms") and all(value_of(one, field) == 0 for one in records)
+            for record in records if unused and field not in NOT_LOG_TIMES else ():
+                undo.callback(set_value, record, field, value_of(record, field))
+                set_value(record, field, golden.EPOCH_MS)
+        yield
+
+
+def whole_state(state):
+    return [state._store]
+
+
+def reloaded(state):
+    copy = StateMachine()
+    copy.load(list(state.dump()))
+    return copy
+
+
+def ended_records(state):
+    """What the archive stores: executions, recurring jobs and workflows that have ended."""
+    jobs = [job for job in state._store.jobs.newest_first() if job.recurrence and job.state]
+    workflows = [one for one in state.workflows.newest_first() if one.state and not one.dropping]
+    return [*state.finished_executions(), *jobs, *workflows]
+
+
+def through_archive(state, repaired_to_ms=2**62):
+    return [archive_and_rebuild(state, one, repaired_to_ms) for one in ended_records(state)]
+
+
+def archive_and_rebuild(state, record, repaired_to_ms):
+    time_ms = state.log_time_ms if isinstance(record, Job) else record.finished_ms
+    capture = Capture(1, time_ms, state.keys, state.workflows)
+    if isinstance(record, Workflow):
+        capture.workflow(record)
+    else:
+        capture.finished([record], set())
+    written = rows.encode([row for part in capture.parts for row in part.rows])
+    first, *others = rows.decode_rows(written)
+    first.finished_ms = min(first.finished_ms, repaired_to_ms)  # as the storage repairs a row
+    if not isinstance(record, Workflow):
+        return (
+            rebuild.job_of(first) if first.state == rows.JOB else rebuild.archived(first).execution
+        )
+    builder = WorkflowBuilder(first)
+    for row in others:
+        builder.add(row)
+    return builder.workflow
+
+
+@pytest.fixture(scope="module")
+def states():
+    """The state at several points of the newest golden journal."""
+    entries = golden.load(max(golden.HERE.glob("level-*.journal")))
+    machines = [StateMachine() for _ in SAMPLED_ENTRIES]
+    for machine, count in zip(machines, SAMPLED_ENTRIES, strict=True):
+        golden.replay(entries[:count], machine)
+    driver = Driver()  # the journal has few ended workflows, and none of them with added steps
+    driver.create("a", "b a")
+    driver.add("a", "c")
+    driver.succeed("a/c")
+    driver.kill("b")
+    return [*machines, driver.machine]
+
+
+def test_the_sampled_states_have_records_in_every_snapshot_section(states):
+    counts = [msgspec.msgpack.decode(list(state.dump())[-1])[1] for state in states]
+    assert all(any(section) for section in zip(*counts, strict=True))
+
+
+def test_a_snapshot_keeps_every_field(states):
+    def transfer(state):
+        return whole_state(reloaded(state))
+
+    lost = lost_fields(states, whole_state, transfer, NOT_IN_SNAPSHOTS)
+    assert not lost, f"a snapshot loses {sorted(lost)}"
+
+
+def test_the_archive_keeps_every_field(states):
+    lost = lost_fields(states, ended_records, through_archive, NOT_IN_ARCHIVE)
+    assert not lost, f"the archive loses {sorted(lost)}"
+
+
+def test_repair_time_sets_back_every_log_time_in_the_state(states):
+    copies = [reloaded(state) for state in states]
+    stores = [copy._store for copy in copies]
+    with unused_times_set(stores, NOT_IN_SNAPSHOTS):
+        for copy in copies:
+            entry = encode_entry(copy.log_time_ms, [RewindLogTime(PRESENT_MS)])
+            assert copy.apply(copy.applied_index + 1, entry).results[0] > DAY_MS
+        ahead = times_ahead(stores, NOT_IN_SNAPSHOTS) - NOT_LOG_TIMES
+    assert not ahead, f"rewind {sorted(ahead)}, or list them in NOT_LOG_TIMES"
+
+
+def test_repair_time_sets_back_every_log_time_in_the_archive(states):
+    with unused_times_set(
+        [one for state in states for one in ended_records(state)], NOT_IN_ARCHIVE
+    ):
+        rebuilt = [record for state in states for record in through_archive(state, PRESENT_MS)]
+        ahead = times_ahead(rebuilt, NOT_IN_ARCHIVE) - NOT_LOG_TIMES
+    assert not ahead, f"rewind {sorted(ahead)}, or list them in NOT_LOG_TIMES"
