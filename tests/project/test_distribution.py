@@ -69,14 +69,14 @@ def test_the_default_wheel_is_pure_python(built: Path) -> None:
     assert built.name.endswith("-py3-none-any.whl")
 
 
-def test_the_wheel_holds_every_file_of_the_web_ui(built: Path) -> None:
+def test_built_wheel_contains_every_file_of_the_web_ui(built: Path) -> None:
     files = (ROOT / "cluster/ui/static").rglob("*.*")
     served = {f"timeball/{path.relative_to(ROOT)}" for path in files if path.suffix != ".ts"}
     with zipfile.ZipFile(built) as archive:
         assert {name for name in archive.namelist() if "/ui/static/" in name} == served
 
 
-def test_the_wheel_holds_exactly_the_modules_of_the_tree(built: Path) -> None:
+def test_built_wheel_contains_exactly_the_modules_of_the_source_tree(built: Path) -> None:
     with zipfile.ZipFile(built) as archive:
         names = [name for name in archive.namelist() if name.endswith(".py")]
     inside = {

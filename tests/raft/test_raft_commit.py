@@ -232,7 +232,7 @@ async def test_at_most_three_entries_are_in_flight_and_other_operations_queue_up
 
 
 @virtual
-async def test_an_entry_holds_at_most_4096_numbered_items():
+async def test_log_entry_holds_at_most_4096_numbered_items():
     bench = Bench(max_in_flight=100)
     for weight in (4000, 96, 1, 4096, 4096):
         bench.commit.propose(weight, weight=weight)
@@ -262,7 +262,7 @@ async def test_zero_weight_operations_count_toward_the_entry_item_limit():
 
 
 @virtual
-async def test_an_entry_is_bounded_in_bytes_and_keeps_the_order():
+async def test_log_entry_is_bounded_in_bytes_and_keeps_operation_order():
     bench = Bench(max_entry_bytes=1000, max_in_flight=100)
     ops = [[n, "x" * 200] for n in range(12)]
     for op in ops:

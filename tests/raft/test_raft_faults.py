@@ -551,7 +551,7 @@ async def test_commit_index_is_sent_with_the_next_entry_or_shortly_after_on_its_
 
 
 @virtual
-async def test_a_commit_notice_gets_no_reply():
+async def test_follower_does_not_reply_to_a_commit_notice():
     cluster = await Cluster().start()
     await cluster.settled(await cluster.propose(b"first"))
     await asyncio.sleep(0.1)

@@ -59,7 +59,7 @@ def test_settings_reject_new_work_before_proposals_would_expire():
 
 
 @given(members=st.integers(1, 9))
-def test_two_majorities_share_a_member(members: int):
+def test_any_two_quorums_share_a_member(members: int):
     assert 2 * quorum(members) > members
     assert 2 * (quorum(members) - 1) <= members
 
@@ -263,7 +263,7 @@ def test_log_rejects_index_gaps_and_decreasing_terms():
         log.append(Entry(b"", 3, 2))
 
 
-def test_message_tags_and_fields_do_not_change():
+def test_raft_message_tags_and_fields_do_not_change():
     """Old and new releases talk to one another during an upgrade."""
     shapes = {
         struct.__struct_config__.tag: (struct.__name__, struct.__struct_fields__)

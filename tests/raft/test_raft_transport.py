@@ -490,7 +490,7 @@ async def test_messages_to_a_peer_that_does_not_read_are_dropped_not_kept(net: N
     writer.transport.abort()
 
 
-async def test_a_weak_secret_is_refused():
+async def test_weak_cluster_secret_is_rejected():
     members = {"a": ("127.0.0.1", 1), "b": ("127.0.0.1", 2)}
     with pytest.raises(ValueError, match="at least 16 bytes"):
         TcpNetwork("a", members, CLUSTER, b"short", SETTINGS, lambda: 0.0, random.Random(1))

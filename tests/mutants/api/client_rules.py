@@ -61,7 +61,7 @@ RULES = (
         f"{SQLITE}::_guard",
         "connection.interrupt()",
         "pass",
-        ["test_a_stale_write_after_a_commit_in_the_block_is_refused"],
+        ["test_stale_write_after_a_commit_in_a_fenced_block_is_rejected"],
     ),
     Mutant(
         "postgres-blocks-share-a-transaction",

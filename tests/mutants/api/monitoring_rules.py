@@ -11,7 +11,7 @@ RULES = (
         "client/logs.py::TextFormatter.format",
         "map(printable, lines)",
         "lines",
-        ["test_quoted_text_cannot_forge_a_text_record"],
+        ["test_quoted_text_cannot_forge_a_text_log_record"],
     ),
     Mutant(
         "a-flapping-peer-floods-the-log",

@@ -97,7 +97,7 @@ RULES = (
         "client/worker/upcoming.py::Upcoming.hold",
         "if due_ms <= claimed.now_ms:",
         "if True:",
-        ["test_a_stream_is_delivered_ahead_and_no_job_starts_early"],
+        ["test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early"],
     ),
     Mutant(
         "every-claim-is-delivered-ahead",

@@ -102,7 +102,7 @@ VOTES = (
         f"{ELECTIONS}::quorum",
         "members // 2 + 1",
         "(members + 1) // 2",
-        ["test_two_majorities_share_a_member"],
+        ["test_any_two_quorums_share_a_member"],
     ),
     Mutant(
         "no-pre-vote",

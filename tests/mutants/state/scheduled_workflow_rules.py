@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 SCHEDULED = "cluster/state/apply/workflows/scheduled.py"
 ONCE = ["test_occurrence_starts_its_workflow_once_in_order_and_is_never_leased"]
-OVERLAP = ["test_the_overlap_rule_applies_to_the_whole_run"]
+OVERLAP = ["test_overlap_rule_applies_to_the_whole_workflow_run"]
 RESUMES = ["test_a_failed_run_is_a_dead_letter_and_resumes_at_its_failed_step"]
 NO_SLOT = ["test_workflow_run_uses_no_concurrency_slot_of_its_queue"]
 
@@ -79,7 +79,7 @@ RULES = (
         f"{SCHEDULED}::retry_workflow",
         "if retriable and",
         "if False and",
-        ["test_a_retry_does_not_overlap_the_next_run"],
+        ["test_retried_workflow_run_does_not_overlap_the_next"],
     ),
     Mutant(
         "run-takes-a-slot",

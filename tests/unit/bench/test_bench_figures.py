@@ -141,7 +141,7 @@ def test_restarted_or_unreachable_node_reports_no_stalls() -> None:
     assert (nothing["max"], nothing["over_20_ms"]) == (None, None)
 
 
-def test_snapshots_of_all_nodes_are_counted() -> None:
+def test_bench_counts_the_snapshots_of_all_nodes() -> None:
     before = {name: stalls(0, 0, 0.0, snapshots=2) for name in ("a", "b", "c")}
     before["a"][SNAPSHOT_S] = 9.0  # it took one before
     after = {

@@ -158,7 +158,7 @@ async def test_rejected_jobs_are_counted_and_not_resent() -> None:
     ("answer", "outcome"),
     [((201, b""), ACKNOWLEDGED), ((200, b""), ACKNOWLEDGED), ((503, OVERLOADED), REFUSED)],
 )
-async def test_single_jobs_carry_their_request_id_in_a_header(
+async def test_raw_submitter_sends_the_request_id_of_a_single_job_in_a_header(
     answer: tuple[int, bytes], outcome: int
 ) -> None:
     line = FakeLine(lambda _path, _body: answer)

@@ -101,7 +101,7 @@ async def run(chosen, value):
 
 
 @pytest.mark.parametrize("header", ["", "from __future__ import annotations"])
-async def test_aliases_and_type_parameters_work(define, header):
+async def test_task_signatures_support_type_aliases_and_type_parameters(define, header):
     module = define(header + PETS)
     for chosen, value in module.CALLS:
         assert await run(chosen, value) == value

@@ -46,7 +46,7 @@ def test_json_log_has_the_documented_fields(in_india):
 
 
 @pytest.mark.parametrize("separator", SEPARATORS, ids=ascii)
-def test_quoted_text_cannot_forge_a_text_record(separator):
+def test_quoted_text_cannot_forge_a_text_log_record(separator):
     text = TextFormatter("a").format(record(separator + FORGED, with_traceback=True))
     first, *rest = text.splitlines()
     assert first.endswith(FORGED)
@@ -56,7 +56,7 @@ def test_quoted_text_cannot_forge_a_text_record(separator):
 
 
 @pytest.mark.parametrize("separator", SEPARATORS, ids=ascii)
-def test_quoted_text_cannot_forge_a_json_record(separator):
+def test_quoted_text_cannot_forge_a_json_log_record(separator):
     line = JsonFormatter(None).format(record(separator + FORGED, with_traceback=True))
     assert line.isascii()
     assert line.isprintable()

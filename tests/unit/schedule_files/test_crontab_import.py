@@ -211,7 +211,7 @@ def test_file_in_cron_d_is_rejected_without_the_system_flag(schedule, tmp_path):
     assert "'node' looks like a user column" in error
 
 
-def test_ordinary_commands_get_no_warning(schedule):
+def test_ordinary_crontab_commands_get_no_warning(schedule):
     commands = ("php /srv/cron.php", "find /tmp -delete 2>&1", "a && b &>log", "a '&' # b & c")
     assert not schedule(IMPORT, "".join(f"@daily {each}\n" for each in commands)).stderr
     doubtful = schedule(IMPORT, "@daily php /srv/cron.php\n@daily my-tool /srv/data\n")

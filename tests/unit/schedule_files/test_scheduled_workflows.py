@@ -106,7 +106,7 @@ async def test_each_occurrence_runs_the_workflow_and_ends_when_it_ends():
     ],
 )
 @virtual
-async def test_the_overlap_rule_applies_to_the_whole_run(overlap, during, after):
+async def test_overlap_rule_applies_to_the_whole_workflow_run(overlap, during, after):
     etl = await Etl.start(overlap=overlap)
     await asyncio.sleep(MINUTE_S)
     await etl.report(*await etl.claim())  # only the second step keeps the run active
@@ -119,7 +119,7 @@ async def test_the_overlap_rule_applies_to_the_whole_run(overlap, during, after)
 
 @pytest.mark.parametrize(("catch_up", "count"), [("none", 0), ("one", 1), ("all", 3)])
 @virtual
-async def test_missed_runs_are_caught_up_one_whole_run_at_a_time(catch_up, count):
+async def test_missed_workflow_runs_are_caught_up_one_at_a_time(catch_up, count):
     etl = await Etl.start(catch_up=catch_up)
     await etl.post("pause")
     await asyncio.sleep(3.5 * MINUTE_S)
@@ -161,7 +161,7 @@ async def test_a_failed_run_is_a_dead_letter_and_resumes_at_its_failed_step(how)
 
 
 @virtual
-async def test_a_retry_does_not_overlap_the_next_run():
+async def test_retried_workflow_run_does_not_overlap_the_next():
     etl = await Etl.start(overlap="skip")
     await asyncio.sleep(MINUTE_S)
     await etl.fail_second_step()
@@ -195,7 +195,7 @@ async def test_workflow_run_uses_no_concurrency_slot_of_its_queue():
 
 
 @virtual
-async def test_a_run_that_the_cluster_refuses_is_tried_again():
+async def test_workflow_run_that_the_cluster_rejects_is_retried():
     etl = await Etl.start(steps={"a": {"queue": "closing"}})
     await etl.nodes.admin("POST", "/v1/queues/closing/drain", {})
     await asyncio.sleep(MINUTE_S)
@@ -207,7 +207,7 @@ async def test_a_run_that_the_cluster_refuses_is_tried_again():
 
 
 @virtual
-async def test_each_occurrence_has_one_run_across_failovers():
+async def test_each_occurrence_starts_one_workflow_run_across_failovers():
     etl = await Etl.start("abc", interval_ms=500, catch_up="all")
     for _ in range(2):
         leader = await etl.nodes.serving()
@@ -255,7 +255,7 @@ async def test_occurrence_starts_its_workflow_once_in_order_and_is_never_leased(
 
 
 @virtual
-async def test_a_change_of_the_steps_applies_from_the_next_run():
+async def test_changed_workflow_steps_apply_from_the_next_run():
     etl = await Etl.start()
     await asyncio.sleep(MINUTE_S)
     shown = (await etl.nodes.admin("GET", "/v1/jobs/by-name/etl"))["steps"]

@@ -28,7 +28,7 @@ def forbidden(kit):
 @pytest.mark.parametrize(
     ("response", "kind"), [(revoked, Unauthenticated), (forbidden, PermissionDenied)]
 )
-def test_a_rejected_key_is_not_retried(kit, response, kind):
+def test_request_with_a_rejected_api_key_is_not_retried(kit, response, kind):
     async def scenario():
         async with kit.peers(2) as (a, b), Client([a.url, b.url], api_key=KEY) as client:
             a.then("/v1/jobs", response(kit))

@@ -143,7 +143,7 @@ def test_lost_response_followed_by_an_outage_raises_outcome_unknown(kit) -> None
     kit.run(scenario())
 
 
-def test_problems_become_exceptions_that_name_the_field(kit) -> None:
+def test_problem_responses_become_exceptions_that_name_the_field(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
             fields = [{"field": "priority", "detail": "Expected `int` <= 9"}]

@@ -51,7 +51,7 @@ def tenant(name: str):
 
 
 @pytest.mark.parametrize("task", [in_loop, in_thread, in_process], ids=lambda task: task.name)
-async def test_baggage_and_the_span_reach_the_handler(kit, spans, task) -> None:
+async def test_otel_baggage_and_span_reach_the_handler(kit, spans, task) -> None:
     async with kit.peers(1) as [peer], Client(peer.url, middleware=[otel.trace_create]) as client:
         peer.then("/v1/jobs", kit.Answer(201, CREATED))
         with tenant("acme"):
@@ -78,7 +78,7 @@ async def test_baggage_and_the_span_reach_the_handler(kit, spans, task) -> None:
     assert not untraced.links
 
 
-def test_a_sync_client_traces_batches_and_failures(kit, spans) -> None:
+def test_sync_client_emits_spans_for_batches_and_failures(kit, spans) -> None:
     with kit.serving() as peer, SyncClient(peer.url, middleware=[otel.trace_create]) as client:
         peer.then("/v1/jobs/batch", kit.Answer(200, {"results": [CREATED] * 2, "applied_index": 1}))
         peer.then("/v1/jobs", kit.Answer(400, kit.problem("invalid-request", 400)))

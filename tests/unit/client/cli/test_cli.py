@@ -54,7 +54,7 @@ def call(*arguments, url="http://127.0.0.1:1"):
     return CliRunner().invoke(main, [*arguments], env={"TIMEBALL_URLS": url})
 
 
-def test_create_sends_what_was_asked_for(kit) -> None:
+def test_create_command_sends_the_given_options(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs", kit.Answer(201, CREATED))
         words = "job create --queue mail --after 1.5s --priority 9 --key k --max-attempts 2"
@@ -68,7 +68,7 @@ def test_create_sends_what_was_asked_for(kit) -> None:
     assert (body["retry"]["max_attempts"], body["timeout_ms"]) == (2, 120_000)
 
 
-def test_a_key_comes_with_how_it_holds(kit) -> None:
+def test_create_command_sends_the_idempotency_key_options(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs", *[kit.Answer(201, CREATED)] * 2)
         words = "job create --key k --key-window 1h --key-scope queue --on-duplicate reject"
@@ -91,7 +91,7 @@ def test_a_key_comes_with_how_it_holds(kit) -> None:
         ("--key k --name n --every 1h", "--name and --key are mutually exclusive"),
     ],
 )
-def test_a_key_rule_that_can_not_be_is_refused_here(words, why) -> None:
+def test_invalid_idempotency_options_are_rejected_by_the_cli(words, why) -> None:
     refused = call("job", "create", *words.split())
     assert refused.exit_code == 2
     assert why in refused.stderr
@@ -108,7 +108,7 @@ def test_a_key_rule_that_can_not_be_is_refused_here(words, why) -> None:
         ),
     ],
 )
-def test_a_job_tells_how_its_key_holds(kit, key, told) -> None:
+def test_job_get_shows_how_long_its_idempotency_key_is_valid(kit, key, told) -> None:
     with kit.serving() as peer:
         view = {**JOB, "idempotency_key": "k", "idempotency": key}
         peer.then("/v1/jobs/7", kit.Answer(200, view))
@@ -127,7 +127,7 @@ def test_a_job_tells_how_its_key_holds(kit, key, told) -> None:
         ([], None),
     ],
 )  # fmt: skip
-def test_schedules(kit, words, schedule) -> None:
+def test_create_command_converts_schedule_options_to_a_schedule(kit, words, schedule) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs", kit.Answer(201, CREATED))
         assert call("job", "create", *words, url=peer.url).exit_code == 0
@@ -156,7 +156,7 @@ def test_a_usage_error_names_the_option_and_exits_with_2(words, named) -> None:
     assert named in result.stderr
 
 
-def test_a_refusal_is_one_line_that_names_the_fields(kit) -> None:
+def test_server_rejection_is_printed_as_one_line_that_names_the_fields(kit) -> None:
     fields = [
         {"field": "schedule.expression", "detail": "61 is no minute"},
         {"field": "priority", "detail": "too high"},
@@ -170,14 +170,14 @@ def test_a_refusal_is_one_line_that_names_the_fields(kit) -> None:
     assert result.stdout == ""
 
 
-def test_an_unreachable_cluster_is_one_line() -> None:
+def test_unreachable_cluster_is_reported_in_one_line() -> None:
     result = call("cluster", "--timeout-ms", "50")
     assert result.exit_code == 1
     assert "could not be reached" in result.stderr
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_a_job_is_shown_and_listed(kit) -> None:
+def test_job_get_and_list_print_the_job(kit) -> None:
     with kit.serving() as peer:
         page = {"jobs": [JOB] * 3, "cursor": "more", "applied_index": 1}
         peer.then("/v1/jobs/7", kit.Answer(200, JOB))
@@ -191,7 +191,7 @@ def test_a_job_is_shown_and_listed(kit) -> None:
     assert peer.seen[1].query == {"queue": "mail", "limit": "2"}
 
 
-def test_json_is_json(kit) -> None:
+def test_json_flag_prints_the_job_as_json(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs/7", kit.Answer(200, JOB))
         answer = json.loads(call("job", "get", "7", "--json", url=peer.url).stdout)
@@ -199,14 +199,14 @@ def test_json_is_json(kit) -> None:
     assert answer["timetable"]["missed"] == 2
 
 
-def test_a_cancel_tells_what_it_did(kit) -> None:
+def test_cancel_command_prints_its_outcome(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs/7/cancel", kit.Answer(200, {"job_id": "7", "status": "requested"}))
         result = call("job", "cancel", "7", url=peer.url)
     assert "will be notified" in result.stdout
 
 
-def test_an_execution_is_shown_with_its_attempts_and_nothing_moves_the_cursor(kit) -> None:
+def test_execution_get_shows_attempts_without_terminal_escape_sequences(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/executions/7-2", kit.Answer(200, EXECUTION))
         result = call("execution", "get", "7-2", url=peer.url)
@@ -232,7 +232,7 @@ def test_dead_letters_are_listed_and_replayed(kit) -> None:
     assert "1 of 2" in replayed.stderr
 
 
-def test_the_cluster_is_shown(kit) -> None:
+def test_cluster_command_prints_the_cluster_status(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/cluster", kit.Answer(200, CLUSTER))
         result = call("cluster", url=peer.url)
@@ -241,7 +241,7 @@ def test_the_cluster_is_shown(kit) -> None:
     assert ["default", "12", "-", "1", "-"] in lines
 
 
-def test_a_snapshot_is_asked_for(kit) -> None:
+def test_snapshot_command_requests_a_snapshot(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/cluster/snapshot", kit.Answer(202, {"node": "b", "index": 12}))
         result = call("cluster", "snapshot", url=peer.url)
@@ -269,7 +269,7 @@ def replace(kit, monkeypatch, *views, wait="60", options=()):
         return call("cluster", "replace", "b", "--wait-s", wait, *options, url=peer.url)
 
 
-def test_the_replacement_of_a_node_is_watched_until_it_votes(kit, monkeypatch) -> None:
+def test_replace_command_waits_until_the_node_is_a_voter(kit, monkeypatch) -> None:
     new = {"incarnation": 2, "standing": "joining"}
     result = replace(
         kit,
@@ -298,7 +298,7 @@ def test_the_replacement_of_a_node_is_watched_until_it_votes(kit, monkeypatch) -
     ]
 
 
-def test_a_node_that_was_replaced_before_is_watched_too(kit, monkeypatch) -> None:
+def test_replace_command_also_watches_a_node_that_already_has_a_new_disk(kit, monkeypatch) -> None:
     joining = replacement(standing="joining", incarnation=2)
     result = replace(kit, monkeypatch, joining, joining, replacement(incarnation=2))
     assert (result.exit_code, result.stderr.splitlines()[0]) == (0, "node b already has a new disk")
@@ -307,33 +307,31 @@ def test_a_node_that_was_replaced_before_is_watched_too(kit, monkeypatch) -> Non
     assert (result.exit_code, json.loads(result.stdout)) == (0, replacement())
 
 
-def test_a_node_that_the_others_can_not_spare_is_not_to_be_replaced(kit, monkeypatch) -> None:
+def test_replace_command_refuses_a_node_that_the_quorum_needs(kit, monkeypatch) -> None:
     result = replace(kit, monkeypatch, replacement(voters=["a"]))
     assert result.exit_code == 1
     assert "needs 2 other reachable voters, but there are 1 (a)" in result.stderr
 
 
-def test_a_replacement_that_takes_too_long_is_a_failure_that_says_how_far_it_is(
-    kit, monkeypatch
-) -> None:
+def test_replace_command_times_out_and_reports_the_progress(kit, monkeypatch) -> None:
     slow = replacement(standing="joining", incarnation=2, match_index=5)
     result = replace(kit, monkeypatch, replacement(), slow, wait="1")
     assert result.exit_code == 1
     assert "within 1 s; last status: b is joining: has 5 % of the log" in result.stderr
 
 
-def test_several_urls_may_be_given(kit) -> None:
+def test_cli_accepts_several_urls(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/cluster", kit.Answer(200, CLUSTER))
         dead = "http://127.0.0.1:1"
         assert call("cluster", "--url", dead, "--url", peer.url).exit_code == 0
 
 
-def test_the_version_is_the_distributions() -> None:
+def test_version_flag_prints_the_distribution_version() -> None:
     assert version("timeball") in call("--version").stdout
 
 
-def test_commands_of_other_parts_are_found(monkeypatch) -> None:
+def test_commands_are_discovered_through_entry_points(monkeypatch) -> None:
     entry = EntryPoint("hello", "timeball.client.cli.commands.cluster:cluster", app.COMMANDS)
     _install(monkeypatch, entry)
     assert "hello" in call("--help").stdout
@@ -341,7 +339,7 @@ def test_commands_of_other_parts_are_found(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("target", ["timeball_absent.commands:x", "timeball.client.cli:absent"])
-def test_a_command_whose_part_is_missing_says_so_in_one_line(monkeypatch, target) -> None:
+def test_command_with_a_missing_dependency_reports_it_in_one_line(monkeypatch, target) -> None:
     _install(monkeypatch, EntryPoint("server", target, app.COMMANDS))
     assert call("--help").exit_code == 0
     result = call("server", "--config", "x", "positional")
@@ -361,18 +359,18 @@ def _install(monkeypatch, entry) -> None:
     ("text", "expected"),
     [("250ms", 250), ("1.5s", 1_500), ("10m", 600_000), ("2h", 7_200_000), ("1d", 86_400_000)],
 )
-def test_durations(text, expected) -> None:
+def test_duration_options_are_parsed_to_milliseconds(text, expected) -> None:
     assert DURATION.convert(text, None, None) == expected
 
 
-def test_tables_align_also_wide_characters() -> None:
+def test_tables_align_wide_characters() -> None:
     text = output.table(["name", "n"], [("東京", 5), ("a", None), ("b", 120)])
     assert text.splitlines() == ["NAME    N", "東京    5", "a       -", "b     120"]
     assert output.table(["a"], []) == "no results"
     assert output.table(["a"], [("x" * 100,)]).splitlines()[1] == "x" * 59 + "…"
 
 
-def test_every_command_that_reads_takes_how_fresh_it_must_be(kit) -> None:
+def test_every_read_command_accepts_consistency_options(kit) -> None:
     executions = {"executions": [], "cursor": None, "applied_index": 9}
     fresh = ["--consistency", "strong", "--min-index", "9"]
     with kit.serving() as peer:
@@ -392,7 +390,7 @@ def test_every_command_that_reads_takes_how_fresh_it_must_be(kit) -> None:
     assert len(peer.seen) == 7  # `cluster` also asks for the counts that a follower lacks
 
 
-def test_a_freshness_that_is_none_is_refused_before_anybody_is_asked() -> None:
+def test_invalid_consistency_option_is_rejected_before_any_request() -> None:
     for words in ("--consistency weak", "--min-index -1", "--min-index 9007199254740992"):
         result = call("job", "get", "7", *words.split())
         assert result.exit_code == 2

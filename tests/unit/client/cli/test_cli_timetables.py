@@ -135,7 +135,7 @@ def test_incompatible_schedule_options_are_a_usage_error(words, named) -> None:
     assert named in result.stderr
 
 
-def test_a_create_with_a_name_puts_the_whole_definition(kit) -> None:
+def test_create_command_with_a_name_puts_the_whole_job_definition(kit) -> None:
     words = ["--name", "nightly", "--cron", "@daily", "--queue", "mail", "--max-attempts", "2"]
     path = "/v1/jobs/by-name/nightly"
     result, [seen] = answered(kit, path, CHANGED, "job", "create", *words)
@@ -314,7 +314,7 @@ def test_job_is_selected_by_id_or_name_but_not_both() -> None:
         assert "exactly one of JOB_ID and --name" in result.stderr
 
 
-def test_a_job_is_shown_with_its_timetable(kit) -> None:
+def test_job_get_shows_the_timetable(kit) -> None:
     result, _ = answered(kit, "/v1/jobs/7", JOB, "job", "get", "7")
     lines = [line.split(maxsplit=1) for line in result.stdout.splitlines()]
     for fact in (["name", "nightly"], ["jitter", "90s"], ["excluded", "2026-12-25"],

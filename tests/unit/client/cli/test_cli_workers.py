@@ -47,7 +47,7 @@ DETAILS = {"name": "w", "instruction": "quiet", "instructed_at": None, "applied_
         ("workers quiet w", "/v1/workers/w/quiet", {**DETAILS, "warnings": ["no"]}, "Warning: no"),
     ],
 )
-def test_workers_and_waiting_tasks_are_shown(kit, words, path, body, expected):
+def test_cli_shows_workers_and_tasks_that_wait_for_one(kit, words, path, body, expected):
     with kit.serving() as peer:
         peer.then(path, kit.Answer(200, body))
         result = CliRunner().invoke(main, words.split(), env={"TIMEBALL_URLS": peer.url})

@@ -99,7 +99,7 @@ def test_commit_inside_a_fenced_block_raises(store) -> None:
         store.commit()
 
 
-def test_creating_the_tables_again_keeps_the_fences(store) -> None:
+def test_recreating_the_fencing_tables_keeps_existing_fences(store) -> None:
     write(store, "r", 9, "a")
     sqlite.create_tables(store)
     with pytest.raises(StaleToken):
@@ -156,7 +156,9 @@ LATE_WRITES = {
 
 
 @pytest.mark.parametrize("late_write", LATE_WRITES.values(), ids=LATE_WRITES)
-def test_a_stale_write_after_a_commit_in_the_block_is_refused(store, tmp_path, late_write) -> None:
+def test_stale_write_after_a_commit_in_a_fenced_block_is_rejected(
+    store, tmp_path, late_write
+) -> None:
     def zombie(other: sqlite3.Connection) -> None:
         with sqlite.fenced(store, "r", 1):
             with store:

@@ -89,7 +89,7 @@ async def test_command_receives_the_payload_as_json_on_stdin() -> None:
     }
 
 
-async def test_the_payload_is_a_line_that_the_shell_can_read() -> None:
+async def test_payload_on_stdin_is_one_line_that_the_shell_can_read() -> None:
     assert await CommandRunner('read -r p && echo "got $p"')(context({"a": 1})) == 'got {"a":1}'
 
 
@@ -333,7 +333,7 @@ async def test_commands_run_where_the_kernel_rejects_the_linux_calls(monkeypatch
     assert await CommandRunner("cat")(context({"n": 1})) == {"n": 1}
 
 
-async def test_many_commands_run_at_once() -> None:
+async def test_command_runner_runs_many_commands_concurrently() -> None:
     runner = CommandRunner(f"exec {sys.executable} -S -c 'print(1)'")
     assert await asyncio.gather(*(runner(context()) for _ in range(20))) == [1] * 20
 

@@ -122,7 +122,7 @@ def test_truncated_json_output_is_kept_as_text() -> None:
     assert result_of(b"17", dropped=5) == "[5 bytes left out] 17"
 
 
-def test_json_that_grows_over_the_limit_becomes_text() -> None:
+def test_json_output_that_exceeds_the_size_limit_is_stored_as_text() -> None:
     output = b"[" + b"1.5," * 10_000 + b"1]"
     assert len(output) < MAX_OUTPUT_BYTES
     result = result_of(output)
@@ -235,7 +235,7 @@ def test_retry_after_header_is_parsed_to_a_delay(header, expected) -> None:
 @pytest.mark.parametrize(
     "header", ["Sun Nov 30 05:21:00 2025", "Sun, 30 Nov 2025 05:21:00 -0000", "00000000060"]
 )
-def test_retry_after_is_in_gmt_whatever_the_local_zone(header, monkeypatch) -> None:
+def test_retry_after_date_is_read_as_gmt_in_any_local_zone(header, monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "JST-9")
         time.tzset()

@@ -268,7 +268,7 @@ def test_webhook_verifies_the_server_certificate(kit, trusted) -> None:
     kit.run(scenario())
 
 
-def test_a_payload_without_json_is_not_sent(kit) -> None:
+def test_webhook_does_not_send_a_payload_that_has_no_json_form(kit) -> None:
     async def handle(request):
         raise AssertionError("it was sent")
 

@@ -67,7 +67,7 @@ async def test_a_new_task_waits_for_a_new_worker_without_using_an_attempt(cluste
         ({"payload": {"task": "x" * 201}}, ""),
     ],
 )
-async def test_jobs_executions_deliveries_and_events_show_the_task(cluster, fields, name):
+async def test_job_execution_delivery_and_event_views_include_the_task_name(cluster, fields, name):
     client = cluster.client()
     created = await client.create(**fields)
     (delivery,) = (await client.claim(worker="w")).executions
@@ -92,7 +92,7 @@ async def test_lists_and_events_are_filtered_by_task(cluster):
         await listed(client.jobs(task="x" * 201))
 
 
-async def test_a_task_that_contradicts_the_payload_is_rejected(cluster):
+async def test_task_name_that_contradicts_the_payload_is_rejected(cluster):
     with pytest.raises(InvalidRequest, match="task: differs from the task that the payload calls"):
         await cluster.client().create(payload=old.envelope(), task="new")
 

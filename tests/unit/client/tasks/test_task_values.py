@@ -251,7 +251,7 @@ def test_argument_constraint_is_checked_at_submit(annotation, good, bad, says):
         take.envelope(bad)
 
 
-def test_a_worker_checks_constraints_too():
+def test_worker_also_validates_argument_constraints():
     with pytest.raises(InvalidArguments, match=r"take\.value: .*greater than 0"):
         taking(PositiveInt).arguments({"value": -1})
 

@@ -60,7 +60,7 @@ def run_pytest(directory, source, *plugins):
 
 
 @pytest.mark.parametrize("runner", ["asyncio", "anyio"])
-def test_the_fixtures_run_a_worker_in_virtual_time(tmp_path, runner):
+def test_pytest_fixtures_run_a_worker_in_virtual_time(tmp_path, runner):
     output = run_pytest(tmp_path, USES_THE_FIXTURES.format(runner=runner), "timeball", runner)
     assert "2 passed" in output, output
 

@@ -406,7 +406,7 @@ async def test_cancelled_claim_leaves_its_execution_scheduled_with_no_attempt_us
     assert (beat.verdict, beat.lease_remaining_ms) == ("extended", 10_000)
 
 
-async def test_two_runs_of_one_test_are_the_same_to_the_millisecond() -> None:
+async def test_virtual_cluster_runs_are_deterministic_to_the_millisecond() -> None:
     async def story() -> list[object]:
         async with VirtualCluster(start=SUNDAY, seed=3) as cluster:
             client = cluster.client()

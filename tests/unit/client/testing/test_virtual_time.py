@@ -57,7 +57,7 @@ def test_truncated_loop_time_matches_virtual_time_at_each_millisecond() -> None:
         runner.run(story())
 
 
-async def test_a_year_of_short_sleeps_does_not_drift() -> None:
+async def test_virtual_time_does_not_drift_over_a_year_of_short_sleeps() -> None:
     """A chain of timers, each a third of a second after the other, over what 2**24 s can tell."""
     virtual = VirtualTime(0, patience_s=0)
     try:
@@ -149,7 +149,7 @@ async def test_client_calls_fail_at_once_after_the_virtual_cluster_shuts_down() 
 # --- work that the loop does not see -----------------------------------------------------------
 
 
-async def test_time_stands_still_while_a_handler_runs_in_a_thread() -> None:
+async def test_virtual_time_stands_still_while_a_thread_handler_runs() -> None:
     def in_thread(_context: ExecutionContext) -> str:
         time.sleep(REAL_S)
         return threading.current_thread().name
@@ -164,7 +164,7 @@ async def test_time_stands_still_while_a_handler_runs_in_a_thread() -> None:
 
 
 @pytest.mark.timeout(60)
-async def test_time_stands_still_while_a_handler_runs_in_a_process() -> None:
+async def test_virtual_time_stands_still_while_a_process_handler_runs() -> None:
     async with VirtualCluster(patience_s=50) as cluster:
         client = cluster.client()
         job = await client.create()

@@ -17,7 +17,7 @@ def test_exception_that_was_never_raised_has_no_traceback():
     assert backtrace_of(ValueError("new")) == ""
 
 
-def test_a_long_message_is_shortened_and_the_frames_stay():
+def test_traceback_shortens_a_long_message_and_keeps_its_frames():
     text = backtrace_of(raised(ValueError("x" * 20_000 + " the end")))
     assert len(text) == MAX_BACKTRACE
     assert f'File "{__file__}", line' in text

@@ -79,7 +79,7 @@ def test_deliveries_beyond_the_requested_number_are_released(kit) -> None:
     kit.run(scenario())
 
 
-def test_a_full_worker_does_not_claim(kit) -> None:
+def test_worker_without_free_slots_does_not_claim(kit) -> None:
     async def scenario() -> None:
         async with working(kit, endless, kit.granted(kit.delivery(1)), concurrency=1) as (peer, w):
             await peer.until(lambda: len(peer.to(BEAT)) == 3)
@@ -387,7 +387,7 @@ def test_report_for_an_already_finished_execution_is_not_a_failure(kit, verdict,
     kit.run(scenario())
 
 
-def test_a_stale_report_is_counted(kit) -> None:
+def test_worker_counts_a_report_rejected_as_stale(kit) -> None:
     async def scenario() -> None:
         async def handler(context):
             return "late"

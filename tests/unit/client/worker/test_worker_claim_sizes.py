@@ -162,7 +162,9 @@ async def test_a_distant_worker_drains_a_backlog_with_few_large_claims(cluster):
 
 
 @pytest.mark.parametrize("clock_error_ms", [0, 5_000, -5_000])
-async def test_a_stream_is_delivered_ahead_and_no_job_starts_early(cluster, clock_error_ms):
+async def test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early(
+    cluster, clock_error_ms
+):
     client, handler = Distant(cluster, clock_error_ms=clock_error_ms), Lags(cluster)
     async with Worker(client, "default", handler):
         await stream(cluster, 400)

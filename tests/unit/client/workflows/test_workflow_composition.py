@@ -7,7 +7,7 @@ from support.tasks.composed import square, total
 from timeball.client import Cron, InvalidArguments, InvalidRequest, Step, Workflow, task
 
 
-def test_steps_are_named_by_task_and_come_parents_first():
+def test_workflow_steps_are_named_after_their_task_and_ordered_parents_first():
     a, b = square.step(2), square.with_options(priority=9).step(3)
     both = total.step([a.output, b.output, a.output])
     last = square.step(0).labelled("clean-up").after(both, [a], when="always")

@@ -53,7 +53,7 @@ async def note(number: int | None) -> str:
 pytestmark = pytest.mark.timeball(tasks=[square, total, fail, report, publish, note])
 
 
-async def test_typed_results_flow_through_a_graph(timeball_cluster):
+async def test_typed_results_flow_between_workflow_steps(timeball_cluster):
     a, b, c = (square.step(n) for n in (2, 3, 4))
     made = report.step(date(2026, 1, 2), b.output, [c.output, a.output, b.output])
     delayed = publish.with_options(schedule=After(timedelta(hours=1))).step(made.output)
