@@ -82,7 +82,7 @@ from timeball.cluster.state.store import EndedJob
 
 
 class Driver:
-    """Draws operations with `pick`, lets the model answer first, and compares."""
+    """Draws operations with `pick`, applies them to the model and the state, and compares."""
 
     def __init__(self, pick):
         self.pick = pick
@@ -124,8 +124,8 @@ class Driver:
         ]
         assert found == [expected for _, expected in self.batch]
         self.mirror(applied.events)
-        told = self.other.apply(self.index, entry)
-        assert (told.halt, [*told.events]) == (None, [*applied.events])
+        reported = self.other.apply(self.index, entry)
+        assert (reported.halt, [*reported.events]) == (None, [*applied.events])
         if self.pick(range(0, 5)) == 0:
             self.other = StateMachine()
             self.other.load(list(self.one.dump()))
@@ -136,8 +136,8 @@ class Driver:
         self.begin(self.pick([0, 1, 700, 1_000, 5_000, -50]))
 
     def mirror(self, happened):
-        """Follow what each entry tells: that alone leads to the state of every execution."""
-        ended = {*TERMINAL} - {ExecutionState.DEAD}  # what retention drops without a word
+        """Replay each entry's events: they alone must give the state of every execution."""
+        ended = {*TERMINAL} - {ExecutionState.DEAD}  # retention deletes these without an event
         for what, state, _, job, nominal_ms, *_ in happened:
             if what in (EventKind.WITHDRAWN, EventKind.PURGED):
                 del self.followed[(job, nominal_ms)]
@@ -189,8 +189,8 @@ class Driver:
             assert attempts == sorted(attempts), "tokens rise"
             for attempt in found.attempts or ():
                 error = attempt.error
-                told = None if error is None else (error.error_type, error.backtrace)
-                assert told == expected.errors.get(attempt.token)
+                reported = None if error is None else (error.error_type, error.backtrace)
+                assert reported == expected.errors.get(attempt.token)
         assert [job.id for job in machine.list_jobs(limit=10_000).items] == list(model.jobs)[::-1]
         for expected in model.jobs.values():
             job = machine.job(expected.id)
@@ -283,7 +283,7 @@ class Driver:
         return self.pick(self.holds[-12:])
 
     def draw_held(self):
-        """A hold with a token: mostly its latest, else an earlier or invented one."""
+        """An execution and a token: usually its latest, otherwise an earlier or invented one."""
         hold = self.draw_hold()
         execution = self.model.execution(hold)
         if execution and self.pick(range(0, 4)):
@@ -383,7 +383,7 @@ class Driver:
         self.add(PurgeDead([(*hold, token)]), [self.model.purge(hold, token)])
 
     def draw_letter(self):
-        """Mostly what is dead, by the token that it died of, or any, or another."""
+        """Usually a dead letter, with its last token, no token or a wrong one."""
         hold = self.pick([*(one.hold for one in self.model.dead), *self.holds[-3:]])
         execution = self.model.execution(hold)
         token = execution.token if execution else 7
@@ -525,15 +525,15 @@ class StateAgainstModel(RuleBasedStateMachine):
         operation(self.driver)
 
 
-TestStateAgainstModel = StateAgainstModel.TestCase
-TestStateAgainstModel.settings = hypothesis_settings(
+TestStateMachineMatchesReferenceModel = StateAgainstModel.TestCase
+TestStateMachineMatchesReferenceModel.settings = hypothesis_settings(
     max_examples=12, stateful_step_count=40, deadline=None
 )
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_state_machine_matches_the_reference_model_over_long_random_runs(seed):
-    """Much longer runs than Hypothesis makes, which a seed repeats."""
+    """Much longer runs than Hypothesis generates, reproducible by seed."""
     driver = Driver(random.Random(seed).choice)
     driver.lead()
     for _ in range(400):

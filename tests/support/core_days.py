@@ -158,7 +158,7 @@ class Day:
     async def ask(self) -> None:
         pick = self.rng.choice
         self.asked.append(
-            self.world.asking(
+            self.world.start_claim(
                 pick("qqr"),
                 n=pick([1, 1, 3, 50]),
                 wait_ms=pick([0, 40, 2_000, 60_000]),

@@ -1,4 +1,4 @@
-"""What a client may report, what it must not share, and what a fence must refuse."""
+"""Client rules: what it reports, what forked processes must not share, and fencing."""
 
 from mutants.mutant import Mutant
 
@@ -40,7 +40,7 @@ RULES = (
         ["test_every_write_is_retried_with_the_same_request_id"],
     ),
     Mutant(
-        "a-second-page-passes-for-the-first",
+        "repeated-request-moves-a-second-page",
         "A repeated replay or purge counts only if the cluster recognised the repeat.",
         f"{FLOW}::_accept",
         "not reply.idempotent",

@@ -89,7 +89,7 @@ RULES = (
         ["test_restore_leaves_a_used_data_directory_alone"],
     ),
     Mutant(
-        "any-backup-is-the-same-origin",
+        "different-backups-form-a-cluster",
         "Nodes restored from different backups form no cluster.",
         f"{RESTORE}::_write_snapshot",
         "digest.update(chunk)",

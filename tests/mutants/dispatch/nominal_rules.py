@@ -1,4 +1,4 @@
-"""Which times a timetable names: changes of clocks, unions, exclusions, bounded searches."""
+"""Nominal times: daylight saving changes, unions, exclusions and bounded searches."""
 
 from mutants.mutant import Mutant
 
@@ -10,8 +10,8 @@ ZONES = "cluster/schedule/zones.py"
 
 RULES = (
     Mutant(
-        "gap-swallows-a-fire",
-        "A fixed time that clocks leap over fires right after the gap.",
+        "dst-gap-swallows-a-fire",
+        "A fixed time in a daylight saving gap fires right after the gap.",
         f"{CRON_TIMES}::fires_after_gap",
         "missing is not None and missing < period.start_s + period.offset_s",
         "False",
@@ -26,16 +26,16 @@ RULES = (
         ["test_fixed_cron_time_in_a_repeated_dst_hour_fires_only_the_first_time"],
     ),
     Mutant(
-        "silent-in-the-second-copy",
-        "What follows the clock fires in both copies of a repeated hour.",
+        "wildcard-skips-the-repeated-hour",
+        "A wildcard expression fires in both copies of a repeated hour.",
         f"{CRON_TIMES}::wall_from",
         "not expression.is_wildcard and repeats(period)",
         "repeats(period)",
         ["test_wildcard_cron_fires_in_both_copies_of_a_repeated_dst_hour"],
     ),
     Mutant(
-        "makes-up-for-a-correction",
-        "Nothing is made up for when a zone leaps over a day.",
+        "skipped-day-is-made-up",
+        "A day that a time zone skips is not made up for.",
         f"{CRON_TIMES}::skips",
         "<= _MAX_DST_SHIFT_S",
         "<= 30 * 3600",
@@ -43,14 +43,14 @@ RULES = (
     ),
     Mutant(
         "next-may-be-past",
-        "The next time is later than the one that was asked about.",
+        "The next time is later than the given time.",
         f"{TIMETABLE}::first_after",
         "if found <= after_ms:",
         "if False:",
         ["test_next_fire_time_that_does_not_advance_raises_an_error"],
     ),
     Mutant(
-        "walk-may-stand-still",
+        "walk-does-not-advance",
         "Each time of a walk is later than the one before.",
         f"{TIMETABLE}::_times",
         "if at_ms <= latest_ms:",
@@ -58,15 +58,15 @@ RULES = (
         ["test_next_fire_time_that_does_not_advance_raises_an_error"],
     ),
     Mutant(
-        "search-looks-on",
-        "A search among exclusions makes a bounded number of looks.",
+        "exclusion-search-is-unbounded",
+        "A search among exclusions makes a bounded number of lookups.",
         f"{TIMETABLE}::_times",
         "cost.count > MAX_WALK_COST and found",
         "cost.count > 99 * MAX_WALK_COST and found",
         ["test_schedule_walk_with_pathological_exclusions_does_bounded_work"],
     ),
     Mutant(
-        "search-looks-through-all-time",
+        "exclusion-search-passes-the-horizon",
         "A search among exclusions ends within the horizon of cron expressions.",
         f"{TIMETABLE}::_times",
         "at_ms - first_covered_ms > HORIZON_MS",
@@ -74,16 +74,16 @@ RULES = (
         ["test_exclusions_that_cover_everything_end_the_search_with_bounded_work"],
     ),
     Mutant(
-        "walks-what-is-excluded",
-        "What an exclusion covers is left in one leap.",
+        "excluded-period-is-walked",
+        "An excluded period is skipped in one step.",
         f"{TIMETABLE}::_times",
         "if read_on > _MAX_EXCLUDED_STEPS:",
         "if False:",
         ["test_long_excluded_period_is_skipped_with_few_lookups"],
     ),
     Mutant(
-        "union-names-a-time-twice",
-        "Equal times of two rules are one.",
+        "union-fires-a-time-twice",
+        "A time that two rules produce fires once.",
         f"{TIMETABLE}::_deduplicated",
         "if at_ms != latest:",
         "if True:",
@@ -91,15 +91,15 @@ RULES = (
     ),
     Mutant(
         "start-is-left-out",
-        "A timetable's start itself counts.",
+        "A schedule's start time is inclusive.",
         f"{TIMETABLE}::bounds",
         "timetable.start_ms - 1",
         "timetable.start_ms",
         ["test_schedule_start_and_until_are_inclusive"],
     ),
     Mutant(
-        "dates-by-utc",
-        "An exclusion's days are those of its own zone.",
+        "excluded-dates-use-utc",
+        "Excluded dates are in their own time zone.",
         f"{EXCLUSIONS}::coverage_at",
         "wall = instant_s + period.offset_s",
         "wall = instant_s",
@@ -117,8 +117,8 @@ RULES = (
         ["test_interval_counts_exact_milliseconds_from_its_anchor"],
     ),
     Mutant(
-        "leaps-over-what-is-shown-again",
-        "Near a change, clocks may show again what they showed: no leap goes over it.",
+        "search-skips-a-repeated-hour",
+        "Near an offset change, a search does not skip local times that may repeat.",
         f"{ZONES}::OffsetPeriod.until",
         "if self.end_s - instant_s < _MAX_SHIFT_S:",
         "if False:",

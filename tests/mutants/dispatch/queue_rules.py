@@ -1,11 +1,11 @@
-"""What the settings of a queue let be leased, in the state and as a leader foresees it."""
+"""Queue limits, as the state machine enforces them and as the leader anticipates them."""
 
 from mutants.mutant import Mutant
 
-ADMISSION = "cluster/dispatch/claims/queue_limits.py"
-ASIDE = "cluster/dispatch/claims/key_blocked.py"
+QUEUE_LIMITS = "cluster/dispatch/claims/queue_limits.py"
+KEY_BLOCKED = "cluster/dispatch/claims/key_blocked.py"
 CLAIMS = "cluster/dispatch/claims/matcher.py"
-DUTY = "cluster/dispatch/scheduler.py"
+SCHEDULER = "cluster/dispatch/scheduler.py"
 LEASES = "cluster/state/apply/leases.py"
 QUEUES = "cluster/state/apply/queues.py"
 RESTORE = "cluster/state/snapshot/job_loader.py"
@@ -17,15 +17,15 @@ BY_KEY = "test_max_concurrency_per_key_limits_the_leases_of_each_key"
 
 LIMITS = (
     Mutant(
-        "settings-bind-the-leader-alone",
-        "The settings of a queue hold where leases are granted, whoever leads.",
+        "state-ignores-queue-limits",
+        "The state machine enforces queue settings, whichever node leads.",
         f"{LEASES}::_lease",
         "if store.configured and not admit(store, execution):",
         "if False:",
         [BY_COUNT, BY_KEY, "test_paused_queue_accepts_jobs_but_grants_no_leases"],
     ),
     Mutant(
-        "a-paused-queue-goes-on",
+        "paused-queue-grants-leases",
         "A paused queue leases nothing.",
         f"{QUEUES}::admit",
         "if settings.state == PAUSED:",
@@ -34,7 +34,7 @@ LIMITS = (
     ),
     Mutant(
         "concurrency-is-one-too-many",
-        "A queue has at most as many leases at a time as its limit says.",
+        "A queue has at most max_concurrency leases at a time.",
         f"{QUEUES}::admit",
         "counts.leased_to_workers >= settings.max_concurrency",
         "counts.leased_to_workers > settings.max_concurrency",
@@ -42,15 +42,15 @@ LIMITS = (
     ),
     Mutant(
         "keys-have-no-limit",
-        "A key has at most as many leases at a time as the limit of its queue says.",
+        "A concurrency key has at most max_concurrency_per_key leases at a time.",
         f"{QUEUES}::admit",
         "if per_key and",
         "if False and",
         [BY_KEY],
     ),
     Mutant(
-        "no-key-is-a-key",
-        "What has no concurrency key is bounded by none.",
+        "empty-key-is-limited",
+        "The per-key limit does not apply to jobs without a concurrency key.",
         f"{STORE}::count_key",
         "if key:",
         "if True:",
@@ -58,15 +58,15 @@ LIMITS = (
     ),
     Mutant(
         "a-key-is-not-freed",
-        "Whatever ends a lease makes room for another of its key.",
+        "Every end of a lease frees a slot of its concurrency key.",
         "cluster/state/apply/executions.py::_leave",
         "count_key(counts, execution.job, -1)",
         "pass",
         [BY_KEY, "test_late_success_of_an_expired_lease_does_not_free_a_second_slot"],
     ),
     Mutant(
-        "keys-are-counted-with-their-limit",
-        "Keys are counted whether there is a limit or not, since one may come.",
+        "keys-counted-only-under-a-limit",
+        "Leases are counted per key even without a limit, because one may be set later.",
         "cluster/state/apply/executions.py::lease_execution",
         "if job.options is not NO_OPTIONS:",
         "if job.options is not NO_OPTIONS and job.queue in store.configured:",
@@ -74,7 +74,7 @@ LIMITS = (
     ),
     Mutant(
         "restored-leases-have-no-key",
-        "A state from a snapshot has the counts of the one that it is a copy of.",
+        "Loading a snapshot restores the lease counts per key.",
         f"{RESTORE}::JobLoader._index",
         "count_key(counts, execution.job, 1)",
         "pass",
@@ -101,7 +101,7 @@ RATES = (
     ),
     Mutant(
         "the-bucket-is-not-refilled",
-        "Time makes room in the bucket again.",
+        "The rate limit's bucket refills with time.",
         f"{QUEUES}::_charge",
         "configured.charged - passed_ms * rate.executions",
         "configured.charged",
@@ -109,7 +109,7 @@ RATES = (
     ),
     Mutant(
         "the-bucket-overflows",
-        "No more than the burst is granted at once, after whatever pause.",
+        "No more than the burst is granted at once, however long the queue was idle.",
         f"{QUEUES}::_charge",
         "return max(configured.charged - passed_ms * rate.executions, 0)",
         "return configured.charged - passed_ms * rate.executions",
@@ -117,7 +117,7 @@ RATES = (
     ),
     Mutant(
         "refusals-are-charged",
-        "What is refused for another limit is not charged.",
+        "A lease that another limit rejects is not charged to the rate limit.",
         f"{QUEUES}::admit",
         "counts.leased_to_workers >= settings.max_concurrency:\n        return False\n",
         "counts.leased_to_workers >= settings.max_concurrency:\n"
@@ -127,7 +127,7 @@ RATES = (
     ),
     Mutant(
         "a-change-fills-the-bucket",
-        "A change of the settings allows no further burst.",
+        "Changing the settings does not refill the rate limit.",
         f"{QUEUES}::configure_queue",
         "if known is not None:",
         "if False:",
@@ -137,32 +137,32 @@ RATES = (
 
 CHANGES = (
     Mutant(
-        "settings-at-any-version",
-        "Who changes settings at a version changes no other.",
+        "queue-version-is-ignored",
+        "A conditional change of settings applies only at its version.",
         f"{QUEUES}::configure_queue",
         "if operation.version not in (-1, version):",
         "if False:",
         ["test_queue_settings_update_is_partial_and_increments_the_version"],
     ),
     Mutant(
-        "defaults-pile-up",
-        "A queue with default settings takes no room.",
+        "default-settings-are-stored",
+        "Default queue settings are not stored.",
         f"{QUEUES}::configure_queue",
         "if settings == DEFAULT_QUEUE_SETTINGS:",
         "if False:",
         ["test_default_queue_settings_are_not_stored_and_versions_are_never_reused"],
     ),
     Mutant(
-        "settings-without-end",
-        "Only so many queues can have settings.",
+        "configured-queues-are-unbounded",
+        "The number of configured queues is limited.",
         f"{QUEUES}::configure_queue",
         "if known is None and len(store.configured) >= limits.max_configured_queues(store.level):",
         "if False:",
         ["test_number_of_configured_queues_is_limited"],
     ),
     Mutant(
-        "unsound-settings",
-        "The state takes no settings beyond its limits, whatever the edges let through.",
+        "invalid-settings-are-stored",
+        "The state machine rejects out-of-range settings, even if the API accepts them.",
         f"{QUEUES}::configure_queue",
         "if not is_valid_queue(name, settings):",
         "if False:",
@@ -170,27 +170,27 @@ CHANGES = (
     ),
 )
 
-FORESIGHT = (
+DISPATCH = (
     Mutant(
-        "what-is-bound-is-forgotten",
-        "What is bound to claims and has no verdict yet counts as leased.",
-        f"{ADMISSION}::QueueLimiter.room",
+        "uncommitted-claims-are-not-counted",
+        "Executions bound to uncommitted claims count as leased.",
+        f"{QUEUE_LIMITS}::QueueLimiter.room",
         "self._leased() - self.bound",
         "self._leased()",
         ["test_uncommitted_claims_count_toward_max_concurrency", RANDOM],
     ),
     Mutant(
-        "bound-keys-are-forgotten",
-        "What is bound to claims counts for its key as well.",
-        f"{ADMISSION}::QueueLimiter.key_capacity",
+        "uncommitted-claims-not-counted-per-key",
+        "Executions bound to uncommitted claims also count toward their key.",
+        f"{QUEUE_LIMITS}::QueueLimiter.key_capacity",
         "most - leased - self.bound_by_key.get(key, 0)",
         "most - leased",
         [RANDOM],
     ),
     Mutant(
-        "nobody-looks-when-a-lease-ends",
-        "When a lease of a queue ends, its claims get what there is room for.",
-        f"{ADMISSION}::QueueLimits.applied",
+        "ended-lease-wakes-no-claim",
+        "When a lease ends, waiting claims get the freed capacity.",
+        f"{QUEUE_LIMITS}::QueueLimits.applied",
         "        for limiter, executions in ended.items():\n"
         "            self._recheck(limiter, executions)\n",
         "",
@@ -201,9 +201,9 @@ FORESIGHT = (
         ],
     ),
     Mutant(
-        "settings-are-not-looked-at",
-        "New settings hold at once for the claims that wait.",
-        f"{ADMISSION}::QueueLimits._reconfigured",
+        "new-settings-wake-no-claim",
+        "New settings apply at once to waiting claims.",
+        f"{QUEUE_LIMITS}::QueueLimits._reconfigured",
         "if limiter is not None:",
         "if False:",
         [
@@ -213,7 +213,7 @@ FORESIGHT = (
     ),
     Mutant(
         "refused-claims-free-nothing",
-        "What a claim under way did not get may go to others.",
+        "Capacity that a claim in flight was not granted is freed for others.",
         f"{CLAIMS}::ClaimMatcher.let_go",
         "self._limits.let_go(limiter, taken)",
         "pass",
@@ -221,68 +221,68 @@ FORESIGHT = (
     ),
     Mutant(
         "no-timer-for-the-refill",
-        "A queue whose rate limit has no room is looked at when it has.",
-        f"{ADMISSION}::QueueLimits._hold",
+        "A rate-limited queue is checked again when its bucket has refilled.",
+        f"{QUEUE_LIMITS}::QueueLimits._hold",
         "if at_ms is not None:",
         "if False:",
         ["test_rate_limited_queue_wakes_only_when_a_token_is_available", RANDOM],
     ),
     Mutant(
         "a-held-queue-wakes-the-log",
-        "What a queue holds back costs the log nothing.",
+        "Executions that a queue holds back cause no log activity.",
         f"{CLAIMS}::ClaimMatcher._match",
         "if limiter is not None and limiter.held:",
         "if False:",
         ["test_jobs_in_a_paused_queue_cause_no_log_activity"],
     ),
     Mutant(
-        "withdrawn-seats-stay-taken",
-        "When one that came back is withdrawn, the next of its key comes back.",
-        f"{DUTY}::Scheduler._remove",
+        "withdrawn-execution-keeps-its-key-slot",
+        "When an unblocked execution is withdrawn, the next of its key is unblocked.",
+        f"{SCHEDULER}::Scheduler._remove",
         "self.limits.left(item)",
         "pass",
         ["test_cancelling_an_unblocked_job_unblocks_the_next_of_its_key"],
     ),
     Mutant(
-        "the-first-kind-takes-all-seats",
-        "Those of a key that want other workers do not wait for each other.",
-        f"{ASIDE}::KeyBlockedSet.take",
+        "one-tag-set-takes-all-key-slots",
+        "Executions of one key that require different tags do not wait for each other.",
+        f"{KEY_BLOCKED}::KeyBlockedSet.take",
         "room - lane.back",
         "room - len(taken)",
         ["test_job_that_requires_other_tags_does_not_hold_up_its_concurrency_key"],
     ),
     Mutant(
-        "who-went-takes-room-for-ever",
-        "Who came back and was taken makes room for the next, whatever bounds its key by then.",
+        "claimed-execution-keeps-its-key-slot",
+        "An unblocked execution frees its slot when it is claimed, even if the limit has changed.",
         "cluster/dispatch/claims/ready.py::ReadyWork.take",
         "self.blocked.left(taken)",
         "pass",
         ["test_jobs_run_without_a_key_limit_do_not_count_toward_a_later_limit"],
     ),
     Mutant(
-        "what-stands-aside-is-not-withdrawn",
-        "What is cancelled while it stands aside goes to nobody.",
-        f"{ASIDE}::KeyBlockedSet.discard",
+        "blocked-execution-ignores-a-cancel",
+        "An execution that is cancelled while blocked on its key is not delivered.",
+        f"{KEY_BLOCKED}::KeyBlockedSet.discard",
         "        self._remove_entry(lane, execution)\n",
         "",
         ["test_job_cancelled_while_blocked_on_its_key_is_not_delivered"],
     ),
     Mutant(
-        "ahead-of-time-there-are-no-limits",
-        "What is leased ahead of time keeps to the settings.",
+        "lease-ahead-ignores-queue-limits",
+        "Lease-ahead respects the queue's limits.",
         "cluster/dispatch/claims/lease_ahead.py::LeaseAhead.assign",
         "if limiter is not None:\n                    executions",
         "if False:\n                    executions",
         ["test_lease_ahead_respects_queue_limits"],
     ),
     Mutant(
-        "looks-without-end",
-        "Binding looks at a bounded number for one entry.",
-        f"{ADMISSION}::QueueLimits.take",
+        "blocked-scan-is-unbounded",
+        "Binding claims scans a bounded number of executions per entry.",
+        f"{QUEUE_LIMITS}::QueueLimits.take",
         "min(limit - len(taken), looks - looked)",
         "limit - len(taken)",
         ["test_each_entry_scans_a_bounded_number_of_key_blocked_jobs"],
     ),
 )
 
-RULES = (*LIMITS, *RATES, *CHANGES, *FORESIGHT)
+RULES = (*LIMITS, *RATES, *CHANGES, *DISPATCH)

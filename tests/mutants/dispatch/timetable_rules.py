@@ -1,43 +1,43 @@
-"""What the state makes of timetables: steps, overlap, pauses, edits, occurrences asked for."""
+"""Recurring jobs in the state machine: advancing, overlap, pauses, edits, triggers, backfills."""
 
 from mutants.mutant import Mutant
 
 BUDGET = "cluster/state/apply/catchup_budget.py"
 CHANGES = "cluster/state/apply/job_updates.py"
 LEASES = "cluster/state/apply/leases.py"
-LEDGER = "cluster/state/model/timetable_history.py"
+HISTORY = "cluster/state/model/timetable_history.py"
 OVERLAP = "cluster/state/model/overlap.py"
 STORE = "cluster/state/store.py"
 TIMETABLES = "cluster/state/apply/timetables.py"
 
 STEPS = (
     Mutant(
-        "timetable-moves-twice",
-        "A timetable moves only from the instant at which it stands.",
+        "schedule-advances-twice",
+        "A schedule advances only from its current planned time.",
         f"{TIMETABLES}::_advance",
         "(item.version, item.after_ms) != (job.version, recurrence.planned_ms)",
         "item.version != job.version",
         ["test_repeated_schedule_advance_has_no_effect"],
     ),
     Mutant(
-        "step-of-an-earlier-version-counts",
-        "A step that was planned by an earlier definition changes nothing.",
+        "stale-advance-is-applied",
+        "An advance that was planned for an earlier job version changes nothing.",
         f"{TIMETABLES}::_advance",
         "(item.version, item.after_ms) != (job.version, recurrence.planned_ms)",
         "item.after_ms != recurrence.planned_ms",
         ["test_schedule_advance_planned_for_an_earlier_job_version_is_stale"],
     ),
     Mutant(
-        "timetable-stands-still",
-        "A step that moves nothing is refused: its condition would hold again.",
+        "empty-advance-is-accepted",
+        "An advance that makes no progress is rejected, because it could be applied again.",
         f"{TIMETABLES}::_is_valid_advance",
         "moves = item.planned_ms > item.after_ms or item.ended",
         "moves = True",
         ["test_invalid_schedule_advance_changes_nothing"],
     ),
     Mutant(
-        "paused-timetable-moves",
-        "A timetable that is paused or parked does not move.",
+        "paused-schedule-advances",
+        "A paused or parked schedule does not advance.",
         f"{TIMETABLES}::_advance",
         "not recurrence.moves",
         "recurrence.ended",
@@ -48,23 +48,23 @@ STEPS = (
     ),
     Mutant(
         "timetable-skips-a-backfill",
-        "The overlap rule never skips what a backfill made, even at the timetable's own time.",
+        "The overlap policy never skips a backfilled run, even when the schedule reaches its time.",
         f"{TIMETABLES}::_create_occurrences",
         "pending = None",
         "pass",
         ["test_backfilled_run_is_not_skipped_when_the_schedule_passes_its_time"],
     ),
     Mutant(
-        "withdrawn-though-leased",
-        "Catch-up takes back nothing that a worker holds.",
+        "leased-occurrence-is-withdrawn",
+        "Catch-up does not withdraw a leased occurrence.",
         f"{TIMETABLES}::_create_occurrences",
         "if pending is not None and pending.state is _SCHEDULED and not pending.token:",
         "if pending is not None:",
         ["test_catch_up_does_not_withdraw_a_leased_occurrence"],
     ),
     Mutant(
-        "asked-for-and-planned-are-two",
-        "One instant of a job is one execution, whoever asked for it.",
+        "trigger-duplicates-an-occurrence",
+        "A job has one execution per nominal time, whether triggered or scheduled.",
         f"{TIMETABLES}::_create_occurrences",
         "if present is None:",
         "if True:",
@@ -72,7 +72,7 @@ STEPS = (
     ),
     Mutant(
         "past-runs-without-budget",
-        "Runs of the past come out of the cluster's budget.",
+        "Catch-up runs are limited by the cluster's budget.",
         f"{TIMETABLES}::_advance",
         "if item.caught_up > catchup_budget.available(store, store.log_time_ms):",
         "if False:",
@@ -80,24 +80,24 @@ STEPS = (
     ),
     Mutant(
         "budget-is-never-spent",
-        "A run of the past takes its share of the budget.",
+        "Each catch-up run is charged to the budget.",
         f"{BUDGET}::spend",
         "if rate and runs:",
         "if False:",
         ["test_catch_up_runs_use_a_budget_that_refills_with_log_time"],
     ),
     Mutant(
-        "dropped-without-a-line",
-        "What retention drops of a timetable is in its ledger.",
+        "deleted-occurrence-leaves-no-history",
+        "An occurrence that retention deletes is recorded in the schedule's history.",
         "cluster/state/apply/retention.py::_drop_execution",
         "record_outcome(recurrence, outcome_of(execution))",
         "pass",
         ["test_occurrences_deleted_by_retention_are_summarised_in_the_schedule_history"],
     ),
     Mutant(
-        "ledger-grows-for-ever",
-        "A ledger keeps a bounded number of lines.",
-        f"{LEDGER}::record_outcome",
+        "schedule-history-is-unbounded",
+        "A schedule's history has a bounded number of entries.",
+        f"{HISTORY}::record_outcome",
         "if len(history) >= HISTORY_KEPT:",
         "if False:",
         ["test_schedule_history_merges_adjacent_equal_outcomes_and_drops_the_oldest"],
@@ -114,24 +114,24 @@ ONE_AT_A_TIME = (
         ["test_exclusive_overlap_policies_never_lease_two_occurrences_at_once"],
     ),
     Mutant(
-        "due-alone-makes-the-line",
-        "What began keeps the slot while it waits for its next attempt.",
+        "retry-loses-the-overlap-slot",
+        "A started occurrence keeps the overlap slot while it waits for a retry.",
         f"{OVERLAP}::place_in_line",
         "began = 1 if execution.token else 2",
         "began = 2",
         ["test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot"],
     ),
     Mutant(
-        "slot-is-not-handed-on",
-        "The end of one occurrence lets the next in line go.",
+        "overlap-slot-is-not-passed-on",
+        "The end of one occurrence unblocks the next.",
         "cluster/state/apply/executions.py::_touch_first_in_line",
         "store.touched.append(first)",
         "pass",
         ["test_overlap_slot_is_freed_however_the_active_run_ends"],
     ),
     Mutant(
-        "skip-lets-wait",
-        "Under skip, what comes due while another is active does not run.",
+        "overlap-skip-buffers",
+        "Under skip, an occurrence that comes due while another is active does not run.",
         f"{TIMETABLES}::apply_overlap_rule",
         "if rule == SKIP:",
         "if False:",
@@ -139,7 +139,7 @@ ONE_AT_A_TIME = (
     ),
     Mutant(
         "buffer-without-bound",
-        "Under buffer_one, one waits and no more.",
+        "Under buffer_one, at most one occurrence waits.",
         f"{TIMETABLES}::apply_overlap_rule",
         "if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):",
         "if False:",
@@ -154,8 +154,8 @@ ONE_AT_A_TIME = (
         ["test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting"],
     ),
     Mutant(
-        "backfill-gives-way",
-        "What somebody asked for is not taken out by what comes due.",
+        "backfill-is-superseded",
+        "A due occurrence does not supersede a backfilled run.",
         f"{TIMETABLES}::_supersede",
         "if origin_of(execution) is Origin.BACKFILL:",
         "if False:",
@@ -165,16 +165,16 @@ ONE_AT_A_TIME = (
 
 EDITS = (
     Mutant(
-        "pause-leaves-the-pending-one",
-        "A pause takes back the occurrence that is not due.",
+        "pause-keeps-the-pending-occurrence",
+        "A pause withdraws the occurrence that is not yet due.",
         f"{TIMETABLES}::reset_to_present",
         "withdraw(store, pending)",
         "pass",
         ["test_pause_withdraws_future_occurrences_and_keeps_due_ones"],
     ),
     Mutant(
-        "edit-takes-back-what-is-due",
-        "An edit takes back nothing that is due already.",
+        "edit-withdraws-a-due-occurrence",
+        "An edit does not withdraw an occurrence that is already due.",
         f"{TIMETABLES}::reset_to_present",
         "and pending.due_ms > store.log_time_ms",
         "",
@@ -182,15 +182,15 @@ EDITS = (
     ),
     Mutant(
         "edit-goes-back-in-time",
-        "No nominal time that had its turn comes again after an edit.",
+        "An edit does not repeat a nominal time that has passed.",
         f"{TIMETABLES}::reset_to_present",
         "max(recurrence.passed_ms, before_ms)",
         "before_ms",
         ["test_jitter_update_neither_loses_nor_repeats_an_occurrence"],
     ),
     Mutant(
-        "edit-forgets-the-pending-one",
-        "An occurrence that an edit takes back may come again at once.",
+        "edit-loses-the-pending-occurrence",
+        "A nominal time that an edit withdraws can be planned again at once.",
         f"{TIMETABLES}::reset_to_present",
         "min(pending.nominal_ms - 1, store.log_time_ms - offset_ms)",
         "store.log_time_ms - offset_ms",
@@ -205,8 +205,8 @@ EDITS = (
         ["test_pause_before_the_first_run_resets_the_planned_time_to_the_creation_time"],
     ),
     Mutant(
-        "version-is-not-looked-at",
-        "An update of another version changes nothing.",
+        "job-version-is-ignored",
+        "An update with a stale version changes nothing.",
         f"{CHANGES}::update_job",
         "if operation.version and operation.version != job.version:",
         "if False:",
@@ -214,15 +214,15 @@ EDITS = (
     ),
     Mutant(
         "running-gets-the-new-definition",
-        "What began keeps the definition that it began with.",
+        "A started occurrence keeps the definition that it started with.",
         f"{CHANGES}::_change_recurring",
         "_pin_started_definitions(store, job, recurrence, definition)",
         "pass",
         ["test_started_occurrence_keeps_its_definition_after_a_job_update"],
     ),
     Mutant(
-        "begun-job-is-planned-anew",
-        "A one-shot job that was leased is not planned anew.",
+        "started-job-is-rescheduled",
+        "A one-time job that has been leased cannot be rescheduled.",
         f"{CHANGES}::_change_one_shot",
         "if execution.state is not _SCHEDULED or execution.token:",
         "if False:",
@@ -230,15 +230,15 @@ EDITS = (
     ),
     Mutant(
         "name-outlives-its-job",
-        "A job that has ended gives its name free.",
+        "A job that has ended frees its name.",
         f"{STORE}::Store.end_timetable",
         "self.names.pop(recurrence.name, None)",
         "pass",
         ["test_put_after_cancel_creates_a_job_with_a_new_id"],
     ),
     Mutant(
-        "death-does-not-pause",
-        "A death pauses a timetable that wants it.",
+        "dead-letter-does-not-pause",
+        "A dead letter pauses a schedule that has pause_on_failure.",
         f"{TIMETABLES}::died",
         "recurrence.timetable.pause_on_failure",
         "False",
@@ -246,15 +246,15 @@ EDITS = (
     ),
     Mutant(
         "trigger-is-not-repeatable",
-        "A repeated trigger answers as the first and makes nothing.",
+        "A repeated trigger returns the first result and creates nothing.",
         f"{TIMETABLES}::trigger_job",
         "if known is not None:",
         "if False:",
         ["test_trigger_repeated_with_its_request_id_returns_the_first_occurrence"],
     ),
     Mutant(
-        "backfill-makes-doubles",
-        "A backfill makes nothing that is there.",
+        "backfill-duplicates-occurrences",
+        "A backfill does not create an occurrence that exists.",
         f"{TIMETABLES}::backfill_job",
         "if nominal_ms in job.executions:",
         "if False:",

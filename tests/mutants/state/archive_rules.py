@@ -91,8 +91,8 @@ RULES = (
         ["test_archive_gap_waits_a_limited_time_for_an_absent_peer"],
     ),
     Mutant(
-        "aside-to-an-older-release",
-        "A node that has not announced it is sent no archive message.",
+        "archive-message-to-an-older-release",
+        "Archive messages go only to nodes that have announced support for them.",
         "cluster/raft/consensus.py::Consensus.send_aside",
         " and engine.membership.accepts_asides(peer)",
         "",

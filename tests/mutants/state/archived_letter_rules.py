@@ -45,14 +45,14 @@ RULES = (
     ),
     Mutant(
         "archived-letter-revives-a-job",
-        "A job that has left memory since its letter was read is not put back from that read.",
+        "A job that left memory after its dead letter was read is not restored from that read.",
         f"{LETTERS}::replay_archived",
         "letter.execution.job.state is JobState.ACTIVE",
         "False",
         ["test_archived_dead_letter_is_not_replayed_if_its_job_was_cancelled_since"],
     ),
     Mutant(
-        "refused-letter-is-put-back",
+        "rejected-letter-is-restored",
         "A letter whose key is taken stays out of memory.",
         f"{LETTERS}::_put_back",
         "key is not None and _is_taken(store, key)",
@@ -61,7 +61,7 @@ RULES = (
     ),
     Mutant(
         "archived-letter-forgets-its-key",
-        "A job that is put back holds its idempotency key again.",
+        "A job that is restored from the archive holds its idempotency key again.",
         f"{LETTERS}::_put_job_back",
         "store.keys.keep(key)",
         "pass",
@@ -69,7 +69,7 @@ RULES = (
     ),
     Mutant(
         "archived-letters-exceed-max-pending",
-        "A full cluster takes no letter back.",
+        "A full cluster replays no archived dead letter.",
         f"{LETTERS}::_has_capacity",
         "len(store.pending) < store.settings.max_pending",
         "True",
@@ -85,7 +85,7 @@ RULES = (
     ),
     Mutant(
         "snapshot-has-a-later-job",
-        "A snapshot in progress leaves out a job that is put back.",
+        "A snapshot in progress leaves out a job that is restored from the archive.",
         f"{LETTERS}::_put_job_back",
         "store.dump.leave_out(job.id)",
         "pass",
@@ -93,7 +93,7 @@ RULES = (
     ),
     Mutant(
         "snapshot-has-a-later-occurrence",
-        "A snapshot in progress leaves out an occurrence that is put back.",
+        "A snapshot in progress leaves out an occurrence that is restored from the archive.",
         f"{LETTERS}::_attach",
         "execution.sequence = store.number_occurrence()",
         "pass",

@@ -1,4 +1,4 @@
-"""The event stream: nothing is left out, told twice or told of what never was."""
+"""The event stream: no event is missing, repeated or invented."""
 
 from mutants.mutant import Mutant
 
@@ -8,32 +8,32 @@ WAITING = "cluster/api/completion_waiters.py"
 
 RULES = (
     Mutant(
-        "gap-in-the-history-is-not-noticed",
-        "What a snapshot covers, or came before a start, is known not to be kept.",
+        "event-gap-is-not-noticed",
+        "Events that a snapshot or a restart skipped are known to be missing.",
         f"{HISTORY}::EventLog._follow_the_state",
         "if applied != self._index:",
         "if False:",
         ["test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap"],
     ),
     Mutant(
-        "entry-after-a-gap-is-joined-to-the-history",
-        "Each entry tells which came before it, so that a gap is no time of rest.",
+        "entry-hides-an-event-gap",
+        "Each entry names its predecessor, so a gap is not mistaken for an idle period.",
         f"{HISTORY}::EventLog.on_applied",
         "if applied.previous != self._index:",
         "if False:",
         ["test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream"],
     ),
     Mutant(
-        "stream-begins-with-its-entry",
-        "A stream goes on behind an event, not behind or before its entry.",
+        "stream-resumes-at-an-entry",
+        "A stream resumes right after an event, even in the middle of an entry.",
         f"{HISTORY}::Reader.__init__",
         "if batch is not None and batch.entry == position.entry:",
         "if False:",
         ["test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry"],
     ),
     Mutant(
-        "what-is-gone-is-passed-over",
-        "Who asks for what is not kept is told so, and does not go on with what is.",
+        "missing-events-are-skipped",
+        "A request for events that are no longer retained gets an error.",
         f"{EVENTS}::_start_position",
         "if position.entry < event_log.oldest:",
         "if False:",
@@ -41,7 +41,7 @@ RULES = (
     ),
     Mutant(
         "future-position-is-not-waited-for",
-        "A node that lags behind the client tells nothing twice.",
+        "A node that lags behind the client sends no event twice.",
         f"{EVENTS}::_start_position",
         "if position.entry > replica.applied_index:",
         "if False:",
@@ -49,15 +49,15 @@ RULES = (
     ),
     Mutant(
         "streams-are-not-limited",
-        "A node tells events to so many clients and no more.",
+        "The number of event streams of a node is limited.",
         f"{EVENTS}::_open",
         "if services.event_log.counts.open >= limit:",
         "if False:",
         ["test_event_stream_beyond_the_stream_limit_gets_503"],
     ),
     Mutant(
-        "end-is-not-told",
-        "Each end of an execution is told.",
+        "finish-emits-no-event",
+        "Every end of an execution emits an event.",
         "cluster/state/apply/executions.py::finish",
         "store.events.moved(execution, event, execution.reason)",
         "pass",
@@ -65,7 +65,7 @@ RULES = (
     ),
     Mutant(
         "retry-is-an-end",
-        "Who waits for the end of an execution is not told of a retry.",
+        "A retry does not wake a request that waits for the execution to finish.",
         f"{WAITING}::CompletionWaiters.on_applied",
         "state in TERMINAL or what in _GONE",
         "True",

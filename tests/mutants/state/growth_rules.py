@@ -65,8 +65,8 @@ RULES = (
         ["test_size_limits_rise_only_when_the_feature_level_is_raised"],
     ),
     Mutant(
-        "older-dumps-are-not-told",
-        "Every dump under way keeps a job as it was, not only the newest.",
+        "older-snapshots-see-changes",
+        "Every snapshot in progress keeps a job as it was, not only the newest snapshot.",
         "cluster/state/snapshot/writer.py::SnapshotWriter.attach",
         "self._store.dump, self\n",
         "None, self\n",
@@ -82,7 +82,7 @@ RULES = (
     ),
     Mutant(
         "work-stays-with-a-claim-that-left",
-        "What one claim leaves of a set goes to the next claim that satisfies it.",
+        "Work that one claim leaves in a set goes to the next claim that satisfies the set.",
         f"{OFFERS}._first_matched",
         "            if ready.holds(requires):\n",
         "            if False:\n",

@@ -17,7 +17,7 @@ RULES = (
     ),
     Mutant(
         "receipt-for-a-full-cluster",
-        "A write that found no room leaves no receipt.",
+        "A write that was rejected for capacity leaves no receipt.",
         f"{RECEIPTS}::_is_final",
         " not in _RETRYABLE",
         " is not None",
@@ -49,7 +49,7 @@ RULES = (
     ),
     Mutant(
         "stale-leader-refuses-a-repeat",
-        "A refusal stands only if a leader that is known to be current has no receipt.",
+        "A rejection is final only if a leader that is confirmed current has no receipt.",
         f"{WRITE}.run",
         "await self._services.confirm_current()",
         "pass",

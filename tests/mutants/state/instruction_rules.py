@@ -1,4 +1,4 @@
-"""What workers are told: it holds until it is taken back, and reaches them at once."""
+"""Worker instructions: they reach the worker at once and hold until they are cleared."""
 
 from mutants.mutant import Mutant
 
@@ -11,40 +11,40 @@ SESSION = "client/worker/session.py"
 
 RULES = (
     Mutant(
-        "a-told-worker-gets-work",
-        "A worker that is told to claim no more gets nothing.",
+        "instructed-worker-gets-work",
+        "A worker that is instructed to stop claiming gets no work.",
         f"{CLAIMS}::ClaimMatcher._is_instructed",
         "return bool(instructions) and request.worker in instructions",
         "return False",
         ["test_instructed_worker_gets_no_work_and_does_not_wait"],
     ),
     Mutant(
-        "an-idle-worker-is-not-told",
-        "A waiting claim is answered when its worker is told something.",
+        "instruction-leaves-a-claim-waiting",
+        "A waiting claim returns when its worker gets an instruction.",
         f"{CLAIMS}::ClaimMatcher.dismiss",
         "name in self._state.instructions",
         "False",
         ["test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted"],
     ),
     Mutant(
-        "all-idle-workers-are-told",
-        "Only the claims of the worker that is told something are answered.",
+        "instruction-ends-all-claims",
+        "Only the claims of the instructed worker return.",
         f"{CLAIMS}::ClaimMatcher.dismiss",
         "self._waiters.of_worker(name)",
         "list(self._waiters)",
         ["test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted"],
     ),
     Mutant(
-        "a-claim-waits-on-unheard",
-        "A claim whose grant came to nothing waits on only if its worker is told nothing.",
+        "failed-claim-ignores-an-instruction",
+        "A claim whose proposal failed keeps waiting only if its worker has no instruction.",
         f"{CLAIMS}::ClaimMatcher._try_again",
         "if waiter.listeners and self._is_instructed(waiter.request):",
         "if False:",
         ["test_failed_claim_is_not_retried_after_its_worker_is_quieted"],
     ),
     Mutant(
-        "a-busy-worker-is-not-told",
-        "Heartbeats are answered with what the worker of their lease is told.",
+        "heartbeat-omits-the-instruction",
+        "A heartbeat's response carries the worker's instruction.",
         f"{LEASES}::LeaseTracker.heartbeat",
         "if instructions := self._state.instructions:",
         "if False:",
@@ -52,15 +52,15 @@ RULES = (
     ),
     Mutant(
         "instructions-have-no-limit",
-        "So many workers are told something.",
+        "The number of instructed workers is limited.",
         f"{INSTRUCTIONS}::instruct_worker",
         "len(instructions) >= limits.max_instructions(store.level)",
         "False",
         ["test_number_of_instructed_workers_is_limited"],
     ),
     Mutant(
-        "a-renewed-instruction-is-forgotten-with-the-first",
-        "What is said again is kept from then on, and does not outlive its day behind others.",
+        "renewed-instruction-keeps-its-position",
+        "A renewed instruction moves to the end of the expiry order.",
         f"{INSTRUCTIONS}::instruct_worker",
         "instructions.pop(name, None)  # the latest comes last",
         "pass",
@@ -68,7 +68,7 @@ RULES = (
     ),
     Mutant(
         "instructions-are-kept-for-ever",
-        "What a worker is told is forgotten after a day.",
+        "A worker instruction expires after a day.",
         f"{RETENTION}::trim",
         "if store.instructions:",
         "if False:",
@@ -76,15 +76,15 @@ RULES = (
     ),
     Mutant(
         "instructions-are-forgotten-early",
-        "What a worker is told is kept for a day.",
+        "A worker instruction is kept for a day.",
         f"{RETENTION}::_trim_instructions",
         "if instructions[worker][1] > newest_gone_ms:",
         "if False:",
         ["test_worker_instruction_expires_a_day_after_it_was_last_set"],
     ),
     Mutant(
-        "a-quiet-worker-asks-on-and-on",
-        "A worker that is told to claim no more asks seldom.",
+        "quiet-worker-polls-constantly",
+        "A worker that is instructed to stop claiming polls rarely.",
         f"{FETCHER}::Fetcher._accept",
         "if claimed.instruction is not None:",
         "if False:",
@@ -92,7 +92,7 @@ RULES = (
     ),
     Mutant(
         "a-terminated-worker-stays",
-        "A worker that is told to end drains and returns.",
+        "A worker that is instructed to terminate drains and exits.",
         f"{SESSION}::Session._instructed",
         'if instruction == "terminate" and not self.stopping:',
         "if False:",

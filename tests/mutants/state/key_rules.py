@@ -1,4 +1,4 @@
-"""How long and where an idempotency key holds, and what a duplicate is answered."""
+"""Idempotency keys: their lifetime, their scope, and the response to a duplicate."""
 
 from mutants.mutant import Mutant
 
@@ -16,7 +16,7 @@ RULES = (
     ),
     Mutant(
         "window-ends-a-held-key",
-        "A key that holds until its job has ended has no window.",
+        "A key that is held until its job ends does not expire with a window.",
         f"{KEYS}::IdempotencyKey.holds",
         " or self.window_ms == UNTIL_ENDED",
         "",
@@ -24,14 +24,14 @@ RULES = (
     ),
     Mutant(
         "ended-job-holds-its-key",
-        "A key that holds until its job has ended is free then.",
+        "A key that is held until its job ends is released at that point.",
         "cluster/state/apply/executions.py::complete_if_idle",
         "if job.idempotency_key:",
         "if False:",
         ["test_unique_key_is_held_until_its_job_ends_and_then_released_at_once"],
     ),
     Mutant(
-        "cancel-frees-the-key-of-what-runs",
+        "cancel-frees-the-key-of-a-running-job",
         "A cancelled job holds its key while a worker holds its execution.",
         "cluster/state/apply/executions.py::free_key_if_idle",
         "if job.idempotency_key and is_idle(job):",
@@ -64,7 +64,7 @@ RULES = (
     ),
     Mutant(
         "restart-prefers-old-keys",
-        "Of two records of one key a restored state finds the later, and one that is held first.",
+        "After a restore, a held key wins over a windowed one, and a newer record over an older.",
         f"{KEYS}::IdempotencyKeys._name",
         "if known is None or (known.window_ms != UNTIL_ENDED and known.job < record.job):",
         "if True:",
@@ -74,16 +74,16 @@ RULES = (
         ],
     ),
     Mutant(
-        "old-record-takes-the-new-one-along",
-        "A key that is given anew is not forgotten with the record that it replaced.",
+        "old-key-record-removes-the-new-one",
+        "Removing a key's old record does not remove the record that replaced it.",
         f"{KEYS}::IdempotencyKeys._unname",
         "if shard.get(record.name) is record:",
         "if record.name in shard:",
         ["test_expired_idempotency_key_stays_in_memory_at_most_twice_its_window"],
     ),
     Mutant(
-        "scope-is-the-cluster",
-        "A key that is known in its queue alone is another one elsewhere.",
+        "queue-scope-is-ignored",
+        "A key with queue scope does not collide with the same key in another queue.",
         f"{KEYS}::key_name",
         "return (queue, key) if within_queue else key",
         "return key",
@@ -91,7 +91,7 @@ RULES = (
     ),
     Mutant(
         "duplicates-are-never-refused",
-        "Who wants no duplicate is refused one.",
+        "A duplicate is rejected if the create asks for that.",
         f"{JOBS}::status_of_repeat",
         "if new.key_rule is not None and new.key_rule.reject:",
         "if False:",
@@ -99,7 +99,7 @@ RULES = (
     ),
     Mutant(
         "refusals-are-remembered",
-        "A request that made nothing may be tried again under its id.",
+        "A request that created nothing can be retried with its id.",
         f"{JOBS}::create_jobs",
         "if any(created.status in _REMEMBERED for created in answer):",
         "if any(created.job for created in answer):",
@@ -115,7 +115,7 @@ RULES = (
     ),
     Mutant(
         "windows-without-bound",
-        "No window is longer than the cluster allows for.",
+        "No idempotency window exceeds the cluster's maximum.",
         "cluster/state/schema/validation.py::is_valid_key_rule",
         "0 <= rule.window_ms <= max_window_ms",
         "0 <= rule.window_ms",

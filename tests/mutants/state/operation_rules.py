@@ -1,4 +1,4 @@
-"""What keeps a cluster in operation: levels during an upgrade, retention, overload."""
+"""Operating a cluster: feature levels during an upgrade, retention and overload."""
 
 from mutants.mutant import Mutant
 
@@ -18,7 +18,7 @@ RULES = (
     ),
     Mutant(
         "sources-propose-above-the-level",
-        "Nor does it bind what a source has for it.",
+        "Operations from a source are checked against the feature level too.",
         f"{COMMIT}::GroupCommit._ask_sources",
         "(error := self._objection(op)) is not None",
         "(error := self._objection(op)) is op",
@@ -26,7 +26,7 @@ RULES = (
     ),
     Mutant(
         "applies-above-the-level",
-        "An operation above the level of the state stops every node, also one that knows it.",
+        "An operation above the state's level halts every node, even one that supports it.",
         "cluster/state/entry_checks.py::check_level",
         "if needed > level:",
         "if needed > supported:",
@@ -42,7 +42,7 @@ RULES = (
     ),
     Mutant(
         "raise-from-any-level",
-        "A raise counts only at the level that it names, and upwards.",
+        "A raise applies only at the level that it names, and only upwards.",
         f"{MACHINE}::_raise_level",
         "store.level != operation.current or",
         "",
@@ -57,8 +57,8 @@ RULES = (
         ["test_feature_level_is_part_of_the_state_and_its_snapshot"],
     ),
     Mutant(
-        "level-above-is-taken-for-damage",
-        "A snapshot of a newer release is no damage: it stays, and the node does not start.",
+        "newer-snapshot-is-treated-as-corrupted",
+        "A snapshot of a newer release is not corruption: it is kept, and the node does not start.",
         "cluster/raft/storage/storage.py::Storage._load_snapshot",
         "except NotImplementedError as error:\n                raise Halted",
         "except NotImplementedError as error:\n                raise ValueError",
@@ -66,15 +66,15 @@ RULES = (
     ),
     Mutant(
         "absent-members-do-not-count",
-        "The level rises only when every member has told that it supports a higher one.",
+        "The level rises only when every member has reported support for a higher one.",
         f"{LEVELS}::common_level",
         " if len(reported) == len(levels) else None",
         "",
         ["test_offline_member_keeps_the_feature_level_from_rising"],
     ),
     Mutant(
-        "level-of-a-former-process",
-        "What a member supports is asked anew of each connection: another release may run there.",
+        "peer-level-survives-a-reconnect",
+        "A member's level is reset on each connection, because it may run another release.",
         "cluster/raft/core/progress.py::FollowerProgress.restart",
         "self.level = None",
         "pass",
@@ -82,7 +82,7 @@ RULES = (
     ),
     Mutant(
         "finished-bytes-without-bound",
-        "What is finished is bounded in bytes, not only in number and age.",
+        "Finished executions are bounded in bytes, not only in number and age.",
         f"{RETENTION}::_trim_finished",
         "store.finished_bytes <= settings.keep_finished_bytes",
         "True",
@@ -97,24 +97,24 @@ RULES = (
         ["test_dead_letters_have_their_own_byte_limit"],
     ),
     Mutant(
-        "crowds-are-let-in",
-        "New work is refused as soon as it would have to wait for long, not once it has.",
+        "backlog-admits-new-work",
+        "New work is rejected as soon as its expected wait is too long.",
         "cluster/raft/backpressure.py::DrainRate.too_slow_for",
         "waiting_slots > self.slots_per_s * self._max_wait_s",
         "waiting_slots < 0",
         ["test_backlog_is_admitted_only_as_far_as_it_can_drain_in_time"],
     ),
     Mutant(
-        "the-end-of-a-crowd-is-its-pace",
-        "A small rest behind a crowd does not make the next burst unwelcome.",
+        "backlog-tail-sets-the-drain-rate",
+        "The small last entry of a backlog does not lower the measured drain rate.",
         "cluster/raft/backpressure.py::DrainRate.entry_applied",
         "if took > 0 and backlogged:",
         "if took > 0:",
         ["test_drain_rate_is_not_measured_from_the_entry_that_ends_a_backlog"],
     ),
     Mutant(
-        "new-work-goes-before-what-ends-work",
-        "In a crowd new work has a part of each entry, and what ends work goes first.",
+        "new-work-delays-completions",
+        "In a backlog, new work gets a share of each entry and completions go first.",
         f"{COMMIT}::GroupCommit._queue_of",
         "return self._new_work if is_new_work else self._in_progress_work",
         "return self._in_progress_work",
@@ -122,7 +122,7 @@ RULES = (
     ),
     Mutant(
         "heavy-new-work-waits-for-ever",
-        "Whatever comes first has its turn, and then what waits behind it.",
+        "An operation that needs a whole entry gets one, and later operations follow it.",
         f"{COMMIT}::GroupCommit._gather",
         "alone = not (found or new_slots)",
         "alone = not found",
@@ -130,7 +130,7 @@ RULES = (
     ),
     Mutant(
         "new-work-has-no-bytes",
-        "New work has its part of an entry's bytes, too.",
+        "New work also gets a share of an entry's bytes.",
         f"{COMMIT}::GroupCommit._reserve",
         "return in_progress_slots, new_slots, new_bytes",
         "return in_progress_slots, new_slots, 0",
@@ -138,7 +138,7 @@ RULES = (
     ),
     Mutant(
         "large-new-work-waits-for-ever",
-        "Whatever its size, the oldest new work has its turn, however many reports come.",
+        "The oldest new work is committed whatever its size, however many reports arrive.",
         f"{COMMIT}::GroupCommit._reserve",
         "new_slots, new_bytes = self._new_work.reserved(new_share, bytes_share, whole=new_whole)",
         "new_slots, new_bytes = self._new_work.reserved(new_share, bytes_share, whole=False)",
@@ -146,7 +146,7 @@ RULES = (
     ),
     Mutant(
         "sources-fill-the-entry-of-large-new-work",
-        "What no entry has the bytes for by the guess has one of its own.",
+        "New work whose estimated size fills an entry gets an entry of its own.",
         f"{COMMIT}::GroupCommit._gather",
         " and new_bytes < free_bytes",
         "",
@@ -154,7 +154,7 @@ RULES = (
     ),
     Mutant(
         "large-new-work-goes-every-time",
-        "New work that takes more than its share leaves the next entry to all.",
+        "New work that exceeds its share gets no reservation in the next entry.",
         f"{COMMIT}::GroupCommit._reserve",
         " or new_bytes > bytes_share",
         "",
@@ -162,7 +162,7 @@ RULES = (
     ),
     Mutant(
         "creates-take-the-whole-queue",
-        "Half of the queue is kept for what brings work to its end.",
+        "Half of the queue is reserved for completions and other operations on existing work.",
         f"{COMMIT}::GroupCommit.congested",
         "2 * self.pending > settings.max_pending",
         "self.pending > settings.max_pending",

@@ -1,4 +1,4 @@
-"""What few jobs ask for: until when an attempt may begin, and which claims get it."""
+"""Optional job settings: expiry and required tags."""
 
 from mutants.mutant import Mutant
 
@@ -7,7 +7,7 @@ SKIPS = "cluster/state/apply/unclaimed_expiry.py"
 DEAD = "cluster/state/apply/dead_letters.py"
 EXPIRY = "cluster/state/model/expiry.py"
 TIMETABLES = "cluster/state/apply/timetables.py"
-DUTY = "cluster/dispatch/scheduler.py"
+SCHEDULER = "cluster/dispatch/scheduler.py"
 EXPIRIES = "cluster/dispatch/unclaimed_expiry.py"
 AHEAD = "cluster/dispatch/claims/lease_ahead.py"
 CLAIMS = "cluster/dispatch/claims/matcher.py"
@@ -15,7 +15,7 @@ SETS = "wheel/ready_sets.py"
 
 RULES = (
     Mutant(
-        "claims-what-has-expired",
+        "expired-execution-is-leased",
         "No attempt begins at or after the expiry.",
         f"{LEASES}::_lease",
         "expires_by(execution, now_ms)",
@@ -23,8 +23,8 @@ RULES = (
         ["test_expired_job_cannot_be_claimed_but_an_existing_lease_continues"],
     ),
     Mutant(
-        "claims-what-it-cannot-do",
-        "A claim must offer all that a job requires, also when that changes on the way.",
+        "required-tags-are-not-checked",
+        "A claim must offer every required tag, even if they change while it is in flight.",
         f"{LEASES}::_can_run",
         "set(requires).issubset(operation.offered)",
         "True",
@@ -34,16 +34,16 @@ RULES = (
         ],
     ),
     Mutant(
-        "retries-what-will-have-expired",
-        "What would be due again at or after its expiry is skipped at once.",
+        "retry-scheduled-past-the-expiry",
+        "A retry that would be due at or after the expiry is skipped at once.",
         "cluster/state/apply/executions.py::reschedule",
         "if expires_by(execution, due_ms):",
         "if False:",
         ["test_retry_due_after_the_expiry_is_skipped_and_keeps_its_attempts"],
     ),
     Mutant(
-        "makes-what-has-expired",
-        "What expires before it is due is skipped as soon as it is made.",
+        "expired-execution-is-scheduled",
+        "An execution that expires before it is due is skipped on creation.",
         "cluster/state/apply/executions.py::add_execution",
         "expires_by(execution, execution.due_ms)",
         "False",
@@ -51,14 +51,14 @@ RULES = (
     ),
     Mutant(
         "skips-too-early",
-        "Log-time decides whether an execution has expired.",
+        "Log time decides whether an execution has expired.",
         f"{SKIPS}::_skip",
         "        execution, store.log_time_ms\n",
         "        execution, store.log_time_ms + 1\n",
         ["test_expired_execution_is_skipped_once_and_not_before_its_expiry"],
     ),
     Mutant(
-        "replays-what-has-expired",
+        "expired-dead-letter-is-replayed",
         "A dead letter that has expired stays dead.",
         f"{DEAD}::replay_dead",
         "if expires_by(execution, max(store.log_time_ms, execution.due_ms)):",
@@ -67,7 +67,7 @@ RULES = (
     ),
     Mutant(
         "expires-backfills",
-        "A backfill, whose nominal time is long over, does not expire after a time.",
+        "A relative expiry does not apply to a backfilled run, whose nominal time is in the past.",
         f"{EXPIRY}::expires_ms",
         "after_ms and origin_of(execution) is not Origin.BACKFILL",
         "after_ms",
@@ -75,22 +75,22 @@ RULES = (
     ),
     Mutant(
         "a-timetable-takes-backfills-over",
-        "A backfill stays one when its timetable comes to its time later.",
+        "A backfilled run keeps its origin when the schedule reaches its time.",
         f"{TIMETABLES}::_create_occurrences",
         "origin_of(present) is Origin.TRIGGER",
         "recurrence.asked.get(nominal_ms)",
         ["test_backfilled_run_does_not_expire_when_the_schedule_reaches_its_time"],
     ),
     Mutant(
-        "expired-in-the-way",
-        "What has expired holds up no later occurrence, and makes none give way.",
+        "expired-occurrence-blocks-later-ones",
+        "An expired occurrence neither blocks nor displaces a later one.",
         f"{TIMETABLES}::apply_overlap_rule",
         "    skip_expired_of(store, recurrence)  # expired occurrences must not block this one\n",
         "",
         ["test_expired_occurrence_does_not_block_later_ones_under_overlap_policies"],
     ),
     Mutant(
-        "requirements-without-end",
+        "requirement-sets-are-unbounded",
         "The jobs of a queue require a bounded number of different sets of tags.",
         "cluster/state/apply/budget.py::capacity_refusal_of_all",
         "len(known) + new_sets[queue] > limits.max_requirements(store.level)",
@@ -99,7 +99,7 @@ RULES = (
     ),
     Mutant(
         "requirements-counted-for-ever",
-        "A job that is forgotten requires nothing any more.",
+        "The requirements of a deleted job no longer count.",
         "cluster/state/apply/retention.py::_drop_job",
         "counts.count_options(job.options, -1)",
         "pass",
@@ -107,7 +107,7 @@ RULES = (
     ),
     Mutant(
         "expired-job-holds-its-key",
-        "A key that holds until its job has ended is not held by one that expires at once.",
+        "A job that expires on creation does not hold its idempotency key.",
         "cluster/state/apply/jobs.py::_hold_key",
         "if job.state is not JobState.ACTIVE:",
         "if False:",
@@ -115,48 +115,47 @@ RULES = (
     ),
     Mutant(
         "never-watches-expiry",
-        "The leader skips what is due and expires before a claim takes it.",
-        f"{DUTY}::Scheduler._has_expired",
+        "The leader skips a due execution that expires before it is claimed.",
+        f"{SCHEDULER}::Scheduler._has_expired",
         "execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)",
         "False",
         ["test_unclaimed_job_is_skipped_exactly_at_its_expiry"],
     ),
     Mutant(
         "forgets-a-skip-that-failed",
-        "A skip that came to nothing is tried again while it is wanted.",
+        "A failed skip is retried while the execution is still scheduled.",
         f"{EXPIRIES}::_is_scheduled",
         "execution.state is ExecutionState.SCHEDULED",
         "False",
         ["test_failed_skip_of_an_expired_job_is_retried"],
     ),
     Mutant(
-        "keeps-timers-of-what-began",
-        "What is leased has no timer of its expiry left.",
-        f"{DUTY}::Scheduler.applied",
+        "leased-execution-keeps-its-expiry-timer",
+        "A leased execution has no expiry timer.",
+        f"{SCHEDULER}::Scheduler.applied",
         "expirer.forget(record)",
         "pass",
         ["test_claiming_a_job_removes_its_expiry_timer"],
     ),
     Mutant(
-        "binds-what-it-cannot-do",
-        "A claim is bound to what requires nothing that it does not offer.",
+        "claim-bound-without-required-tags",
+        "A claim is bound only to executions whose required tags it offers.",
         f"{SETS}::ReadySets._fit",
         "tags = sorted(offered)",
         "tags = sorted({tag for prefix in self._prefixes for tag in prefix})",
         ["test_empty_ready_sets_are_evicted_and_nonempty_ones_are_kept"],
     ),
     Mutant(
-        "first-in-line-or-nobody",
-        "Work that the first claim in line may not take goes to the first that may.",
+        "only-the-first-claim-is-matched",
+        "Work that the first waiting claim cannot take goes to the first claim that can.",
         f"{CLAIMS}::ClaimMatcher.bind",
         "self._waiters.first(queue, sets)",
         "next((w for w in list(self._waiters)[:1] if w is self._waiters.first(queue, sets)), None)",
         ["test_job_goes_to_the_first_waiting_claim_that_offers_its_tags"],
     ),
     Mutant(
-        "gives-away-ahead-what-requires-something",
-        "Who gets what of an instant at which something requires what not every claim offers is"
-        " decided when it is ready.",
+        "lease-ahead-ignores-required-tags",
+        "If an execution requires tags, those due with it are assigned only when they are ready.",
         f"{AHEAD}::group_by_queue",
         "if options is not NO_OPTIONS and options.requires:",
         "if False:",

@@ -10,8 +10,8 @@ KEYS = "cluster/state/indexes/idempotency_keys.py"
 
 REPORTS = (
     Mutant(
-        "progress-of-a-zombie",
-        "Progress counts by the latest token, while the lease holds.",
+        "stale-progress-is-stored",
+        "Progress is accepted only with the latest token, while the lease is active.",
         "cluster/state/apply/leases.py::_report_progress",
         "if execution.token != token or token not in store.leased:",
         "if False:",
@@ -27,7 +27,7 @@ REPORTS = (
     ),
     Mutant(
         "token-zero-reports",
-        "A token that was never granted ends nothing, not even what was never leased.",
+        "A token that was never granted ends nothing, even if the execution was never leased.",
         f"{LEASES}::_check_report",
         "if token == execution.token and token:",
         "if token == execution.token:",
@@ -42,8 +42,8 @@ REPORTS = (
         ["test_finished_execution_rejects_further_reports"],
     ),
     Mutant(
-        "hold-outlives-its-end",
-        "Who has failed or released an execution can report nothing more on it.",
+        "token-outlives-its-report",
+        "A token is stale after its holder has failed or released the execution.",
         f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if True:",
@@ -54,15 +54,15 @@ REPORTS = (
     ),
     Mutant(
         "late-success-is-lost",
-        "A report after the lease has expired counts while nobody else has claimed.",
+        "A report after the lease has expired is accepted until another worker claims.",
         f"{LEASES}::_check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if outcome is _OPEN:",
         ["test_success_after_lease_expiry_is_accepted_if_not_yet_reclaimed"],
     ),
     Mutant(
-        "repeats-are-refused",
-        "A repeat of a report is answered as the first was.",
+        "repeated-report-is-rejected",
+        "A repeated report is recognised as a duplicate.",
         f"{LEASES}::_check_report",
         "        if outcome is reported:\n            return _DUPLICATE\n",
         "",
@@ -78,7 +78,7 @@ REPORTS = (
     ),
     Mutant(
         "start-by-anyone",
-        "Only its holder sets an execution running.",
+        "Only the lease holder can start an execution.",
         f"{LEASES}::_start",
         "if token in store.leased and execution.token == token:",
         "if execution.token in store.leased:",
@@ -97,7 +97,7 @@ REPORTS = (
 GRANTS = (
     Mutant(
         "leased-before-due",
-        "No lease is granted before its execution is due, or nearly.",
+        "No lease is granted earlier than the maximum lookahead before the due time.",
         f"{LEASES}::_lease",
         "elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:",
         "elif False:",
@@ -112,8 +112,8 @@ GRANTS = (
         ["test_retr_03_an_execution_that_kills_its_workers_dies_by_expiry_alone"],
     ),
     Mutant(
-        "what-is-leased-is-leased-again",
-        "What is leased or has ended is not granted.",
+        "leased-execution-is-leased-again",
+        "An execution that is leased or finished cannot be claimed.",
         f"{LEASES}::_lease",
         "execution is None or execution.state is not _SCHEDULED or",
         "execution is None or",
@@ -121,7 +121,7 @@ GRANTS = (
     ),
     Mutant(
         "repeated-claim-takes-more",
-        "A repeated claim answers as the first and grants nothing new.",
+        "A repeated claim returns its first result and grants nothing new.",
         f"{LEASES}::claim",
         "if remembered is not None:",
         "if False:",
@@ -129,7 +129,7 @@ GRANTS = (
     ),
     Mutant(
         "backoff-is-cut-short",
-        "What is given back is not due before it was.",
+        "A released execution is not due earlier than it was before.",
         "cluster/state/apply/executions.py::reschedule",
         "due_ms = max(due_ms, execution.due_ms)",
         "pass",
@@ -137,7 +137,7 @@ GRANTS = (
     ),
     Mutant(
         "released-attempts-count",
-        "A release gives its attempt back.",
+        "A release refunds its attempt.",
         f"{LEASES}::_release_attempt",
         "execution.attempts_used = max(execution.attempts_used - 1, 0)",
         "pass",
@@ -145,7 +145,7 @@ GRANTS = (
     ),
     Mutant(
         "tokens-repeat-within-an-entry",
-        "Every grant of an entry has a number of its own.",
+        "Every lease of an entry has its own token.",
         f"{STORE}::Store.number_tokens",
         "self._next_token += count",
         "pass",
@@ -161,7 +161,7 @@ GRANTS = (
     ),
     Mutant(
         "entry-numbers-too-many",
-        "An entry numbers no more items of a kind than it has numbers for.",
+        "An entry creates no more jobs or leases than it has ids for.",
         "cluster/state/entry_checks.py::check_limits",
         "if max(created, claimed) > NUMBERED_PER_ENTRY:",
         "if False:",
@@ -171,8 +171,8 @@ GRANTS = (
 
 ONCE = (
     Mutant(
-        "lost-row",
-        "Jobs of an entry are found though all before them are gone.",
+        "job-map-loses-a-job",
+        "A job is found even if all earlier jobs of its entry were removed.",
         "cluster/state/indexes/job_map.py::JobMap.remove",
         "self._entry = -1",
         "pass",
@@ -187,8 +187,8 @@ ONCE = (
         ["test_repeated_creates_with_one_idempotency_key_make_one_job"],
     ),
     Mutant(
-        "key-of-another-request-answers",
-        "A key that stands for another request is refused.",
+        "reused-key-is-accepted",
+        "An idempotency key that is reused for a different request is rejected.",
         f"{JOBS}::status_of_repeat",
         "if fingerprint != short_fingerprint(new.fingerprint):",
         "if False:",
@@ -196,7 +196,7 @@ ONCE = (
     ),
     Mutant(
         "repeated-request-creates-again",
-        "A repeated create answers as the first and makes nothing.",
+        "A repeated create returns its first result and creates nothing.",
         f"{JOBS}::create_jobs",
         "if known is not None:",
         "if False:",
@@ -204,7 +204,7 @@ ONCE = (
     ),
     Mutant(
         "keys-never-expire",
-        "A key is forgotten by log-time, on the instant, on every node.",
+        "An idempotency key expires at the same log time on every node.",
         f"{KEYS}::IdempotencyKey.holds",
         "return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED",
         "return True",
@@ -212,7 +212,7 @@ ONCE = (
     ),
     Mutant(
         "requests-never-expire",
-        "A request id is forgotten by log-time, on the instant, on every node.",
+        "A request id expires at the same log time on every node.",
         "cluster/state/indexes/dedup.py::DedupCache.find",
         "if record is None or record.since_ms + window_ms <= now_ms:",
         "if record is None:",
@@ -220,7 +220,7 @@ ONCE = (
     ),
     Mutant(
         "log-is-applied-twice",
-        "An entry that the state has applied halts it.",
+        "An entry that was already applied halts the state machine.",
         f"{MACHINE}::StateMachine._check_index",
         "if index <= previous:",
         "if False:",
@@ -228,7 +228,7 @@ ONCE = (
     ),
     Mutant(
         "log-time-falls",
-        "Log-time never goes back.",
+        "Log time never goes back.",
         f"{STORE}::Store.begin_entry",
         "self.log_time_ms = max(self.log_time_ms, log_time_ms)",
         "self.log_time_ms = log_time_ms",
@@ -238,23 +238,23 @@ ONCE = (
 
 CANCELS = (
     Mutant(
-        "cancel-leaves-what-waits",
-        "What is scheduled when its job is cancelled is delivered to nobody.",
+        "cancel-leaves-scheduled-executions",
+        "A scheduled execution of a cancelled job is never delivered.",
         f"{JOBS}::cancel_job",
         "finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
     ),
     Mutant(
-        "cancel-forgets-what-runs",
-        "What is leased when its job is cancelled is not tried again.",
+        "cancel-ignores-leased-executions",
+        "A leased execution of a cancelled job is not retried.",
         f"{JOBS}::cancel_job",
         "request_cancel(store, execution)",
         "pass",
         ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],
     ),
     Mutant(
-        "cancelled-is-tried-again",
+        "cancelled-execution-is-retried",
         "A failure after a cancel ends the execution.",
         f"{LEASES}::_retry_or_die",
         "if execution.cancel_requested:",
@@ -262,7 +262,7 @@ CANCELS = (
         ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],
     ),
     Mutant(
-        "cancelled-timetable-goes-on",
+        "cancelled-schedule-continues",
         "A cancelled job has no further occurrence.",
         f"{JOBS}::cancel_job",
         "store.end_timetable(job)",

@@ -75,7 +75,7 @@ RULES = (
         ["test_failure_handler_steps_are_skipped_without_a_failure"],
     ),
     Mutant(
-        "only-a-death-is-a-failure",
+        "only-a-dead-step-has-failed",
         "A cancelled or expired step has failed.",
         f"{INDEX}::Workflows.execution_ended",
         "state != SUCCEEDED",

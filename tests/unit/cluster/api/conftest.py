@@ -30,13 +30,13 @@ class Reply(NamedTuple):
 
     @property
     def field(self) -> str:
-        """The field that a problem blames."""
+        """The field that a problem names."""
         (error,) = self.body["errors"]
         return error["field"]
 
 
 class Replica:
-    """Reads are always fresh here; how often somebody wanted certainty is counted."""
+    """A replica whose reads are always fresh. It counts strong reads."""
 
     applied_index = 7
 
@@ -48,7 +48,7 @@ class Replica:
 
 
 class Dispatch(Dispatcher):
-    """What a leader knows besides."""
+    """The state that only a leader has."""
 
     def __init__(self) -> None:
         pass
@@ -73,7 +73,7 @@ class Dispatch(Dispatcher):
 
 
 class Desk:
-    """A leader's handlers. `before` is called ahead of each proposal."""
+    """A leader's HTTP handlers. `before` is called before each proposal."""
 
     def __init__(self, log: Any) -> None:
         self.log = log
@@ -129,7 +129,7 @@ class Desk:
     async def ask(
         self, method: str, target: str, body: Any = None, *, form: str = "json", **headers: str
     ) -> Reply:
-        """One request; underscores in the names of headers stand for dashes."""
+        """Send one request. Underscores in header names stand for dashes."""
         path, _, query = target.partition("?")
         sent = {name.replace("_", "-"): value for name, value in headers.items()}
         raw = b""
@@ -152,14 +152,14 @@ class Desk:
         return await self.ask("PUT", f"/v1/jobs/by-name/{name}", body, **headers)
 
     def pass_ms(self, ms: int) -> None:
-        """Let time pass, and the leader move on what has come due."""
+        """Let time pass, and advance the schedules that have come due."""
         self.log.pass_ms(ms)
         now_ms = self.log.now_ms
         machine = self.log.machine
         for job in machine.list_jobs(after=None, limit=1_000, queue=None, state=None).items:
             while True:
-                room = machine.catch_up_budget(now_ms)
-                step = plan(job, now_ms, grace_ms=10_000, limit=100, room=room)
+                budget = machine.catch_up_budget(now_ms)
+                step = plan(job, now_ms, grace_ms=10_000, limit=100, room=budget)
                 if step is None:
                     break
                 self.log.apply(AdvanceTimetables([step]))

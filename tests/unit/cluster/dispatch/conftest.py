@@ -287,7 +287,7 @@ class World:
         (hold,) = await self.create(NewJob(queue, b"\xc0", retry=policy, **rest))
         return hold
 
-    def asking(
+    def start_claim(
         self,
         queue="q",
         *,
@@ -320,7 +320,7 @@ class World:
 
     async def claim(self, queue="q", **rest):
         """Claim what is ready, without waiting."""
-        task = self.asking(queue, wait_ms=rest.pop("wait_ms", 0), **rest)
+        task = self.start_claim(queue, wait_ms=rest.pop("wait_ms", 0), **rest)
         await self.settle()
         await self.pass_ms(0 if task.done() else 200)
         return task.result()

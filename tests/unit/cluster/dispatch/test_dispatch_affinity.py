@@ -36,7 +36,7 @@ async def test_job_is_delivered_only_to_a_claim_that_offers_all_required_tags(wo
 
 
 async def test_job_goes_to_the_first_waiting_claim_that_offers_its_tags(world) -> None:
-    plain, gpu, both = (world.asking(offered=tags) for tags in ((), ("gpu",), ("eu", "gpu")))
+    plain, gpu, both = (world.start_claim(offered=tags) for tags in ((), ("gpu",), ("eu", "gpu")))
     await world.settle()
     (hold,) = await world.create(requiring("gpu"))
     assert taken(gpu) == [hold]
@@ -49,7 +49,7 @@ async def test_job_goes_to_the_first_waiting_claim_that_offers_its_tags(world) -
 
 
 async def test_jobs_that_no_worker_can_take_do_not_block_others_or_cause_wakeups(world) -> None:
-    tasks = [world.asking(wait_ms=60_000) for _ in range(3)]
+    tasks = [world.start_claim(wait_ms=60_000) for _ in range(3)]
     await world.create(*(requiring("gpu") for _ in range(5)))
     before = len(world.commit.entries)
     wakes = 0
@@ -91,7 +91,7 @@ async def test_eligible_jobs_are_delivered_by_priority_then_due_time(world) -> N
 async def test_lease_ahead_does_not_overtake_a_job_that_requires_tags(
     world,
 ) -> None:
-    tasks = [world.asking(offered=("gpu",)) for _ in range(4)]
+    tasks = [world.start_claim(offered=("gpu",)) for _ in range(4)]
     at_ms = world.now_ms + 500
     early, late, demanding = await world.create(
         NewJob("q", b"\xc0", first_ms=at_ms),
@@ -106,7 +106,7 @@ async def test_lease_ahead_does_not_overtake_a_job_that_requires_tags(
 
 async def test_lease_ahead_works_while_jobs_that_no_worker_can_take_are_waiting(world) -> None:
     await world.create(requiring("gpu"))
-    tasks = [world.asking() for _ in range(3)]
+    tasks = [world.start_claim() for _ in range(3)]
     at_ms = world.now_ms + 500
     (hold,) = await world.create(NewJob("q", b"\xc0", first_ms=at_ms))
     await world.pass_ms(490)
@@ -118,7 +118,7 @@ async def test_lease_ahead_works_while_jobs_that_no_worker_can_take_are_waiting(
 
 async def test_changing_required_tags_makes_a_ready_job_available_to_other_claims(world) -> None:
     (hold,) = await world.create(requiring("gpu"))
-    task = world.asking(offered=("eu",))
+    task = world.start_claim(offered=("eu",))
     await world.settle()
     await world.write(UpdateJob(hold[0], 0, Change(requires=("eu",))))
     assert taken(task) == [hold]
@@ -130,7 +130,7 @@ async def test_tag_change_that_commits_before_a_claim_leaves_the_job_to_other_wo
     (hold,) = await world.create(requiring("gpu"))
     world.commit.stalled = True
     change = world.commit.propose(UpdateJob(hold[0], 0, Change(requires=("eu",))))
-    task = world.asking(offered=("gpu",))
+    task = world.start_claim(offered=("gpu",))
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -142,11 +142,11 @@ async def test_tag_change_that_commits_before_a_claim_leaves_the_job_to_other_wo
 
 async def test_claim_beyond_the_limit_of_distinct_offered_tag_sets_is_rejected(world) -> None:
     await world.lead(2, max_offers=2)
-    tasks = [world.asking(offered=tags) for tags in ((), ("a",), ("a",))]
+    tasks = [world.start_claim(offered=tags) for tags in ((), ("a",), ("a",))]
     await world.settle()
     with pytest.raises(TooManyClaims, match="different sets of tags"):
         await world.claim(wait_ms=1_000, offered=("b",))
-    other = world.asking("other", offered=("b",))
+    other = world.start_claim("other", offered=("b",))
     await world.settle()
     assert not any(task.done() for task in (*tasks, other))
 
@@ -192,7 +192,7 @@ async def test_tag_matching_of_claims_and_jobs_agrees_with_a_list_model(
         kind = rng.random()
         if kind < 0.4:
             offered, n = tags(3), rng.randint(1, 3)
-            task = world.asking(n=n, offered=offered)
+            task = world.start_claim(n=n, offered=offered)
             model.claims.append((task, offered, n))
         elif kind < 0.8:
             asked = [

@@ -51,7 +51,7 @@ async def disconnect(task):
 
 async def start_claims(world, count, **rest):
     """Start waiting claims, in order."""
-    tasks = [world.asking(**rest) for _ in range(count)]
+    tasks = [world.start_claim(**rest) for _ in range(count)]
     await world.settle()
     return tasks
 
@@ -112,7 +112,7 @@ async def test_last_waiting_claim_of_a_queue_is_kept_for_immediate_jobs(world):
     at_once = await world.job()
     assert execution_keys(second.result()) == [at_once]
     assert not first.done()
-    third = world.asking()
+    third = world.start_claim()
     await world.pass_ms(20)
     assert execution_keys(first.result() + third.result()) == holds
 
@@ -354,7 +354,7 @@ async def test_sole_claim_gives_up_its_early_lease_for_a_job_that_is_due_sooner(
         assert states(world, [later]) == [LEASED]
         at_once = await world.job()
     else:  # both in one entry
-        first = world.asking()
+        first = world.start_claim()
         at_once = await world.job()
     assert first.result() == []
     assert execution_keys(await world.claim()) == [at_once]
@@ -410,11 +410,11 @@ async def test_claim_that_times_out_before_the_due_time_still_gets_its_early_lea
 
 async def test_repeated_claim_waits_for_the_due_time_of_its_early_lease(world):
     (hold,) = await jobs_in(world, 1_000)
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await start_claims(world, 1)
     await world.pass_ms(990)
     assert states(world, [hold]) == [LEASED]
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.pass_ms(9)
     assert not first.done()
     assert not again.done()
@@ -426,11 +426,11 @@ async def test_repeated_claim_waits_for_the_due_time_of_its_early_lease(world):
 
 async def test_repeated_claim_takes_over_the_early_lease_of_a_disconnected_client(world):
     (hold,) = await jobs_in(world, 1_000)
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await start_claims(world, 1)
     await world.pass_ms(990)
     await disconnect(first)
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.pass_ms(10)
     assert execution_keys(again.result()) == [hold]
     assert world.dispatcher.live_leases == 1
@@ -538,7 +538,7 @@ async def test_clock_step_back_releases_an_early_lease_without_using_an_attempt(
 
 async def test_early_lease_being_released_is_not_delivered_to_a_repeated_claim(world):
     (hold,) = await jobs_in(world, 1_000)
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await start_claims(world, 1)
     await world.pass_ms(990)
     world.wall_offset_ms -= 3_600_000
@@ -546,7 +546,7 @@ async def test_early_lease_being_released_is_not_delivered_to_a_repeated_claim(w
     await world.pass_ms(150)
     assert first.result() == []
     assert states(world, [hold]) == [LEASED]
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.pass_ms(150)
     assert again.result() == []
     world.commit.stalled = False
@@ -590,12 +590,12 @@ async def test_nothing_is_leased_ahead_while_log_time_is_ahead_of_the_clock(worl
 
 async def test_repeated_claim_gets_its_delivered_lease_at_once_after_a_clock_step_back(world):
     (hold,) = await jobs_in(world, 1_000)
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await start_claims(world, 1)
     await world.pass_ms(1_000)
     assert execution_keys(first.result()) == [hold]
     world.wall_offset_ms -= 3_600_000
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.settle()
     assert execution_keys(again.result()) == [hold]
     assert states(world, [hold]) == [LEASED]
@@ -603,14 +603,14 @@ async def test_repeated_claim_gets_its_delivered_lease_at_once_after_a_clock_ste
 
 async def test_new_leader_delivers_an_early_lease_to_the_repeated_claim_on_time(world):
     (hold,) = await jobs_in(world, 1_000)
-    first = world.asking(request_id="r", lease_ms=1_000)
+    first = world.start_claim(request_id="r", lease_ms=1_000)
     await start_claims(world, 1)
     await world.pass_ms(990)
     await world.lose_leadership()
     with pytest.raises(OutcomeUnknown):
         first.result()
     await world.lead(2)
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.pass_ms(9)
     assert not again.done()
     await world.pass_ms(1)
@@ -661,7 +661,7 @@ async def test_lease_ahead_delivers_each_job_once_in_order_and_never_early(world
     async def refill_claims():
         collect_responses()
         while len(tasks) < 6:
-            tasks.append(world.asking(n=rng.choice([1, 2, 5]), lease_ms=1_000_000))
+            tasks.append(world.start_claim(n=rng.choice([1, 2, 5]), lease_ms=1_000_000))
             await world.settle()
             collect_responses()
 

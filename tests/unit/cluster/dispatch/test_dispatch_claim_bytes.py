@@ -31,7 +31,7 @@ async def test_small_payloads_fill_a_claim_up_to_its_count_limit(world):
 
 async def test_payload_size_limit_also_applies_to_a_claim_leased_ahead(world):
     await world.create(*[NewJob("q", LARGE, first_ms=world.wall_ms() + 1_000)] * 30)
-    claims = [world.asking(n=500) for _ in range(3)]
+    claims = [world.start_claim(n=500) for _ in range(3)]
     await world.settle()
     await world.pass_ms(990)
     assert world.dispatcher.live_leases == 30

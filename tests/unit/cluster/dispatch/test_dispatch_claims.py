@@ -31,7 +31,7 @@ def is_released(world, hold):
 
 
 async def test_claim_without_work_returns_empty_at_its_timeout(world):
-    task = world.asking(wait_ms=3_000)
+    task = world.start_claim(wait_ms=3_000)
     await world.pass_ms(2_999)
     assert not task.done()
     await world.pass_ms(1)
@@ -40,7 +40,7 @@ async def test_claim_without_work_returns_empty_at_its_timeout(world):
 
 
 async def test_claim_with_zero_wait_returns_immediately(world):
-    task = world.asking(wait_ms=0)
+    task = world.start_claim(wait_ms=0)
     await world.settle()
     assert task.result() == []
     assert not claims_of(world)
@@ -48,19 +48,19 @@ async def test_claim_with_zero_wait_returns_immediately(world):
 
 async def test_claim_beyond_the_waiting_claim_limit_is_rejected(world):
     await world.lead(2, max_waiting_claims=2)
-    tasks = [world.asking(), world.asking("other")]
+    tasks = [world.start_claim(), world.start_claim("other")]
     await world.settle()
     with pytest.raises(TooManyClaims):
         await world.claim(wait_ms=1_000)
     await disconnect(tasks[0])
-    third = world.asking()
+    third = world.start_claim()
     await world.settle()
     assert not third.done()
 
 
 async def test_disconnected_waiting_claims_leave_no_state_behind(world):
     """They disconnect before there is a job, and the count of waiting claims returns to 0."""
-    tasks = [world.asking(request_id=f"r{place % 7_000}") for place in range(10_000)]
+    tasks = [world.start_claim(request_id=f"r{place % 7_000}") for place in range(10_000)]
     await world.settle()
     assert world.dispatcher.waiting_claims() == 7_000
     for task in tasks:
@@ -83,7 +83,7 @@ async def test_disconnected_waiting_claims_leave_no_state_behind(world):
 async def test_disconnect_while_a_claim_is_being_committed_releases_the_lease(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     assert len(claims_of(world)) == 1
     await disconnect(task)
@@ -98,7 +98,7 @@ async def test_disconnect_while_a_claim_is_being_committed_releases_the_lease(wo
 async def test_waiting_claim_returns_in_the_loop_iteration_after_its_entry_is_applied(world):
     await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -109,7 +109,7 @@ async def test_waiting_claim_returns_in_the_loop_iteration_after_its_entry_is_ap
 async def test_disconnect_between_commit_and_response_releases_the_lease(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -139,7 +139,7 @@ async def test_undelivered_claim_response_releases_the_lease(world):
 async def test_pollers_that_disconnect_every_second_leak_no_leases(world):
     done = set()
     for second in range(10):
-        tasks = [world.asking(n=3) for _ in range(50)]
+        tasks = [world.start_claim(n=3) for _ in range(50)]
         await world.create(*(NewJob("q", b"", delay_ms=second * 7) for _ in range(20)))
         await world.pass_ms(1_000)
         for place, task in enumerate(tasks):
@@ -185,10 +185,10 @@ async def test_repeated_claim_does_not_get_a_lease_that_is_being_released(world)
 async def test_concurrent_claims_with_one_request_id_share_one_lease(world):
     await world.create(NewJob("q", b""), NewJob("q", b""))
     world.commit.stalled = True
-    first = world.asking(request_id="r")
-    second = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
+    second = world.start_claim(request_id="r")
     await world.settle()
-    third = world.asking(request_id="r")
+    third = world.start_claim(request_id="r")
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -208,7 +208,7 @@ async def test_concurrent_claims_with_one_request_id_share_one_lease(world):
 
 async def test_duplicate_claim_gets_the_lease_when_the_original_disconnects(world):
     world.commit.stalled = True
-    first, second = (world.asking(request_id="r") for _ in range(2))
+    first, second = (world.start_claim(request_id="r") for _ in range(2))
     await world.settle()
     await disconnect(first)
     world.commit.stalled = False
@@ -219,9 +219,9 @@ async def test_duplicate_claim_gets_the_lease_when_the_original_disconnects(worl
 
 
 async def test_repeated_claim_waits_for_its_own_longer_timeout(world):
-    first = world.asking(request_id="r", wait_ms=1_000)
+    first = world.start_claim(request_id="r", wait_ms=1_000)
     await world.pass_ms(900)
-    second = world.asking(request_id="r", wait_ms=1_000)
+    second = world.start_claim(request_id="r", wait_ms=1_000)
     await world.pass_ms(99)
     assert not first.done()
     await world.pass_ms(1)
@@ -236,9 +236,9 @@ async def test_repeated_claim_waits_for_its_own_longer_timeout(world):
 @pytest.mark.parametrize("wait_ms", [0, 1_000])
 async def test_repeated_claim_with_a_shorter_timeout_returns_before_the_original(world, wait_ms):
     """This happens when the node has not yet noticed that the first connection is closed."""
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await world.settle()
-    again = world.asking(request_id="r", wait_ms=wait_ms)
+    again = world.start_claim(request_id="r", wait_ms=wait_ms)
     await world.pass_ms(wait_ms)
     assert again.result() == []
     assert not first.done()
@@ -249,8 +249,8 @@ async def test_repeated_claim_with_a_shorter_timeout_returns_before_the_original
 
 
 async def test_shared_claim_ends_at_the_timeout_of_its_last_connected_request(world):
-    first = world.asking(request_id="r")
-    again = world.asking(request_id="r", wait_ms=1_000)
+    first = world.start_claim(request_id="r")
+    again = world.start_claim(request_id="r", wait_ms=1_000)
     await world.settle()
     await disconnect(first)
     assert world.dispatcher.waiting_claims() == 1
@@ -265,7 +265,7 @@ async def test_shared_claim_ends_at_the_timeout_of_its_last_connected_request(wo
 
 async def test_shared_lease_is_released_only_when_all_its_requests_are_undelivered(world):
     short, long, longest = (
-        world.asking(request_id="r", wait_ms=wait_ms) for wait_ms in (500, 1_000, 1_500)
+        world.start_claim(request_id="r", wait_ms=wait_ms) for wait_ms in (500, 1_000, 1_500)
     )
     await world.pass_ms(500)
     assert short.result() == []
@@ -283,9 +283,9 @@ async def test_shared_lease_is_released_only_when_all_its_requests_are_undeliver
 async def test_repeated_claim_with_zero_wait_gets_the_result_of_the_claim_in_flight(world):
     hold = await world.job()
     world.commit.stalled = True
-    first = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
     await world.settle()
-    again = world.asking(request_id="r", wait_ms=0)
+    again = world.start_claim(request_id="r", wait_ms=0)
     await world.pass_ms(500)
     assert not again.done()
     world.commit.stalled = False
@@ -298,7 +298,7 @@ async def test_repeated_claim_with_zero_wait_gets_the_result_of_the_claim_in_fli
 async def test_after_a_failed_claim_proposal_only_unexpired_requests_keep_waiting(world):
     await world.job()
     world.commit.stalled = True
-    short, long = (world.asking(request_id="r", wait_ms=wait_ms) for wait_ms in (100, 60_000))
+    short, long = (world.start_claim(request_id="r", wait_ms=wait_ms) for wait_ms in (100, 60_000))
     await world.pass_ms(200)
     assert not short.done()
     _, (verdict,) = world.commit._written.pop()
@@ -311,21 +311,21 @@ async def test_after_a_failed_claim_proposal_only_unexpired_requests_keep_waitin
 
 async def test_repeated_claims_count_toward_the_waiting_claim_limit(world):
     await world.lead(2, max_waiting_claims=2)
-    first = world.asking(request_id="r")
-    second = world.asking(request_id="r")
+    first = world.start_claim(request_id="r")
+    second = world.start_claim(request_id="r")
     await world.settle()
     with pytest.raises(TooManyClaims):
         await world.claim(request_id="r", wait_ms=1_000)
     await disconnect(second)
-    third = world.asking(request_id="r")
+    third = world.start_claim(request_id="r")
     await world.job()
     assert first.result() == third.result() != []
 
 
 async def test_repeated_claim_keeps_its_place_in_line(world):
-    first, second = world.asking(request_id="r", wait_ms=1_000), world.asking()
+    first, second = world.start_claim(request_id="r", wait_ms=1_000), world.start_claim()
     await world.settle()
-    again = world.asking(request_id="r", wait_ms=60_000)
+    again = world.start_claim(request_id="r", wait_ms=60_000)
     await world.pass_ms(1_000)
     assert first.result() == []
     await world.job()
@@ -335,7 +335,7 @@ async def test_repeated_claim_keeps_its_place_in_line(world):
 
 async def test_two_claims_never_get_the_same_execution(world):
     await world.create(*(NewJob("q", b"") for _ in range(5)))
-    tasks = [world.asking(n=3, wait_ms=1_000) for _ in range(4)]
+    tasks = [world.start_claim(n=3, wait_ms=1_000) for _ in range(4)]
     await world.pass_ms(1_000)
     tokens = [grant.token for task in tasks for grant in task.result()]
     assert len(tokens) == len(set(tokens)) == 5
@@ -350,7 +350,7 @@ async def test_new_leader_loading_buckets_does_not_offer_a_claimed_execution_twi
     await world.lose_leadership()
     world.dispatcher = world._new_dispatcher(step=2)
     world.dispatcher.start(2)
-    first, second = world.asking(wait_ms=5_000), world.asking(wait_ms=5_000)
+    first, second = world.start_claim(wait_ms=5_000), world.start_claim(wait_ms=5_000)
     await asyncio.sleep(0)
     verdict = world.commit.propose(CreateJobs("", [NewJob("q", b"")]))
     world.commit._flush()
@@ -376,8 +376,8 @@ async def test_a_flood_in_one_queue_does_not_hold_up_the_claims_of_another(world
         await world.create(*(NewJob("a", b"") for _ in range(1_000)))
     await world.create(NewJob("b", b""))
     world.commit.stalled = True
-    tasks = [world.asking("a", n=1_000) for _ in range(5)]
-    tasks.append(world.asking("b"))
+    tasks = [world.start_claim("a", n=1_000) for _ in range(5)]
+    tasks.append(world.start_claim("b"))
     await world.settle()
     sizes = [len(op.executions) for op in world.commit.entries[-2] if isinstance(op, Claim)]
     assert sizes == [1_000, 1, 1_000, 1_000, 1_000]
@@ -391,7 +391,7 @@ async def test_entry_leases_a_bounded_number_of_executions_and_the_next_continue
     await world.lead(2, executions_per_entry=100)
     await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(700)))
     first = len(world.commit.entries)
-    tasks = [world.asking(n=70) for _ in range(10)]
+    tasks = [world.start_claim(n=70) for _ in range(10)]
     await world.settle()
     sizes = [
         [len(op.executions) for op in entry if isinstance(op, Claim)]
@@ -412,7 +412,7 @@ async def test_claims_lease_no_more_than_fits_in_the_current_entry(world, capaci
     await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(300)))
     first = len(world.commit.entries)
     world.commit.room = capacity
-    tasks = [world.asking(n=70) for _ in range(4)]
+    tasks = [world.start_claim(n=70) for _ in range(4)]
     await world.settle()
     entries = [
         [len(op.executions) for op in entry if isinstance(op, Claim)]
@@ -428,7 +428,7 @@ async def test_claims_lease_nothing_while_the_entry_is_full(world):
     await world.lead(2)
     await world.create(NewJob("q", b""))
     world.commit.room = 0
-    task = world.asking()
+    task = world.start_claim()
     await asyncio.sleep(0)
     assert not list(world.dispatcher._source(world.wall_ms(), 0))
     world.commit.room = 1
@@ -439,7 +439,7 @@ async def test_claims_lease_nothing_while_the_entry_is_full(world):
 async def test_execution_is_ready_again_after_its_claim_proposal_is_rejected(world):
     hold = await world.job()
     world.commit.error = Overloaded()
-    task = world.asking()
+    task = world.start_claim()
     await asyncio.sleep(0)
     for _ in range(3):
         world.timers.run_one()
@@ -454,7 +454,7 @@ async def test_execution_is_ready_again_after_its_claim_proposal_is_rejected(wor
 async def test_claim_with_unknown_outcome_can_be_repeated_to_get_its_lease(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking(request_id="r")
+    task = world.start_claim(request_id="r")
     await world.settle()
     # The log stalls past its deadline, and resumes later.
     _, (verdict,) = world.commit._written[0]
@@ -462,7 +462,7 @@ async def test_claim_with_unknown_outcome_can_be_repeated_to_get_its_lease(world
     await world.settle()
     with pytest.raises(OutcomeUnknown):
         task.result()
-    again = world.asking(request_id="r")
+    again = world.start_claim(request_id="r")
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -475,7 +475,7 @@ async def test_claim_with_unknown_outcome_can_be_repeated_to_get_its_lease(world
 async def test_execution_leaves_the_ready_queue_when_a_timed_out_claim_commits(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     _, (verdict,) = world.commit._written[0]
     verdict.set_exception(OutcomeUnknown("the deadline passed"))
@@ -490,7 +490,7 @@ async def test_execution_leaves_the_ready_queue_when_a_timed_out_claim_commits(w
 
 
 async def test_waiting_claims_fail_when_leadership_is_lost(world):
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     await world.lose_leadership()
     with pytest.raises(NotServing):
@@ -502,7 +502,7 @@ async def test_waiting_claims_fail_when_leadership_is_lost(world):
 async def test_claim_in_flight_at_leadership_loss_fails_with_unknown_outcome(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking(request_id="r")
+    task = world.start_claim(request_id="r")
     await world.settle()
     await world.lose_leadership(applied_elsewhere=True)
     with pytest.raises(OutcomeUnknown):
@@ -521,7 +521,7 @@ async def test_lags_of_claims_granted_by_one_entry_are_reported_together_once(wo
     await world.pass_ms(4)
     await world.claim()
     world.commit.stalled = True
-    tasks = [world.asking(), world.asking()]
+    tasks = [world.start_claim(), world.start_claim()]
     await world.pass_ms(3)
     if not leads_on:
         world.dispatcher.stop()

@@ -48,7 +48,7 @@ async def test_job_can_be_claimed_until_the_last_millisecond_before_its_expiry(w
     (grant,) = await world.claim()
     assert grant.execution is world.execution(first)
     world.timers.now_ms += 1  # no timer has fired yet
-    task = world.asking(wait_ms=0)
+    task = world.start_claim(wait_ms=0)
     await world.pass_ms(300)
     assert task.result() == []
     assert world.execution(second).state is SKIPPED
@@ -61,7 +61,7 @@ async def test_claiming_a_job_removes_its_expiry_timer(world) -> None:
     await world.job(delay_ms=500, options=after(1_000))
     await world.pass_ms(500)
     assert world.dispatcher._scheduler.expirer
-    task = world.asking()  # an earlier claim would be leased ahead, before there is a timer
+    task = world.start_claim()  # an earlier claim would be leased ahead, before there is a timer
     await world.settle()
     (grant,) = task.result()
     assert not world.dispatcher._scheduler.expirer
@@ -108,7 +108,7 @@ async def test_job_with_a_claim_in_flight_is_not_skipped_at_its_expiry(world) ->
     hold = await world.job(options=after(1_000))
     world.commit.stalled = True
     await world.pass_ms(900)
-    task = world.asking()
+    task = world.start_claim()
     await world.pass_ms(200)  # the claim is written before the expiry, and applied after it
     assert skips(world) == []
     world.commit.stalled = False
@@ -174,11 +174,11 @@ async def test_occurrence_blocked_by_overlap_still_expires(world, overlap) -> No
 async def test_job_blocked_by_queue_limits_still_expires(world, change) -> None:
     options = Options("ann", expires_after_ms=1_000)
     first = await world.job(options=options)
-    task = world.asking(lease_ms=60_000)
+    task = world.start_claim(lease_ms=60_000)
     await world.settle()
     await world.write(ConfigureQueue("q", -1, QueueChange(**change)))
     second = await world.job(options=options)
-    waiting = world.asking(wait_ms=30_000)
+    waiting = world.start_claim(wait_ms=30_000)
     await world.pass_ms(999)
     assert world.dispatcher.ready_depth("q") == 1
     await world.pass_ms(1)

@@ -18,7 +18,7 @@ async def test_job_is_delivered_at_its_due_time_and_not_a_millisecond_before(wor
     await world.lead(2, lookahead_ms=0)
     due_ms = world.wall_ms() + 12_345
     hold = await world.job(first_ms=due_ms)
-    task = world.asking()
+    task = world.start_claim()
     await world.pass_ms(12_344)
     assert not task.done()
     assert await world.claim(request_id="early") == []
@@ -42,7 +42,7 @@ async def test_job_is_not_ready_until_its_due_time(world):
 
 
 async def test_new_job_with_an_earlier_due_time_moves_the_timer_forward(world):
-    late, soon = world.asking("late"), world.asking("soon")
+    late, soon = world.start_claim("late"), world.start_claim("soon")
     await world.settle()
     at_ms = world.wall_ms()
     await world.create(NewJob("late", b"", first_ms=at_ms + 2))
@@ -61,13 +61,13 @@ async def test_jobs_with_random_due_times_are_delivered_in_order_and_on_time(wor
     delays = [rng.choice([rng.randrange(5_000), rng.randrange(200_000)]) for _ in range(300)]
     await world.create(*(NewJob("q", b"", first_ms=start_ms + delay) for delay in delays))
     arrived: list[tuple[int, int]] = []
-    task = world.asking(n=100, lease_ms=1_000_000)
+    task = world.start_claim(n=100, lease_ms=1_000_000)
     for _ in range(3_000):
         if len(arrived) == len(delays):
             break
         if task.done():
             arrived.extend((grant.execution.due_ms, world.now_ms) for grant in task.result())
-            task = world.asking(n=100, lease_ms=1_000_000)
+            task = world.start_claim(n=100, lease_ms=1_000_000)
             await world.settle()
         else:
             await world.pass_ms(max(world.timers.next_at_ms() - world.timers.now_ms, 0))
@@ -117,7 +117,7 @@ async def test_jobs_with_equal_due_times_fire_in_creation_order_in_bounded_steps
         holds += await world.create(
             *(NewJob("q", b"", first_ms=at_ms, partition_key="p") for _ in range(1_000))
         )
-    tasks = [world.asking(n=1_000) for _ in range(10)]
+    tasks = [world.start_claim(n=1_000) for _ in range(10)]
     await world.pass_ms(5_000)
     got = [name for task in tasks for name in execution_keys(task.result())]
     assert got == holds
@@ -136,7 +136,7 @@ async def test_higher_priority_job_of_the_same_due_time_goes_first_even_if_fired
     high = await world.create(
         *(NewJob("q", b"", first_ms=at_ms, priority=9, partition_key="p") for _ in range(5))
     )
-    task = world.asking(n=5)
+    task = world.start_claim(n=5)
     await world.pass_ms(5_000)
     assert execution_keys(task.result()) == high
 
@@ -146,7 +146,7 @@ async def test_continuous_firing_backlog_does_not_starve_claims(world):
     await world.lead(2, step=2)
     at_ms = world.wall_ms() + 1_000
     await world.create(*(NewJob("q", b"", first_ms=at_ms + n // 3) for n in range(600)))
-    task = world.asking()
+    task = world.start_claim()
     await world.pass_ms(999)
     for _ in range(20):
         await asyncio.sleep(0)
@@ -170,7 +170,7 @@ async def test_clock_step_back_during_a_firing_backlog_does_not_block_claims(wor
 
 
 async def test_claims_of_a_queue_are_served_first_come_first_served(world):
-    first, second, third = (world.asking() for _ in range(3))
+    first, second, third = (world.start_claim() for _ in range(3))
     await world.settle()
     holds = await world.create(*(NewJob("q", b"", partition_key="p") for _ in range(2)))
     assert execution_keys(first.result() + second.result()) == holds
@@ -179,7 +179,7 @@ async def test_claims_of_a_queue_are_served_first_come_first_served(world):
 
 
 async def test_claim_gets_jobs_only_from_its_own_queue(world):
-    a, b = world.asking("a"), world.asking("b")
+    a, b = world.start_claim("a"), world.start_claim("b")
     await world.settle()
     (hold,) = await world.create(NewJob("b", b""))
     assert execution_keys(b.result()) == [hold]
@@ -192,7 +192,7 @@ async def test_a_retry_waits_for_its_backoff(world):
     await world.fail(grant)
     due_ms = world.execution(hold).due_ms
     assert due_ms == world.state.log_time_ms + 1_000
-    task = world.asking()
+    task = world.start_claim()
     await world.pass_ms(due_ms - world.wall_ms() - 1)
     assert not task.done()
     await world.pass_ms(1)
@@ -209,7 +209,7 @@ async def test_cancelled_job_is_not_delivered(world):
     for job, _ in (ready, near, far):
         await world.cancel_job(job)
     assert world.dispatcher.ready_depth("q") == 0
-    task = world.asking(wait_ms=700_000)
+    task = world.start_claim(wait_ms=700_000)
     await world.pass_ms(700_000)
     assert task.result() == []
 
@@ -220,7 +220,7 @@ async def test_repeatedly_retried_execution_has_only_one_timer(world):
     policy = RetryPolicy(max_attempts=1_000, initial_ms=0, jitter_pct=0)
     hold = await world.job(retry=policy)
     for starts in range(1, 301):
-        task = world.asking(wait_ms=10_000)
+        task = world.start_claim(wait_ms=10_000)
         await world.settle()
         while not task.done():
             await world.pass_ms(100)
@@ -240,7 +240,7 @@ async def test_late_failure_report_reschedules_the_pending_retry(world):
     await world.fail(grant, retry_after_ms=1_900)
     assert len(world.dispatcher._scheduler._wheel) == 1
     due_ms = world.execution(hold).due_ms
-    task = world.asking()
+    task = world.start_claim()
     await world.pass_ms(due_ms - world.wall_ms() - 1)
     assert not task.done()
     await world.pass_ms(1)
@@ -297,7 +297,7 @@ async def test_clock_step_back_between_firing_and_claiming_delivers_nothing_earl
     await world.pass_ms(1_000)
     assert world.dispatcher.ready_depth("q") == 1
     world.wall_offset_ms -= 500
-    first, second = world.asking(), world.asking()
+    first, second = world.start_claim(), world.start_claim()
     await world.pass_ms(499)
     assert not first.done()
     await world.pass_ms(1)

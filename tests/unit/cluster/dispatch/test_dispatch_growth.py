@@ -11,7 +11,7 @@ def job(queue="q", *, priority=5, **options):
 
 async def test_empty_ready_queues_are_evicted_and_nonempty_ones_are_kept(world):
     await world.create(*(job(f"q{number}") for number in range(400)))
-    claims = [world.asking(f"q{number}") for number in range(1, 400)]
+    claims = [world.start_claim(f"q{number}") for number in range(1, 400)]
     await world.settle()
     assert all(len(claim.result()) == 1 for claim in claims)
     assert len(world.dispatcher._scheduler.ready._queues) <= 256
@@ -19,8 +19,8 @@ async def test_empty_ready_queues_are_evicted_and_nonempty_ones_are_kept(world):
 
 
 async def test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim(world):
-    others = [world.asking(offered=(f"host-{number}",)) for number in range(20)]
-    capable = [world.asking(offered=("gpu", f"host-{number}")) for number in range(4)]
+    others = [world.start_claim(offered=(f"host-{number}",)) for number in range(20)]
+    capable = [world.start_claim(offered=("gpu", f"host-{number}")) for number in range(4)]
     await world.settle()
     await world.create(job(requires=("nobody",)))  # every claim is found to have no work
     holds = await world.create(*[job(requires=("gpu",))] * 3)
@@ -32,7 +32,7 @@ async def test_jobs_with_the_same_requirements_reach_every_waiting_capable_claim
 async def test_claims_that_match_many_requirement_sets_are_spread_over_entries(world):
     tags = [f"t{bit}" for bit in range(10)]
     sets = [tuple(tag for bit, tag in enumerate(tags) if n >> bit & 1) for n in range(1, 1_000)]
-    claims = [world.asking(offered=(*tags, f"worker-{number}")) for number in range(100)]
+    claims = [world.start_claim(offered=(*tags, f"worker-{number}")) for number in range(100)]
     await world.settle()
     await world.create(*(job(requires=requires) for requires in sets))
     assert all(len(claim.result()) == 1 for claim in claims)
@@ -59,7 +59,7 @@ async def test_raising_the_per_key_limit_unblocks_keys_in_bounded_steps(world):
 
 async def test_waiter_index_finds_another_worker_that_could_take_a_leased_execution(world):
     for number in range(20):
-        world.asking(worker=f"w{number}", offered=("gpu", f"host-{number}"))
+        world.start_claim(worker=f"w{number}", offered=("gpu", f"host-{number}"))
     await world.settle()
     line = world.dispatcher._scheduler.claims._waiters
     assert line.wants("q", (), "w0")

@@ -13,7 +13,7 @@ async def instruct(world, worker="w", instruction="quiet"):
 
 
 async def test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted(world):
-    task, other = world.asking(), world.asking(worker="other")
+    task, other = world.start_claim(), world.start_claim(worker="other")
     await world.settle()
     await instruct(world)
     assert task.result() == []
@@ -24,7 +24,7 @@ async def test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted(wo
 async def test_instructed_worker_gets_no_work_and_does_not_wait(world):
     await instruct(world, instruction="terminate")
     hold = await world.job()
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     assert task.result() == []
     assert world.dispatcher.ready_depth("q") == 1
@@ -36,7 +36,7 @@ async def test_resumed_worker_gets_work_again(world):
     await instruct(world)
     assert await world.claim() == []
     await instruct(world, instruction="")
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     assert not task.done()
     await world.job()
@@ -71,7 +71,7 @@ async def test_repeated_claim_of_a_quieted_worker_still_gets_its_earlier_lease(w
 async def test_claim_in_flight_before_a_quiet_instruction_still_gets_its_work(world):
     await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     world.commit.propose(InstructWorker("w", "quiet"))
     await world.settle()
@@ -85,7 +85,7 @@ async def test_claim_in_flight_before_a_quiet_instruction_still_gets_its_work(wo
 async def test_failed_claim_is_not_retried_after_its_worker_is_quieted(world):
     hold = await world.job()
     world.commit.stalled = True
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     instructing = world.commit.propose(InstructWorker("w", "quiet"))
     await world.settle()
@@ -105,6 +105,6 @@ async def test_worker_instruction_survives_a_leader_change(world):
     await instruct(world)
     await world.lose_leadership()
     await world.lead(2)
-    task = world.asking()
+    task = world.start_claim()
     await world.settle()
     assert task.result() == []

@@ -63,7 +63,7 @@ class Workers:
                     del self.running[grant]
                     await world.succeed(grant)
             while len(self.tasks) < 2 and world.dispatcher.term is not None:
-                self.tasks.append(world.asking(wait_ms=30_000, lease_ms=self.lease_ms))
+                self.tasks.append(world.start_claim(wait_ms=30_000, lease_ms=self.lease_ms))
             await world.pass_ms(step_ms)
 
     def stop(self):
@@ -105,7 +105,7 @@ async def test_buffered_occurrence_is_delivered_however_the_previous_run_ends(wo
     (first,) = await world.claim(lease_ms=200_000 if end != "expiry" else 90_000)
     await world.pass_ms(MINUTE)
     assert await world.claim(n=10) == []
-    waiting = world.asking(wait_ms=100_000)
+    waiting = world.start_claim(wait_ms=100_000)
     await world.pass_ms(SECOND)
     assert not waiting.done()
     if end == "success":
@@ -150,7 +150,7 @@ async def test_buffered_occurrence_is_not_leased_ahead_while_a_run_is_active(wor
     await minutely(world, "buffer_one")
     await world.pass_ms(MINUTE)
     (first,) = await world.claim(lease_ms=200_000)
-    tasks = [world.asking(n=5, wait_ms=200_000) for _ in range(3)]
+    tasks = [world.start_claim(n=5, wait_ms=200_000) for _ in range(3)]
     await world.pass_ms(MINUTE - 5)
     assert len(world.state.leased) == 1
     await world.pass_ms(10)

@@ -76,7 +76,7 @@ async def test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed(
     world,
 ):
     await configure(world, state="paused")
-    task = world.asking()
+    task = world.start_claim()
     hold = await create_in_order(world)
     await world.pass_ms(5_000)
     assert not task.done()
@@ -88,20 +88,20 @@ async def test_claims_wait_on_a_paused_queue_and_get_work_when_it_is_resumed(
 async def test_claim_with_zero_wait_on_a_paused_queue_returns_empty_at_once(world):
     await configure(world, state="paused")
     await create_in_order(world)
-    task = world.asking(wait_ms=0)
+    task = world.start_claim(wait_ms=0)
     await world.settle()
     assert task.result() == []
 
 
 async def test_jobs_in_a_paused_queue_cause_no_log_activity(world):
     await configure(world, state="paused")
-    tasks = [world.asking() for _ in range(3)]
+    tasks = [world.start_claim() for _ in range(3)]
     await world.settle()
     await create_in_order(world)
     asked = flushes(world)
     await world.pass_ms(30_000)
     for _ in range(10):
-        tasks.append(world.asking())
+        tasks.append(world.start_claim())
         await world.settle()
     assert len(asked) <= 2
     for task in tasks:
@@ -112,7 +112,7 @@ async def test_jobs_in_a_paused_queue_cause_no_log_activity(world):
 async def test_max_concurrency_holds_back_a_job_until_another_lease_ends(world, end):
     await configure(world, max_concurrency=2)
     holds = [await create_in_order(world, retry=AGAIN) for _ in range(3)]
-    tasks = [world.asking(n=5) for _ in range(3)]
+    tasks = [world.start_claim(n=5) for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:2], None, None]
     assert world.dispatcher.held_back_by("q") == ["max_concurrency"]
@@ -127,7 +127,7 @@ async def test_uncommitted_claims_count_toward_max_concurrency(world):
     for _ in range(4):
         await create_in_order(world)
     world.commit.stalled = True
-    tasks = [world.asking() for _ in range(4)]
+    tasks = [world.start_claim() for _ in range(4)]
     for _ in range(4):
         world.commit.wake()
         await world.settle()
@@ -147,7 +147,7 @@ async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_
     world.commit.stalled = True
     verdict = world.commit.propose(ConfigureQueue("q", -1, QueueChange(max_concurrency=1)))
     await world.settle()
-    task = world.asking(n=2)
+    task = world.start_claim(n=2)
     await world.settle()
     world.commit.stalled = False
     world.commit.commit()
@@ -155,7 +155,7 @@ async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_
     assert verdict.done()
     assert got(task) == holds[:1]
     assert world.seen.refused == 1
-    other = world.asking()
+    other = world.start_claim()
     await world.settle()
     assert not other.done()
     await world.succeed(task.result()[0])
@@ -165,7 +165,7 @@ async def test_lowered_concurrency_limit_rejects_a_lease_in_flight_and_delivers_
 async def test_removing_concurrency_limits_releases_all_blocked_jobs(world):
     await configure(world, max_concurrency=1, max_concurrency_per_key=1)
     holds = [await keyed(world, "a") for _ in range(3)]
-    tasks = [world.asking() for _ in range(3)]
+    tasks = [world.start_claim() for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:1], None, None]
     await configure(world, max_concurrency=0, max_concurrency_per_key=0)
@@ -180,14 +180,14 @@ async def test_jobs_blocked_on_a_concurrency_key_let_others_pass_and_resume_in_o
     late = [await keyed(world, "a") for _ in range(3)]
     urgent = await keyed(world, "a", priority=9)
     other, none = await keyed(world, "b"), await create_in_order(world)
-    first = world.asking(n=10)
+    first = world.start_claim(n=10)
     await world.settle()
     assert sorted(got(first)) == sorted([urgent, other, none])
     assert world.dispatcher.ready_depth("q") == 3
     assert world.dispatcher.held_back_by("q") == ["max_concurrency_per_key"]
     lease = next(one for one in first.result() if hold_of(one) == urgent)
     for hold in late:
-        task = world.asking(n=10)
+        task = world.start_claim(n=10)
         await world.settle()
         assert not task.done()
         await world.succeed(lease)
@@ -199,7 +199,7 @@ async def test_jobs_blocked_on_a_concurrency_key_let_others_pass_and_resume_in_o
 async def test_earliest_due_job_of_each_concurrency_key_is_delivered_first(world):
     await configure(world, max_concurrency_per_key=1)
     lanes = [[await world.job(options=Options(key)) for _ in range(8)] for key in "abcd"]
-    task = world.asking(n=10)
+    task = world.start_claim(n=10)
     await world.settle()
     assert sorted(got(task)) == sorted(lane[0] for lane in lanes)
 
@@ -285,7 +285,7 @@ async def test_each_entry_scans_a_bounded_number_of_key_blocked_jobs(world):
         put(execution)
 
     blocked.put = counting
-    tasks = [world.asking() for _ in range(2)]
+    tasks = [world.start_claim() for _ in range(2)]
     await world.settle()
     assert all(task.done() for task in tasks)
     assert other in [hold_of(task.result()[0]) for task in tasks]
@@ -314,7 +314,7 @@ async def test_removing_the_key_limit_unblocks_jobs_in_bounded_steps(world):
 async def test_rate_limited_queue_wakes_only_when_a_token_is_available(world):
     await configure(world, rate_limit=RateLimit(1, 10_000, 1))
     holds = [await create_in_order(world) for _ in range(3)]
-    tasks = [world.asking() for _ in range(3)]
+    tasks = [world.start_claim() for _ in range(3)]
     await world.settle()
     assert [got(task) for task in tasks] == [holds[:1], None, None]
     asked = flushes(world)
@@ -335,7 +335,7 @@ async def test_rate_limit_bucket_survives_a_leader_change(world):
     assert len(await world.claim(n=9)) == 2
     await world.lose_leadership()
     await world.lead(2)
-    task = world.asking(n=9)
+    task = world.start_claim(n=9)
     await world.pass_ms(9_500)
     assert not task.done()
     await world.pass_ms(500)
@@ -360,7 +360,7 @@ async def test_lease_ahead_respects_queue_limits(world, change, expected):
     at_ms = world.now_ms + 500
     for later_ms in (0, 5):
         await keyed(world, "a", first_ms=at_ms + later_ms)
-    tasks = [world.asking() for _ in range(4)]
+    tasks = [world.start_claim() for _ in range(4)]
     await world.settle()
     await world.pass_ms(499)
     leased = len(world.state.leased)
@@ -496,7 +496,7 @@ class RandomWorkload:
             wait_ms = rng.choice([0, 500, 60_000])
             queue, offered = rng.choice(self.QUEUES), rng.choice([(), (), ("gpu",)])
             number = rng.randint(1, 4)
-            task = self.world.asking(queue, n=number, wait_ms=wait_ms, offered=offered)
+            task = self.world.start_claim(queue, n=number, wait_ms=wait_ms, offered=offered)
             self.tasks.append(task)
             task.add_done_callback(lambda task: task.cancelled() or task.exception())
             if rng.random() < 0.1:

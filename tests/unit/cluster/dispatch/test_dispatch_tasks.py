@@ -42,7 +42,7 @@ def leased(world):
 async def test_a_claim_gets_only_its_tasks_and_jobs_without_one(world):
     new, old, plain = await world.create(job("new", priority=9), job("old"), NewJob("q", b"\xc0"))
     assert sorted(holds(await world.claim(n=9, tasks=["old"]))) == [old, plain]
-    waiting = world.asking(tasks=["old"])
+    waiting = world.start_claim(tasks=["old"])
     await world.pass_ms(5_000)
     assert not waiting.done()
     assert world.execution(new).attempts == ()
@@ -52,7 +52,7 @@ async def test_a_claim_gets_only_its_tasks_and_jobs_without_one(world):
 async def test_large_backlog_of_an_unknown_task_does_not_delay_other_tasks(world):
     for _ in range(25):
         await world.create(*[job("new", priority=9)] * 4_000)
-    waiting = world.asking(n=100, tasks=["old"])
+    waiting = world.start_claim(n=100, tasks=["old"])
     await world.settle()
     entries = len(world.commit.entries)
     (old,) = await world.create(job("old", priority=0))
@@ -85,7 +85,7 @@ async def test_an_unknown_task_does_not_hold_a_concurrency_key(world):
 
 
 async def test_only_known_tasks_are_leased_ahead(world):
-    claims = [world.asking(n=5, tasks=["old"]) for _ in range(4)]
+    claims = [world.start_claim(n=5, tasks=["old"]) for _ in range(4)]
     at_ms = world.now_ms + 500
     first, new, last = await world.create(
         job("old", first_ms=at_ms), job("new", first_ms=at_ms + 1), job("old", first_ms=at_ms + 2)
@@ -101,7 +101,7 @@ async def test_a_task_that_changes_before_the_claim_commits_is_not_leased(world)
     (hold,) = await world.create(job("old"))
     world.commit.stalled = True
     world.commit.propose(UpdateJob(hold[0], 0, Change(task="new")))
-    claim = world.asking(tasks=["old"])
+    claim = world.start_claim(tasks=["old"])
     await world.settle()
     assert leased(world) == [hold]
     world.commit.stalled = False
@@ -115,7 +115,7 @@ async def test_prefetched_execution_is_wanted_only_by_a_worker_that_has_its_task
     (hold,) = await world.create(job("new"))
     (lease,) = await world.claim(worker="holder")
     for tasks, wanted in ((["old"], False), (["new"], True)):
-        world.asking(tasks=tasks)
+        world.start_claim(tasks=tasks)
         await world.settle()
         assert world.dispatcher.heartbeat(*hold, lease.token, None, True).wanted is wanted
 
@@ -135,7 +135,7 @@ async def test_tasks_and_tags_are_matched_as_two_plain_lists_would(
         tags = rng.choice([(), (), ("gpu",)])
         if rng.random() < 0.55:
             tasks = rng.choice([None, "a", "a", "b", "b", "ab", "c", "z"])
-            claims.append((world.asking(offered=tags, tasks=tasks), tags, tasks))
+            claims.append((world.start_claim(offered=tags, tasks=tasks), tags, tasks))
         else:
             task, priority = rng.choice(["", *"aabbcd"]), rng.choice([1, 9])
             new = job(task, requires=tags, priority=priority, partition_key="p")

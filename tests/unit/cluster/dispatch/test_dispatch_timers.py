@@ -58,7 +58,7 @@ async def test_many_jobs_due_together_fire_once_and_in_order_across_a_failover(w
     await world.pass_ms(at_ms - world.wall_ms() - 1)
     assert world.dispatcher.ready_depth("q") == 0
     got = []
-    waiting = [world.asking(n=400, lease_ms=3_600_000) for _ in range(20)]
+    waiting = [world.start_claim(n=400, lease_ms=3_600_000) for _ in range(20)]
     await world.pass_ms(1)
     for task in waiting:
         got += task.result()
@@ -97,7 +97,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
             at.setdefault(due_ms + rng.choice([-1, 0, 1]), []).append(job)
     statuses: dict[int, list[CancelStatus]] = {}
     fired: dict[int, object] = {}
-    tasks = [world.asking(n=rng.choice([1, 7, 50]), lease_ms=600_000) for _ in range(6)]
+    tasks = [world.start_claim(n=rng.choice([1, 7, 50]), lease_ms=600_000) for _ in range(6)]
     counts = world.state.queues["q"]
     for now_ms in range(start_ms - 1, start_ms + 503):
         await world.pass_ms(max(now_ms - world.wall_ms(), 0))
@@ -116,7 +116,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
                 for grant in task.result():
                     assert grant.execution.job.id not in fired, "twice"
                     fired[grant.execution.job.id] = grant
-                tasks[number] = world.asking(n=rng.choice([1, 7, 50]), lease_ms=600_000)
+                tasks[number] = world.start_claim(n=rng.choice([1, 7, 50]), lease_ms=600_000)
     await world.pass_ms(1_000)
     for task in tasks:
         if task.done():
@@ -158,14 +158,14 @@ async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execu
     starts: Counter[tuple[int, int]] = Counter()
     scheduler = world.dispatcher._scheduler
     grants = []
-    task = world.asking(n=3, lease_ms=500, wait_ms=60_000)
+    task = world.start_claim(n=3, lease_ms=500, wait_ms=60_000)
     for _ in range(400):
         await world.pass_ms(rng.choice([0, 1, 1, 20, 499, 500, 501]))
         if task.done():
             for grant in task.result():
                 starts[hold_of(grant)] += 1
                 grants.append(grant)
-            task = world.asking(n=3, lease_ms=500, wait_ms=60_000)
+            task = world.start_claim(n=3, lease_ms=500, wait_ms=60_000)
         for grant in rng.sample(grants, min(len(grants), rng.choice([0, 1, 3]))):
             action = rng.choice(["fail", "fail later", "release", "heartbeat"])
             match action:
@@ -263,7 +263,7 @@ async def test_machine_resumed_from_suspend_fires_overdue_jobs_and_expires_no_le
             for hour in (5, 1, 3)
         )
     )
-    task = world.asking(n=3)
+    task = world.start_claim(n=3)
     await world.settle()
     world.wall_offset_ms += 8 * HOUR_MS
     await world.pass_ms(1_100)

@@ -92,7 +92,7 @@ async def test_occurrences_are_delivered_at_their_nominal_time(world):
     job = await recurring(world, cron("*/15 * * * * *"))
     for _ in range(5):
         nominal_ms = job.planned_ms
-        task = world.asking()
+        task = world.start_claim()
         await world.pass_ms(nominal_ms - world.wall_ms() - 1)
         assert not task.done()
         await world.pass_ms(1)

@@ -108,7 +108,7 @@ def test_leases_retries_and_dead_letters_still_work_after_a_rewind(log):
     repair(log)
     assert log.execution(running).latest.started_ms == log.now_ms
     assert due_in(log, failed) == 1_000
-    assert due_in(log, early) == 7 * DAY_MS, "it was given back unused"
+    assert due_in(log, early) == 7 * DAY_MS, "it was released unused"
     log.fail(running, token)
     log.replay(dead)
     assert [due_in(log, running), due_in(log, dead)] == [1_000, 0]
@@ -214,10 +214,10 @@ class Schedule:
 
     def step(self):
         log, now_ms = self.log, max(self.log.now_ms, self.log.machine.log_time_ms)
-        room = log.machine.catch_up_budget(now_ms)
-        while step := catchup.plan(self.job, now_ms, grace_ms=5_000, limit=100, room=room):
+        budget = log.machine.catch_up_budget(now_ms)
+        while step := catchup.plan(self.job, now_ms, grace_ms=5_000, limit=100, room=budget):
             log.apply(AdvanceTimetables([step]))
-            room = log.machine.catch_up_budget(now_ms)
+            budget = log.machine.catch_up_budget(now_ms)
 
     def work(self):
         self.step()

@@ -224,8 +224,10 @@ async def test_failure_handler_step_learns_what_failed_and_a_retry_resumes_the_w
     reply = await cluster.ask(ADMIN, "GET", "/v1/events?after=oldest&follow=false&type=workflow")
     lines = (await read_stream(reply)).splitlines()
     events = [json.loads(line[5:]) for line in lines if line.startswith(b"data:")]
-    told = [" ".join([e["type"][9:], e.get("step", ""), e.get("step_state", "")]) for e in events]
-    assert [one.strip() for one in told] == [
+    summaries = [
+        " ".join([e["type"][9:], e.get("step", ""), e.get("step_state", "")]) for e in events
+    ]
+    assert [one.strip() for one in summaries] == [
         *("created", "step_released a", "step_ended a dead"),
         *("step_released alert", "step_ended alert succeeded", "failed", "retried"),
         *("step_released a", "step_ended a succeeded", "step_ended alert skipped", "succeeded"),

@@ -24,7 +24,7 @@ from timeball.cluster.state.schema.operations import NewJob
 
 
 class Replica:
-    """A replica that has applied what the log has; no other position comes in time."""
+    """A replica that has applied the whole log; a wait for a later index times out."""
 
     def __init__(self, log: Any) -> None:
         self.log = log
@@ -37,8 +37,8 @@ class Replica:
         raise NotCaughtUp(index, self.log.index)
 
 
-class Stage:
-    """A log whose entries a node's history follows, and the handler of its stream."""
+class StreamHarness:
+    """A log, the event log that follows it, and the stream's handler."""
 
     def __init__(self, log: Any, *, events: int = 1_000, streams: int = 4) -> None:
         self.log = log
@@ -72,13 +72,13 @@ class Stage:
             Request("GET", "/v1/events", query=query, headers=sent)
         )
 
-    async def told(self, query: str = "", **headers: str) -> list[dict[str, Any]]:
-        """What a stream tells until it has told everything."""
+    async def streamed(self, query: str = "", **headers: str) -> list[dict[str, Any]]:
+        """Return all events of a stream that does not follow."""
         response = await self.open(f"follow=false&{query}".rstrip("&"), **headers)
         assert response.status == 200, response.body
         return [event async for event in events(response)]
 
-    async def refused(self, query: str = "", **headers: str) -> dict[str, Any]:
+    async def rejection(self, query: str = "", **headers: str) -> dict[str, Any]:
         response = await self.open(query, **headers)
         assert response.stream is None
         problem = msgspec.json.decode(response.body)
@@ -98,22 +98,22 @@ async def events(response: Response) -> AsyncIterator[dict[str, Any]]:
 
 
 @pytest.fixture
-def stage(log) -> Stage:
-    return Stage(log)
+def harness(log) -> StreamHarness:
+    return StreamHarness(log)
 
 
-async def test_job_lifecycle_events_are_streamed_with_increasing_ids(stage):
-    log = stage.log
+async def test_job_lifecycle_events_are_streamed_with_increasing_ids(harness):
+    log = harness.log
     begun = log.index
     hold, token = log.claimed()
     log.succeed(hold, token)
-    told = await stage.told(f"after={begun}")
-    assert [event["type"] for event in told] == [
+    streamed = await harness.streamed(f"after={begun}")
+    assert [event["type"] for event in streamed] == [
         *("execution.created", "execution.leased"),
         "execution.succeeded",
     ]
-    assert [event["id"] for event in told] == [f"{begun + n}-0" for n in (1, 2, 3)]
-    assert told[1] == {
+    assert [event["id"] for event in streamed] == [f"{begun + n}-0" for n in (1, 2, 3)]
+    assert streamed[1] == {
         **{"id": f"{begun + 2}-0", "type": "execution.leased", "queue": "mail"},
         **{"at": "2025-11-30T05:20:00.000Z", "job_id": str(hold[0]), "state": "leased"},
         **{"execution_id": f"{hold[0]}-{hold[1]}", "due_at": "2025-11-30T05:20:00.000Z"},
@@ -121,39 +121,39 @@ async def test_job_lifecycle_events_are_streamed_with_increasing_ids(stage):
     }
 
 
-async def test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry(stage):
-    stage.log.create_all(*[NewJob("mail", b"\xc0") for _ in range(3)])
-    index = stage.log.index
-    everything = await stage.told(f"after={index - 1}")
+async def test_event_stream_resumes_after_an_event_in_the_middle_of_a_log_entry(harness):
+    harness.log.create_all(*[NewJob("mail", b"\xc0") for _ in range(3)])
+    index = harness.log.index
+    everything = await harness.streamed(f"after={index - 1}")
     assert [event["id"] for event in everything] == [f"{index}-{n}" for n in range(3)]
-    assert await stage.told(f"after={index}-0") == everything[1:]
-    assert await stage.told(f"after={index}-2") == []
-    assert await stage.told(f"after={index}") == []
-    # A browser asks as at first, and says in the header how far it has come.
-    assert await stage.told("after=1", last_event_id=f"{index}-1") == everything[2:]
+    assert await harness.streamed(f"after={index}-0") == everything[1:]
+    assert await harness.streamed(f"after={index}-2") == []
+    assert await harness.streamed(f"after={index}") == []
+    # A browser repeats its first URL, and sends its position in the header.
+    assert await harness.streamed("after=1", last_event_id=f"{index}-1") == everything[2:]
 
 
-async def test_event_stream_without_a_position_sends_only_new_events(stage):
-    stage.log.create()
-    response = await stage.open()
+async def test_event_stream_without_a_position_sends_only_new_events(harness):
+    harness.log.create()
+    response = await harness.open()
     coming = events(response)
     first = asyncio.ensure_future(anext(coming))
     await asyncio.sleep(0)
-    hold = stage.log.create()
+    hold = harness.log.create()
     assert (await first)["job_id"] == str(hold[0])
     await response.stream.parts.aclose()
-    assert stage.event_log.counts.open == 0
+    assert harness.event_log.counts.open == 0
 
 
-async def test_event_stream_sends_only_events_that_match_all_filters(stage):
-    log = stage.log
+async def test_event_stream_sends_only_events_that_match_all_filters(harness):
+    log = harness.log
     hold, token = log.claimed()
     log.fail(hold, token, non_retryable=True, error_type="Boom")
     other, _ = log.claimed(queue="other")
     log.cancel(other)
 
     async def types(query: str) -> list[str]:
-        return [event["type"] for event in await stage.told(f"after=oldest&{query}")]
+        return [event["type"] for event in await harness.streamed(f"after=oldest&{query}")]
 
     assert await types("queue=other&type=execution.created") == ["execution.created"]
     assert await types(f"job={hold[0]}") == [
@@ -166,7 +166,7 @@ async def test_event_stream_sends_only_events_that_match_all_filters(stage):
         *("execution.created", "execution.failed"),
     ]
     assert await types("queue=none") == []
-    (failed,) = await stage.told("after=oldest&state=dead")
+    (failed,) = await harness.streamed("after=oldest&state=dead")
     assert (failed["error_type"], failed["reason"]) == ("Boom", "non_retryable")
 
 
@@ -187,64 +187,64 @@ async def test_event_stream_sends_only_events_that_match_all_filters(stage):
         ("min_index=1", "min_index"),
     ],
 )
-async def test_invalid_event_stream_parameter_is_named_in_the_error(stage, query, field):
-    problem = await stage.refused(query)
+async def test_invalid_event_stream_parameter_is_named_in_the_error(harness, query, field):
+    problem = await harness.rejection(query)
     assert (problem["status"], problem["errors"][0]["field"]) == (400, field)
 
 
-async def test_invalid_last_event_id_header_is_named_in_the_error(stage):
-    problem = await stage.refused(last_event_id="here")
+async def test_invalid_last_event_id_header_is_named_in_the_error(harness):
+    problem = await harness.rejection(last_event_id="here")
     assert problem["errors"][0]["field"] == "last-event-id"
 
 
-async def test_event_stream_responds_406_to_other_accept_types(stage):
-    assert (await stage.refused(accept="application/json"))["status"] == 406
+async def test_event_stream_responds_406_to_other_accept_types(harness):
+    assert (await harness.rejection(accept="application/json"))["status"] == 406
     for accept in ("*/*", "text/event-stream", "application/json, text/*;q=0.5"):
-        assert (await stage.open("follow=false", accept=accept)).status == 200
+        assert (await harness.open("follow=false", accept=accept)).status == 200
 
 
 async def test_resuming_before_the_oldest_retained_event_gets_410(log):
-    stage = Stage(log, events=3)
+    harness = StreamHarness(log, events=3)
     for _ in range(5):
         log.create()
-    problem = await stage.refused(f"after={log.index - 4}")
+    problem = await harness.rejection(f"after={log.index - 4}")
     assert (problem["status"], problem["oldest_index"]) == (410, log.index - 3)
     assert problem["type"] == "urn:timeball:problem:events-gone"
-    assert len(await stage.told(f"after={problem['oldest_index']}")) == 3
-    assert len(await stage.told("after=oldest")) == 3
-    assert stage.event_log.events == 3
+    assert len(await harness.streamed(f"after={problem['oldest_index']}")) == 3
+    assert len(await harness.streamed("after=oldest")) == 3
+    assert harness.event_log.events == 3
 
 
 async def test_event_log_is_also_bounded_by_bytes(log):
-    stage = Stage(log)
+    harness = StreamHarness(log)
     log.create()
-    bytes_each = stage.event_log.bytes
-    stage.event_log._max_bytes = 3 * bytes_each + 20
+    bytes_each = harness.event_log.bytes
+    harness.event_log._max_bytes = 3 * bytes_each + 20
     for _ in range(9):
         log.create()
-    assert stage.event_log.events == 3
-    assert stage.event_log.bytes <= stage.event_log._max_bytes
+    assert harness.event_log.events == 3
+    assert harness.event_log.bytes <= harness.event_log._max_bytes
     log.create(queue="q" * 60)
-    assert stage.event_log.events == 2, "its texts count"
+    assert harness.event_log.events == 2, "strings count toward the size"
 
 
 async def test_event_log_batches_are_not_tracked_by_the_garbage_collector(log):
-    stage = Stage(log)
+    harness = StreamHarness(log)
     log.create()
-    batch = stage.event_log.batch(stage.event_log.next - 1)
+    batch = harness.event_log.batch(harness.event_log.next - 1)
     assert batch is not None
     assert not gc.is_tracked(batch)
     assert not gc.is_tracked(batch.packed)
 
 
-async def test_event_stream_position_ahead_of_the_node_gets_not_caught_up(stage):
-    problem = await stage.refused(f"after={stage.log.index + 1}")
+async def test_event_stream_position_ahead_of_the_node_gets_not_caught_up(harness):
+    problem = await harness.rejection(f"after={harness.log.index + 1}")
     assert problem["type"] == "urn:timeball:problem:not-caught-up"
 
 
 async def test_event_stream_client_that_falls_behind_is_disconnected(log):
-    stage = Stage(log, events=3)
-    response = await stage.open()
+    harness = StreamHarness(log, events=3)
+    response = await harness.open()
     coming = events(response)
     first = asyncio.ensure_future(anext(coming))
     await asyncio.sleep(0)
@@ -254,64 +254,64 @@ async def test_event_stream_client_that_falls_behind_is_disconnected(log):
         log.create()
     with pytest.raises(StreamBroken):
         await anext(coming)
-    assert (stage.event_log.counts.cut_off, stage.event_log.counts.open) == (1, 0)
+    assert (harness.event_log.counts.cut_off, harness.event_log.counts.open) == (1, 0)
 
 
 async def test_event_stream_beyond_the_stream_limit_gets_503(log):
-    stage = Stage(log, streams=1)
-    response = await stage.open()
+    harness = StreamHarness(log, streams=1)
+    response = await harness.open()
     await anext(response.stream.parts)
-    problem = await stage.refused()
+    problem = await harness.rejection()
     assert (problem["status"], problem["type"]) == (503, "urn:timeball:problem:overloaded")
     await response.stream.parts.aclose()
-    assert (await stage.open()).status == 200
+    assert (await harness.open()).status == 200
 
 
 async def test_event_source_client_gets_a_reconnect_hint_instead_of_503(log):
-    stage = Stage(log, streams=0)
-    behind = await stage.open(accept="text/event-stream", last_event_id="999-1")
+    harness = StreamHarness(log, streams=0)
+    behind = await harness.open(accept="text/event-stream", last_event_id="999-1")
     assert (behind.status, behind.content_type) == (200, "text/event-stream")
     assert behind.body.endswith(b"\nretry: 1000\nid: 999-1\n\n")
-    full = await stage.open(accept="text/event-stream")
+    full = await harness.open(accept="text/event-stream")
     assert full.status == 200
     assert full.body.endswith(b"`event_streams`\nretry: 1000\n\n")
     library = "text/event-stream, application/problem+json"
-    assert (await stage.refused(accept=library))["status"] == 503
-    assert (await stage.refused("follow=false", accept="text/event-stream"))["status"] == 503
+    assert (await harness.rejection(accept=library))["status"] == 503
+    assert (await harness.rejection("follow=false", accept="text/event-stream"))["status"] == 503
 
 
-async def test_stopping_node_ends_its_event_streams_with_an_error(stage):
-    response = await stage.open()
+async def test_stopping_node_ends_its_event_streams_with_an_error(harness):
+    response = await harness.open()
     await anext(response.stream.parts)
     waiting = asyncio.ensure_future(anext(response.stream.parts))
     await asyncio.sleep(0)
-    stage.event_log.close()
+    harness.event_log.close()
     with pytest.raises(StreamBroken):
         await waiting
 
 
-async def test_event_stream_reports_its_position_when_the_filter_matches_nothing(stage):
-    response = await stage.open("queue=none")
-    stage.log.create()
-    assert await anext(response.stream.parts) == f"id: {stage.log.index}\n\n".encode()
+async def test_event_stream_reports_its_position_when_the_filter_matches_nothing(harness):
+    response = await harness.open("queue=none")
+    harness.log.create()
+    assert await anext(response.stream.parts) == f"id: {harness.log.index}\n\n".encode()
     await response.stream.parts.aclose()
 
 
 async def test_long_event_backlog_is_streamed_in_bounded_chunks(log):
-    stage = Stage(log, events=10_000)
+    harness = StreamHarness(log, events=10_000)
     for _ in range(3):
         log.create_all(*[NewJob("mail", b"\xc0") for _ in range(1_000)])
-    response = await stage.open("after=oldest&follow=false")
+    response = await harness.open("after=oldest&follow=false")
     parts = [part async for part in response.stream.parts]
     assert len(parts) > 6
     assert max(map(len, parts)) < 40_000
     assert sum(part.count(b"data: ") for part in parts) == 3_000
 
 
-async def test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap(stage):
-    """Also to whoever was reading, and stood at the end."""
-    log = stage.log
-    response = await stage.open()
+async def test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap(harness):
+    """This includes a reader that was waiting at the end of the stream."""
+    log = harness.log
+    response = await harness.open()
     await anext(response.stream.parts)
     waiting = asyncio.ensure_future(anext(response.stream.parts))
     await asyncio.sleep(0)
@@ -320,17 +320,17 @@ async def test_installing_a_snapshot_breaks_event_streams_and_reports_the_gap(st
     ahead.settings()
     ahead.create()
     log.machine.load(list(ahead.machine.dump()))
-    stage.event_log.on_installed(ahead.index)
+    harness.event_log.on_installed(ahead.index)
     with pytest.raises(StreamBroken):
         await waiting
     begun, log.index = log.index, ahead.index
-    assert (await stage.refused(f"after={begun}"))["oldest_index"] == ahead.index
+    assert (await harness.rejection(f"after={begun}"))["oldest_index"] == ahead.index
     log.create()
-    assert len(await stage.told(f"after={ahead.index}")) == 1
+    assert len(await harness.streamed(f"after={ahead.index}")) == 1
 
 
-async def test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream(stage):
-    log = stage.log
+async def test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream(harness):
+    log = harness.log
     log.create()
     begun = log.index
     ahead = type(log)()
@@ -340,13 +340,13 @@ async def test_event_gap_after_a_snapshot_is_detected_even_without_an_open_strea
     log.machine.load(list(ahead.machine.dump()))
     log.index = ahead.index
     log.create()
-    assert (await stage.refused(f"after={begun}"))["oldest_index"] == ahead.index
-    assert len(await stage.told("after=oldest")) == 1
+    assert (await harness.rejection(f"after={begun}"))["oldest_index"] == ahead.index
+    assert len(await harness.streamed("after=oldest")) == 1
 
 
 def test_every_event_type_has_a_matching_wire_name():
     names = dict(TYPES)
     assert len(names) == len(EventType.__args__)
-    for happened, name in names.items():
+    for kind, name in names.items():
         noun, _, verb = name.partition(".")
-        assert happened.name == (verb if noun == "execution" else f"{noun}_{verb}").upper()
+        assert kind.name == (verb if noun == "execution" else f"{noun}_{verb}").upper()
