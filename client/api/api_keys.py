@@ -69,16 +69,10 @@ class ApiKeyCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.ApiKeyView]:
         """Iterate over the API keys by name, including revoked and expired ones."""
-        cursor: str | None = None
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(
-                "/v1/apikeys", messages.ApiKeyList, limit=page_size, **fresh, cursor=cursor
-            )
+        path, query = "/v1/apikeys", {"limit": page_size}
+        async for page in self._pages(path, messages.ApiKeyList, query, consistency, min_index):
             for key in page.api_keys:
                 yield key
-            if (cursor := page.cursor) is None:
-                return
 
     async def revoke_api_key(self, name: str) -> messages.ApiKeyView:
         """Revoke an API key permanently. Its open long polls and event streams end.

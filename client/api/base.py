@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import NoReturn, Protocol, Self, TypeVar
@@ -13,8 +13,8 @@ from urllib.parse import quote
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.environment import Environment
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
-from timeball.client.messages import Consistency, HistoryStatus
-from timeball.client.times import Duration, Time, duration_ms, query_value
+from timeball.client.messages import Consistency, HistoryStatus, SearchPage
+from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (
@@ -35,9 +35,18 @@ from timeball.client.transport.seen_index import SeenIndex
 from timeball.client.transport.sse import ResponseStream
 
 T = TypeVar("T")
+P = TypeVar("P", bound="Page")
 
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
+
+
+class Page(Protocol):
+    """One response of a list."""
+
+    @property
+    def cursor(self) -> str | None:
+        """Selects the next page; None on the last."""
 
 
 class Transport(Protocol):
@@ -151,6 +160,22 @@ class BaseClient:
     async def _get(self, path: str, response_type: type[T], **query: Time | None) -> T:
         return await self._call(read_call(path, response_type, query))
 
+    def _pages(
+        self,
+        path: str,
+        page_type: type[P],
+        query: Mapping[str, Time | None],
+        consistency: Consistency | None = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[P]:
+        """Read a list page by page. `consistency` is None for one that only the leader has."""
+
+        def read(cursor: str | None) -> Awaitable[P]:
+            fresh = {} if consistency is None else self._freshness(consistency, min_index)
+            return self._get(path, page_type, **query, **fresh, cursor=cursor)
+
+        return paginate(read)
+
     async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
         self._check_fork()
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
@@ -189,9 +214,20 @@ def segment(text: str) -> str:
         raise InvalidRequest(f"expected an id or name as a string, got {text!r:.80}") from None
 
 
-def warn_if_incomplete(history: HistoryStatus | None) -> bool:
-    """Issue `IncompleteHistoryWarning` unless the history is complete, and return whether."""
-    if history is None or history.state == "complete":
-        return False
-    warnings.warn(f"some executions may be missing: {history.detail}", IncompleteHistoryWarning, 3)
-    return True
+async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator[P]:
+    """Yield the pages of a list. `fetch` takes the cursor of a page, and None for the first.
+
+    Issues one `IncompleteHistoryWarning` if any page says that its history is incomplete.
+    """
+    cursor, warned = None, False
+    while True:
+        page = await fetch(cursor)
+        history: HistoryStatus | None = getattr(page, "history", None)
+        # Only a search needs an archive, so for other lists one that is off is no surprise.
+        expected = ("complete",) if isinstance(page, SearchPage) else ("complete", "off")
+        if history is not None and history.state not in expected and not warned:
+            message, warned = f"some executions may be missing: {history.detail}", True
+            warnings.warn(message, IncompleteHistoryWarning, stacklevel=caller_level())
+        yield page
+        if (cursor := page.cursor) is None:
+            return

@@ -16,6 +16,7 @@ from timeball.client.api.batching import CreateBatcher
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
+from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
@@ -35,6 +36,7 @@ from timeball.client.transport.scopes import PerLoop
 class Client(
     ApiKeyCalls,
     ClusterCalls,
+    DeadLetterCalls,
     JobCalls,
     LeaseCalls,
     QueueCalls,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from datetime import datetime, timedelta
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, warn_if_incomplete
+from timeball.client.api.base import BaseClient, paginate
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason, DeadSelection
 from timeball.client.times import Time, instant
@@ -55,8 +55,10 @@ class DeadLetterCalls(BaseClient):
             "died_before": died_before,
             "limit": page_size,
         }
-        async for execution in self._execution_pages("/v1/dead", query, consistency, min_index):
-            yield execution
+        pages = self._pages("/v1/dead", messages.ExecutionList, query, consistency, min_index)
+        async for page in pages:
+            for execution in page.executions:
+                yield execution
 
     async def dead_groups(
         self,
@@ -176,66 +178,39 @@ class DeadLetterCalls(BaseClient):
     async def _move(self, verb: str, selection: DeadSelection, limit: int | None) -> int:
         """Replay or purge a selection page by page, starting with its newest dead letter."""
         newest = await self._newest(selection)
-        if newest is None:
+        if newest is None or (limit is not None and limit < 1):
             return 0
         # A page that is retried after a lost response must not match executions that died since.
         chosen = {**_given(selection), "died_before": newest}
         moved = matched = 0
-        cursor: str | None = None
-        while limit is None or matched < limit:
+
+        def move(cursor: str | None) -> Awaitable[messages.DeadMoved]:
             size = MAX_BATCH if limit is None else min(limit - matched, MAX_BATCH)
             body = encode_request({**chosen, "limit": size, "cursor": cursor})
-            call = Call(
-                "POST",
-                f"/v1/dead/{verb}-matching",
-                messages.DeadMoved,
-                body,
-                repeat=Repeat.NEW_EFFECT,
-            )
-            try:
-                page = await self._call(call)
-            except TimeballError as error:
-                error.add_note(f"{moved} dead letters were already processed before this error.")
-                raise
-            moved += page.moved
-            matched += page.matched
-            if (cursor := page.cursor) is None:
-                _warn_if_impaired(page.history)
-                break
+            path, repeat = f"/v1/dead/{verb}-matching", Repeat.NEW_EFFECT
+            return self._call(Call("POST", path, messages.DeadMoved, body, repeat=repeat))
+
+        try:
+            async for page in paginate(move):
+                moved += page.moved
+                matched += page.matched
+                if limit is not None and matched >= limit:
+                    break
+        except TimeballError as error:
+            error.add_note(f"{moved} dead letters were already processed before this error.")
+            raise
         return moved
 
     async def _newest(self, selection: DeadSelection) -> str | None:
         """Return the time just after the newest match died; None if nothing matches."""
         query: dict[str, Time | None] = {**_given(selection), "limit": 1}
         query["job"] = query.pop("job_id", None)
-        async for letter in self._execution_pages("/v1/dead", query, "strong", 0):
-            assert letter.finished_at is not None, "it is dead"
-            died = datetime.fromisoformat(letter.finished_at) + timedelta(milliseconds=1)
-            return died.isoformat()
+        async for page in self._pages("/v1/dead", messages.ExecutionList, query, "strong"):
+            for letter in page.executions:
+                assert letter.finished_at is not None, "it is dead"
+                died = datetime.fromisoformat(letter.finished_at) + timedelta(milliseconds=1)
+                return died.isoformat()
         return None
-
-    async def _execution_pages(
-        self,
-        path: str,
-        query: dict[str, Time | None],
-        consistency: Consistency,
-        min_index: int,
-    ) -> AsyncIterator[messages.ExecutionView]:
-        cursor: str | None = None
-        warned = False
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(path, messages.ExecutionList, **query, **fresh, cursor=cursor)
-            warned = warned or _warn_if_impaired(page.history)
-            for execution in page.executions:
-                yield execution
-            if (cursor := page.cursor) is None:
-                return
-
-
-def _warn_if_impaired(history: messages.HistoryStatus | None) -> bool:
-    """These calls work without an archive too, so one that is switched off is no surprise."""
-    return history is not None and history.state != "off" and warn_if_incomplete(history)
 
 
 def _instant(value: Time | None, field: str) -> str | int | None:

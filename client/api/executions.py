@@ -6,8 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TypeVar
 
 from timeball.client import messages
-from timeball.client.api.base import read_call, segment, warn_if_incomplete
-from timeball.client.api.dead_letters import DeadLetterCalls
+from timeball.client.api.base import BaseClient, read_call, segment
 from timeball.client.errors import NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
@@ -30,7 +29,7 @@ async def _following(execution_id: str, read: Callable[[str], Awaitable[T]]) -> 
             execution_id = error.replaced_by
 
 
-class ExecutionCalls(DeadLetterCalls):
+class ExecutionCalls(BaseClient):
     """The execution methods of `Client`."""
 
     async def execution(
@@ -131,9 +130,10 @@ class ExecutionCalls(DeadLetterCalls):
             "due_before": due_before,
             "limit": page_size,
         }
-        pages = self._execution_pages("/v1/executions", query, consistency, min_index)
-        async for execution in pages:
-            yield execution
+        path = "/v1/executions"
+        async for page in self._pages(path, messages.ExecutionList, query, consistency, min_index):
+            for execution in page.executions:
+                yield execution
 
     async def search_executions(
         self,
@@ -186,18 +186,10 @@ class ExecutionCalls(DeadLetterCalls):
             "finished_before": finished_before,
             "limit": page_size,
         }
-        cursor: str | None = None
-        warned = False
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(
-                "/v1/history/executions", messages.SearchPage, **query, **fresh, cursor=cursor
-            )
-            warned = warned or warn_if_incomplete(page.history)
+        path = "/v1/history/executions"
+        async for page in self._pages(path, messages.SearchPage, query, consistency, min_index):
             for execution in page.executions:
                 yield execution
-            if (cursor := page.cursor) is None:
-                return
 
     async def statistics(
         self,

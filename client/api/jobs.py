@@ -57,14 +57,9 @@ class JobCalls(BaseClient):
             "created_before": created_before,
             "limit": page_size,
         }
-        cursor: str | None = None
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get("/v1/jobs", messages.JobList, **query, **fresh, cursor=cursor)
+        async for page in self._pages("/v1/jobs", messages.JobList, query, consistency, min_index):
             for job in page.jobs:
                 yield job
-            if (cursor := page.cursor) is None:
-                return
 
     async def cancel(self, job_id: str) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`.

@@ -30,16 +30,10 @@ class QueueCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.QueueDetails]:
         """Iterate, by name, over the queues that have jobs or settings or are configured."""
-        cursor: str | None = None
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(
-                "/v1/queues", messages.QueueList, limit=page_size, **fresh, cursor=cursor
-            )
+        path, query = "/v1/queues", {"limit": page_size}
+        async for page in self._pages(path, messages.QueueList, query, consistency, min_index):
             for queue in page.queues:
                 yield queue
-            if (cursor := page.cursor) is None:
-                return
 
     async def put_queue(
         self, name: str, settings: messages.QueueSettings, *, if_version: int | None = None

@@ -243,16 +243,10 @@ class TimetableCalls(BaseClient):
         """
         query: dict[str, Time | None] = {"queue": queue, "tag": tag, "state": state}
         query |= {"search": search, "outcomes": outcomes, "limit": page_size}
-        cursor: str | None = None
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(
-                "/v1/schedules", messages.ScheduleList, **query, **fresh, cursor=cursor
-            )
+        path = "/v1/schedules"
+        async for page in self._pages(path, messages.ScheduleList, query, consistency, min_index):
             for schedule in page.schedules:
                 yield schedule
-            if (cursor := page.cursor) is None:
-                return
 
     async def check_schedules(
         self, jobs: Sequence[messages.NamedJob], *, reserved: int = 0

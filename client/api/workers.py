@@ -32,13 +32,9 @@ class WorkerCalls(BaseClient):
             page_size: Workers per request.
         """
         query = {"queue": queue, "name": name, "limit": page_size}
-        cursor: str | None = None
-        while True:
-            page = await self._get("/v1/workers", messages.WorkerList, **query, cursor=cursor)
+        async for page in self._pages("/v1/workers", messages.WorkerList, query, consistency=None):
             for worker in page.workers:
                 yield worker
-            if (cursor := page.cursor) is None:
-                return
 
     async def worker_executions(
         self,
@@ -49,19 +45,10 @@ class WorkerCalls(BaseClient):
         min_index: int = 0,
     ) -> AsyncIterator[messages.ExecutionView]:
         """Iterate over the executions that a worker holds now, in the order of their claims."""
-        path = f"/v1/workers/{segment(name)}/executions"
-        cursor: str | None = None
-        while True:
-            query = {
-                "limit": page_size,
-                "cursor": cursor,
-                **self._freshness(consistency, min_index),
-            }
-            page = await self._get(path, messages.ExecutionList, **query)
+        path, query = f"/v1/workers/{segment(name)}/executions", {"limit": page_size}
+        async for page in self._pages(path, messages.ExecutionList, query, consistency, min_index):
             for execution in page.executions:
                 yield execution
-            if (cursor := page.cursor) is None:
-                return
 
     async def describe_worker(
         self,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Mapping
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import segment, warn_if_incomplete
+from timeball.client.api.base import paginate, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
@@ -79,20 +79,18 @@ class WorkflowCalls(ExecutionCalls):
             max_steps: At most this many steps; `cursor` is set if there are more. Default: all.
         """
         steps: dict[str, messages.StepView] = {}
-        cursor: str | None = None
-        while True:
-            view = await self._get(
-                _path(workflow_id),
-                messages.WorkflowView,
-                step=step,
-                state=state,
-                limit=MAX_BATCH if max_steps is None else min(MAX_BATCH, max_steps - len(steps)),
-                cursor=cursor,
-                **self._freshness(consistency, min_index),
-            )
+
+        def read(cursor: str | None) -> Awaitable[messages.WorkflowView]:
+            limit = MAX_BATCH if max_steps is None else min(MAX_BATCH, max_steps - len(steps))
+            query = {"step": step, "state": state, "limit": limit, "cursor": cursor}
+            fresh = self._freshness(consistency, min_index)
+            return self._get(_path(workflow_id), messages.WorkflowView, **query, **fresh)
+
+        async for view in paginate(read):
             steps |= view.steps
-            if (cursor := view.cursor) is None or len(steps) == max_steps:
-                return msgspec.structs.replace(view, steps=steps)
+            if len(steps) == max_steps:
+                break
+        return msgspec.structs.replace(view, steps=steps)
 
     async def workflows(
         self,
@@ -115,19 +113,10 @@ class WorkflowCalls(ExecutionCalls):
             page_size: Workflows per request. `consistency` and `min_index` apply to each page.
         """
         query = {"state": state, "name": name, "queue": queue, "job": job, "limit": page_size}
-        cursor: str | None = None
-        warned = False
-        while True:
-            fresh = self._freshness(consistency, min_index)
-            page = await self._get(
-                "/v1/workflows", messages.WorkflowList, **query, **fresh, cursor=cursor
-            )
-            if not warned and page.history is not None and page.history.state != "off":
-                warned = warn_if_incomplete(page.history)
+        path = "/v1/workflows"
+        async for page in self._pages(path, messages.WorkflowList, query, consistency, min_index):
             for workflow in page.workflows:
                 yield workflow
-            if (cursor := page.cursor) is None:
-                return
 
     async def wait_for_workflow(
         self, workflow_id: str, *, wait_ms: Duration = 30_000
@@ -172,16 +161,9 @@ class WorkflowCalls(ExecutionCalls):
         passes `context.execution_id`. Raises `NotFound`.
         """
         path = f"/v1/executions/{segment(execution_id)}/parents"
-        cursor: str | None = None
-        while True:
-            fresh = self._freshness("applied", 0)
-            page = await self._get(
-                path, messages.ParentResults, limit=page_size, cursor=cursor, **fresh
-            )
+        async for page in self._pages(path, messages.ParentResults, {"limit": page_size}):
             for parent in page.parents:
                 yield parent
-            if (cursor := page.cursor) is None:
-                return
 
     async def _all_parent_results(self, execution_id: str) -> list[messages.ParentResult]:
         """A handler in a thread or process gets them in one call, not in one per parent."""
