@@ -19,7 +19,6 @@ from timeball.client.api.create_middleware import CreateMiddleware, around_creat
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
-from timeball.client.api.jobs import JobCalls
 from timeball.client.api.leases import LeaseCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
@@ -37,7 +36,6 @@ class Client(
     ApiKeyCalls,
     ClusterCalls,
     DeadLetterCalls,
-    JobCalls,
     LeaseCalls,
     QueueCalls,
     TimetableCalls,

@@ -183,7 +183,7 @@ def _expand_minimal(
 ) -> list[messages.Report]:
     """Return one result per item from a minimal response, which omits accepted reports.
 
-    A node of an earlier release responds in full.
+    `Prefer` is only a hint, so the response may also be a full one.
     """
     if reported and reported[0].place is None:
         return reported

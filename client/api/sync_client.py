@@ -191,6 +191,7 @@ class SyncClient:
     preview_schedule = blocking(Client.preview_schedule)
     schedules = iterating(Client.schedules)
     declare_schedules = blocking(Client.declare_schedules)
+    apply_schedules = blocking(Client.apply_schedules)
     check_schedules = blocking(Client.check_schedules)
 
     queue = blocking(Client.queue)

@@ -6,18 +6,18 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Unpack
 
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
 
-from timeball.client import messages
-from timeball.client.api.base import BaseClient, segment
+from timeball.client import messages, older_servers
+from timeball.client.api.base import segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
-from timeball.client.errors import InvalidRequest
+from timeball.client.api.jobs import JobCalls
+from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request
 
 
-class TimetableCalls(BaseClient):
+class TimetableCalls(JobCalls):
     """The methods of `Client` for changing jobs and for recurring schedules.
 
     Every write carries a request id, so a retry after a lost response takes effect once and returns
@@ -261,6 +261,22 @@ class TimetableCalls(BaseClient):
         call = Call("POST", path, messages.ScheduleChecked, body, writes=False)
         return (await self._call(call)).results
 
+    async def apply_schedules(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
+        """Put up to 1,000 named jobs and prune others, as `timeball schedule apply` does.
+
+        If the check of any job fails, its result is "refused" and nothing is changed.
+        """
+        path, body = "/v1/schedules/apply", encode_request(request)
+        call = Call("POST", path, messages.SchedulesApplied, body, repeat=Repeat.ALWAYS_SAFE)
+        try:
+            return await self._call(call._replace(writes=not request.dry_run))
+        except TimeballError as error:
+            if not older_servers.lacks_route(error):
+                raise
+        return await older_servers.apply_one_by_one(
+            request, self.check_schedules, self.put_job, self.schedules, self.cancel
+        )
+
     async def declare_schedules(
         self, declaration: messages.ScheduleDeclaration
     ) -> list[messages.DeclarationResult]:
@@ -268,12 +284,7 @@ class TimetableCalls(BaseClient):
 
         Raises `InvalidRequest` or `NotFound`, which name the job, before any job is changed.
         """
-        try:
-            return await self._declare(declaration)
-        except InvalidRequest as error:
-            if error.errors != [messages.FieldError("queues", "unknown field")]:  # release 0.4.0
-                raise
-        return await self._declare(replace(declaration, queues=UNSET))
+        return await older_servers.declare_without_queues(self._declare, declaration)
 
     async def _declare(
         self, declaration: messages.ScheduleDeclaration

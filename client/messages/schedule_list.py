@@ -1,4 +1,4 @@
-"""Messages that list recurring jobs, check named jobs before they are put, and declare jobs."""
+"""Messages that list recurring jobs, and that check, apply and declare named ones."""
 
 from __future__ import annotations
 
@@ -8,7 +8,15 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import MAX_BATCH, Answer, JobName, NamedQueue, Problem, Request
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    Answer,
+    JobName,
+    NamedQueue,
+    Problem,
+    QueueName,
+    Request,
+)
 from timeball.client.messages.job_updates import FateView, JobPut
 from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG
@@ -18,6 +26,7 @@ OWNER_TAG = "managed-by:"
 CODE_OWNER = "code"
 """The owner of the jobs that `@task(schedule=…)` declares."""
 MAX_OWNER = MAX_TAG - len(OWNER_TAG)
+MAX_KEPT_NAMES = 10 * MAX_BATCH
 
 ScheduleState = Literal["active", "paused", "parked"]
 
@@ -80,6 +89,11 @@ class CheckedJob(Answer, frozen=True, omit_defaults=True):
     problem: Problem | None = None
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+
+    @property
+    def is_write(self) -> bool:
+        """Whether the put creates or changes the job."""
+        return self.status in ("create", "change")
 
 
 class ScheduleChecked(Answer, frozen=True):
@@ -151,3 +165,42 @@ class SchedulesDeclared(Answer, frozen=True):
     """One result per declared job, in request order, then those that are no longer declared."""
 
     results: list[DeclarationResult]
+
+
+class Prune(Request, frozen=True):
+    """Selects the named jobs to cancel: those of `owner`, in `queue` if given, but not `keep`.
+
+    Names up to `cursor` are left alone. If `keep` has its maximum length, so are those after it.
+    """
+
+    owner: Annotated[str, Meta(min_length=1, max_length=MAX_OWNER)]
+    queue: QueueName | None = None
+    keep: Annotated[tuple[JobName, ...], Meta(max_length=MAX_KEPT_NAMES)] = ()
+    cursor: Annotated[str, Meta(max_length=64)] = ""
+
+
+class ScheduleApply(Request, frozen=True):
+    """A request to put named jobs, each for the owner in its tags, and to prune an owner's others.
+
+    `take_over` also replaces jobs of other owners. `versions` has, by name, the version that a job
+    must be at to be changed (0 for none). `reserved` is as in `ScheduleCheck`.
+    """
+
+    jobs: Annotated[tuple[NamedJob, ...], Meta(max_length=MAX_BATCH)] = ()
+    prune: Prune | None = None
+    take_over: bool = False
+    dry_run: bool = False
+    versions: dict[str, int] = msgspec.field(default_factory=dict)
+    reserved: Annotated[int, Meta(ge=0, le=10**9)] = 0
+
+
+class SchedulesApplied(Answer, frozen=True):
+    """One result per job, in request order, and how many of them were written.
+
+    If `cursor` is set, repeat the request with it in `prune` to remove the remaining jobs.
+    """
+
+    results: list[CheckedJob]
+    written: int
+    removed: list[DeclarationResult] = msgspec.field(default_factory=list)
+    cursor: str | None = None

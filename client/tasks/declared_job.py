@@ -16,6 +16,7 @@ from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import DeclaredJob, JobCreated, JobPut, NewJob, ScheduleDeclaration
+from timeball.client.older_servers import lacks_route
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request
@@ -63,7 +64,7 @@ async def submit_declared(
                     if result.job is not None:
                         return result.job
             except TimeballError as error:
-                if error.http_status not in (404, 405):  # a node before 0.4.0
+                if not lacks_route(error):
                     raise
         return await client._create_one(request_id, job)
 

@@ -10,6 +10,7 @@ from timeball.client.handlers.executors import (
     HandlerSpec,
     check_importable,
 )
+from timeball.client.messages import MAX_CLAIMED_TASKS, MAX_TASK_NAME
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
 
@@ -30,9 +31,13 @@ class TaskRoute:
         self._tasks = {each.name: each for each in tasks}
 
     @property
-    def names(self) -> list[str]:
-        """The names of the tasks."""
-        return list(self._tasks)
+    def claimable(self) -> tuple[str, ...]:
+        """The names for a claim; none if there are too many, so that the worker takes any job.
+
+        A job whose name is too long has no task, and reaches every worker anyway.
+        """
+        fitting = tuple(sorted(name for name in self._tasks if len(name) <= MAX_TASK_NAME))
+        return fitting if len(fitting) <= MAX_CLAIMED_TASKS else ()
 
     @classmethod
     def by_queue(cls, tasks: Sequence[Task[..., Any]]) -> dict[str, TaskRoute]:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import DeclarationResult
+from timeball.client.older_servers import lacks_route
 from timeball.client.tasks import Task
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 
@@ -75,7 +76,7 @@ class Declarer:
         self._last_error = kind
         if (invalid := periodic.blame(error)) is not None:
             log.error("%s; no schedule is declared", invalid)
-        elif error.http_status in (404, 405):
+        elif lacks_route(error):
             log.error("periodic tasks are not scheduled until all nodes run release 0.4 or later")
         else:
             log.warning("periodic tasks are not declared yet, retrying: %s", error)

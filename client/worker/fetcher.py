@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
+from timeball.client.older_servers import TaskFilter
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
@@ -31,7 +32,6 @@ from timeball.client.worker.lease import Lease
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
-from timeball.client.worker.task_filter import TaskFilter
 from timeball.client.worker.upcoming import Upcoming
 
 log = logging.getLogger("timeball.worker")

@@ -26,10 +26,10 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
+from timeball.client.older_servers import OutputFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
-from timeball.client.worker.output_fallback import OutputFallback
 
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")

@@ -31,7 +31,6 @@ from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.runner import Route
 from timeball.client.worker.session import GRACE_MS, QueueOptions, Session, WorkerOptions
 from timeball.client.worker.signals import on_stop_signal
-from timeball.client.worker.task_filter import claimable
 
 CONCURRENCY = 10
 """Handlers of one queue that run at a time, by default."""
@@ -176,7 +175,7 @@ class Worker:
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
         for queue, route in TaskRoute.by_queue(tasks).items():
-            self._add(queue, route, _task_name, concurrency, prefetch, claimable(route.names))
+            self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
         self._declarer.tasks += tasks
         return self
 

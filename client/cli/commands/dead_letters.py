@@ -13,7 +13,7 @@ from timeball.client.cli import output
 from timeball.client.cli.commands.history import last_error
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
-from timeball.client.errors import NotFound
+from timeball.client.errors import TimeballError
 from timeball.client.messages import (
     MAX_BATCH,
     DeadGroups,
@@ -22,6 +22,7 @@ from timeball.client.messages import (
     Purged,
     Replayed,
 )
+from timeball.client.older_servers import lacks_route
 
 P = ParamSpec("P")
 
@@ -267,9 +268,11 @@ def _confirm(
 
 
 async def _count(client: Client, filters: dict[str, Any]) -> int | None:
-    """Count the matching dead letters; None if the node cannot, such as one of release 0.3."""
+    """Count the matching dead letters; None if the node cannot."""
     try:
         counted = await client.dead_groups(limit=1, **filters)
-    except NotFound:
-        return None
+    except TimeballError as error:
+        if lacks_route(error):
+            return None
+        raise
     return counted.total if counted.history.state in ("complete", "off") else None

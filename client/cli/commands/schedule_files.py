@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import warnings
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import get_args
 
@@ -16,16 +15,17 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options.documents import read_text
-from timeball.client.cli.schedule_files import crontab_jobs, reconcile
+from timeball.client.cli.schedule_files import crontab_jobs
 from timeball.client.cli.schedule_files.crontab import read_crontab
-from timeball.client.cli.schedule_files.declarations import InvalidFile
+from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
+from timeball.client.cli.schedule_files.upload import Change, Upload
 from timeball.client.logs import printable
 from timeball.client.times import ScheduleWarning
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
-_PROGRESS_STEP = 500
+_PROGRESS_FROM = 500
 _MAX_CRONTAB_NAME = messages.MAX_OWNER - len("crontab:")
 _DONE = {"create": "created", "change": "changed", "remove": "removed"}
 
@@ -57,12 +57,9 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
     owner, declarations = read_schedule_file(file, read_text(file, "FILE", MAX_FILE_BYTES))
     if prune and not owner:
         raise InvalidFile([f'{file}:1: --prune needs an owner, such as owner = "billing"'])
-
-    async def plan(client: Client) -> reconcile.Plan:
-        owned = await reconcile.owned_by(client, owner) if prune else []
-        return await reconcile.plan(client, declarations, owned, _progress, take_over=take_over)
-
-    _run(cli, plan, [], dry_run)
+    pruned = messages.Prune(owner) if prune else None
+    options = messages.ScheduleApply(prune=pruned, take_over=take_over, dry_run=dry_run)
+    _run(cli, declarations, options, [])
 
 
 @click.command("import")
@@ -123,20 +120,17 @@ def import_crontab(
     if len(name) > _MAX_CRONTAB_NAME:
         raise click.UsageError(f"pass a --name of at most {_MAX_CRONTAB_NAME} characters")
     how = crontab_jobs.Import(crontab, name, queue, time_zone or "UTC", overlap)
-
-    async def plan(client: Client) -> reconcile.Plan:
-        existing = await reconcile.owned_by(client, how.owner, queue)
-        if crontab_jobs.is_unrelated([*entries, *left_out], existing) and not replace:
-            problem = (
-                f"{crontab}: queue {queue!r} has {len(existing)} jobs from a crontab named"
-                f" {name!r}, and this file shares nothing with it; pass another --name to keep"
-                " them, or --replace to remove them"
-            )
-            raise InvalidFile([problem])
-        declarations = crontab_jobs.declare(how, entries, existing)
-        return await reconcile.plan(client, declarations, existing, _progress)
-
-    _run(cli, plan, notes, dry_run)
+    previous = cli.call(lambda client: _list(client, queue, how.owner))
+    existing = [view for view in previous if view.name and view.owner == how.owner]
+    if crontab_jobs.is_unrelated([*entries, *left_out], existing) and not replace:
+        problem = (
+            f"{crontab}: queue {queue!r} has {len(existing)} jobs from a crontab named"
+            f" {name!r}, and this file shares nothing with it; pass another --name to keep"
+            " them, or --replace to remove them"
+        )
+        raise InvalidFile([problem])
+    options = messages.ScheduleApply(prune=messages.Prune(how.owner, queue), dry_run=dry_run)
+    _run(cli, crontab_jobs.declare(how, entries, existing), options, notes)
     if entries and not cli.as_json:
         users = sorted({entry.command.user for entry in entries} - {""})
         run_as = "".join(f" --run-as {user}" for user in users)
@@ -151,15 +145,11 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None) -> None:
     """Print the named recurring jobs as a file for `timeball schedule apply`."""
 
     async def fetch(client: Client) -> list[messages.ScheduleView]:
-        tag = messages.OWNER_TAG + owner if owner else None
-        schedules = client.schedules(
-            queue=queue, tag=tag, outcomes=0, page_size=500, consistency="strong"
-        )
         return [
             msgspec.structs.replace(view, job=await client.job(view.job_id))  # with its steps
             if view.job.step_count
             else view
-            async for view in schedules
+            for view in await _list(client, queue, owner)
         ]
 
     views = cli.call(fetch)
@@ -173,28 +163,34 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None) -> None:
     cli.show(named, lambda: write_schedule_file(whole, named).removesuffix("\n"))
 
 
+async def _list(
+    client: Client, queue: str | None, owner: str | None
+) -> list[messages.ScheduleView]:
+    tag = messages.OWNER_TAG + owner if owner else None
+    views = client.schedules(queue=queue, tag=tag, outcomes=0, page_size=500, consistency="strong")
+    return [view async for view in views]
+
+
 def _run(
-    cli: CliContext,
-    plan: Callable[[Client], Awaitable[reconcile.Plan]],
-    notes: list[str],
-    dry_run: bool,
+    cli: CliContext, jobs: list[Declaration], options: messages.ScheduleApply, notes: list[str]
 ) -> None:
-    async def run(client: Client) -> list[reconcile.Change]:
-        warnings.simplefilter("ignore", ScheduleWarning)  # the plan has them, with their lines
-        planned = await plan(client)
-        notes.extend(planned.warnings)
+    async def run(client: Client) -> list[Change]:
+        warnings.simplefilter("ignore", ScheduleWarning)  # the check has them, with their lines
+        upload = Upload(client, jobs, options)
+        await upload.check(_progress)
+        notes.extend(upload.warnings)
         for note in notes:
             click.echo(f"Warning: {printable(note)}", err=True)
-        if not dry_run:
-            await reconcile.carry_out(client, planned, _progress)
-        return planned.changes
+        if not options.dry_run:
+            await upload.apply(_progress)
+        return list(upload.changes.values())
 
     changes = cli.call(run)
-    result = {"dry_run": dry_run, "changes": changes, "warnings": notes}
-    cli.show(result, lambda: _report(changes, dry_run))
+    result = {"dry_run": options.dry_run, "changes": changes, "warnings": notes}
+    cli.show(result, lambda: _report(changes, options.dry_run))
 
 
-def _report(changes: list[reconcile.Change], dry_run: bool) -> str:
+def _report(changes: list[Change], dry_run: bool) -> str:
     verbs = {action: f"would {action}" if dry_run else done for action, done in _DONE.items()}
     lines = []
     for change in changes:
@@ -211,6 +207,6 @@ def _report(changes: list[reconcile.Change], dry_run: bool) -> str:
 
 def _progress(stage: str, done: int, total: int) -> None:
     """Show progress on standard error, for files that take noticeable time."""
-    if total >= _PROGRESS_STEP and (done % _PROGRESS_STEP == 0 or done == total):
+    if total >= _PROGRESS_FROM:
         end = "\r" if sys.stderr.isatty() and done < total else "\n"
         click.echo(f"{stage} {done:,} of {total:,}{end}", nl=False, err=True)

@@ -21,6 +21,7 @@ from timeball.client.messages import (
     MissedInPause,
     TimetableView,
 )
+from timeball.client.older_servers import runs_so_far
 
 
 @click.command()
@@ -139,15 +140,12 @@ def describe_timetable(
     """Return a recurring job's status as (name, value) pairs; `counts` is executions by state."""
     paused = view.paused
     reason = f" ({paused.reason})" if paused is not None and paused.reason else ""
-    runs = view.runs
-    if runs is None and counts is not None:  # from a node of release 0.1.0
-        runs = max(0, view.fired - counts.get("scheduled", 0))
     return [
         ("paused", None if paused is None else f"since {paused.since_at}{reason}"),
         ("parked", view.parked),
         ("recurrence", "ended" if view.ended else None),
         ("planned until", view.planned_at),
-        ("runs so far", runs),
+        ("runs so far", runs_so_far(view, counts)),
         ("not run", {"coalesced": view.coalesced, "skipped": view.skipped, "missed": view.missed}),
     ]
 

@@ -1,1 +1,1 @@
-"""Recurring jobs that are declared in code (decision 0033)."""
+"""Recurring jobs that are declared in schedule files, crontabs or code (decision 0033)."""

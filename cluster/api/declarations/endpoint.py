@@ -1,17 +1,69 @@
-"""The endpoint through which workers declare the recurring jobs of their code."""
+"""The endpoints of the reconciler: check and apply for files, and declare for code."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.declarations.reconcile import Reconciler, Step
+from timeball.cluster.api.declarations.code import CodeReconciler, Step
+from timeball.cluster.api.declarations.reconcile import Reconciler, is_permitted
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.parsing.job_changes import require_name_prefix
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.state.schema import feature_levels
 
 endpoints = Endpoints("timetables")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/schedules/check",
+    id="checkSchedules",
+    summary="Find out what putting up to 1,000 named jobs would do",
+    permission=permissions.SUBMIT,
+    kind="read",
+    body=messages.ScheduleCheck,
+    replies={200: Reply(messages.ScheduleChecked, "One result per job, in order.")},
+)
+async def check_schedules(call: Call) -> HandlerResult:
+    """Predict each put, whoever owns its job."""
+    body: messages.ScheduleCheck = call.body()
+    for named in body.jobs:
+        call.require_access(named.job.queue)
+    await call.wait_until_fresh()
+    applied_index, reconciler = call.services.applied_index, Reconciler(call, body.reserved)
+    results = [(await reconciler.plan(named)).checked for named in body.jobs]
+    return HandlerResult(messages.ScheduleChecked(results, applied_index))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/schedules/apply",
+    id="applySchedules",
+    summary="Put up to 1,000 named jobs, and prune the other jobs of an owner",
+    permission=permissions.SUBMIT,
+    kind="write",
+    body=messages.ScheduleApply,
+    replies={200: Reply(messages.SchedulesApplied, "What happened to each job.")},
+)
+async def apply_schedules(call: Call) -> HandlerResult:
+    """Reconcile the jobs of a schedule file or a crontab, or a part of them."""
+    body: messages.ScheduleApply = call.body()
+    _check_jobs(call, body.jobs)
+    if any(named.job.steps for named in body.jobs):
+        require_unique_names(call)
+    if body.prune is not None:
+        call.require_access(body.prune.queue)
+        if not is_permitted(call, permissions.READ):
+            raise PermissionDenied("`prune` lists jobs, so it also needs the role `read`")
+    if not body.dry_run:
+        call.services.require_capacity()
+    await call.services.confirm_current()
+    return HandlerResult(await Reconciler(call, body.reserved).apply(body))
 
 
 @endpoints.declare(
@@ -29,9 +81,10 @@ async def declare_schedules(call: Call) -> HandlerResult:
     """Plan every job before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
     body: messages.ScheduleDeclaration = call.body()
-    _check_names(call, body.jobs)
-    reconciler = Reconciler(call, body)
-    if (body.force or body.prune or body.submit) and not reconciler.may_write:
+    _check_jobs(call, body.jobs)
+    for declared in body.jobs:
+        require_name_prefix(call, declared.name, declared.job.queue)
+    if (body.force or body.prune or body.submit) and not is_permitted(call, permissions.SUBMIT):
         raise PermissionDenied(
             "`force`, `prune` and `submit` need an API key with the role `submit`"
         )
@@ -42,6 +95,7 @@ async def declare_schedules(call: Call) -> HandlerResult:
         )
     await services.confirm_current()
     services.declaration_holds.enter(services.replica.term)
+    reconciler = CodeReconciler(call, body)
     await reconciler.find_submitted()
     steps: list[Step] = []
     for index, declared in enumerate(body.jobs):
@@ -57,16 +111,10 @@ async def declare_schedules(call: Call) -> HandlerResult:
     return HandlerResult(messages.SchedulesDeclared(results))
 
 
-def _check_names(call: Call, jobs: tuple[messages.DeclaredJob, ...]) -> None:
+def _check_jobs(call: Call, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:
     seen: set[str] = set()
-    for index, declared in enumerate(jobs):
-        name, queue = declared.name, declared.job.queue
-        call.require_access(queue)
-        if name in seen:
-            raise InvalidRequest.at(f"jobs[{index}].name", f"{name!r} is declared twice")
-        if call.scope is not None and not name.startswith(f"{queue}."):
-            raise PermissionDenied(
-                "an API key that is limited to queues can only declare job names that begin with"
-                f" the job's queue and a dot: use '{queue}.{name}'"
-            )
-        seen.add(name)
+    for index, named in enumerate(jobs):
+        call.require_access(named.job.queue)
+        if named.name in seen:
+            raise InvalidRequest.at(f"jobs[{index}].name", f"{named.name!r} is declared twice")
+        seen.add(named.name)

@@ -1,279 +1,238 @@
-"""Decides what each declaration of a request does to its job.
+"""Makes named recurring jobs match their definitions in schedule files, crontabs and code.
 
-| the declaration is | result |
-|---|---|
-| the one in effect | nothing changes: a pause, an edit or a cancellation stays |
-| new | it takes effect, and the one in effect becomes superseded |
-| superseded | it takes effect once the one in effect is no longer held, or with `force` |
-
-A job that was submitted for the same task stands in for the declared one, for as long as it exists.
+A job's owner is in its `managed-by:` tag. An owner changes and removes only its own jobs, and may
+adopt one without an owner. `code.py` adds the rules for the overlapping workers of a deploy.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import dataclasses
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Literal, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from timeball.client import messages
-from timeball.client.errors import InvalidRequest
-from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
-from timeball.cluster.api.auth import permissions
+from timeball.client import messages, schedule_rules
+from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballError
+from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
+from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.declarations.holds import HOLD_S
-from timeball.cluster.api.declarations.submitted import find_submitted
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.job_errors import change_error
-from timeball.cluster.api.parsing.job_changes import changed_fields
-from timeball.cluster.api.parsing.jobs import JobParser
+from timeball.cluster.api.job_errors import (
+    change_error,
+    no_capacity,
+    no_room,
+    too_many_requirements,
+)
+from timeball.cluster.api.parsing.job_changes import (
+    CHANGE_STATUSES,
+    changed_fields,
+    replacement,
+    require_own_name,
+    require_same_keys,
+)
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.views.descriptions import describe_timetable
-from timeball.cluster.api.views.schedules import render_fires
+from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
+from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
+from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
+from timeball.cluster.state.schema import limits, operations
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.schema.settings import DRAINING
 
-_OWNER = messages.OWNER_TAG + messages.CODE_OWNER
-_STATUSES: dict[ChangeStatus, DeclarationStatus] = {
-    ChangeStatus.CREATED: "created",
-    ChangeStatus.CHANGED: "changed",
-    ChangeStatus.UNCHANGED: "unchanged",
-}
+_SCANNED_AT_ONCE = 200
+_PROPOSED_AT_ONCE = 32
+"""Keeps a large file from filling whole log entries, which would delay claims."""
+_RACES = (ChangeStatus.OTHER_VERSION, ChangeStatus.UNKNOWN, ChangeStatus.ENDED)
 
 
-class Step(NamedTuple):
-    """The expected result for one job, and the operation that brings it about, if any."""
+class Put(NamedTuple):
+    """The expected result for one definition, and the definition unless it is refused."""
 
-    result: DeclarationResult
-    operation: operations.DeclareJob | None = None
+    checked: CheckedJob
+    new: operations.NewJob | None = None
 
 
 class Reconciler:
-    """Plans the steps of one request without changing the state."""
+    """Serves one request. It predicts consecutive puts, and the limits that they reach together."""
 
-    def __init__(self, call: Call, body: messages.ScheduleDeclaration) -> None:
+    def __init__(self, call: Call, reserved: int = 0) -> None:
+        """`reserved` is the number of other jobs that the caller is about to create."""
         self._call = call
-        self._body = body
         self._state = call.services.state
-        self._holds = call.services.declaration_holds
         # With a request id, a schedule without future times is reported instead of raised.
-        self._parser = JobParser(call.services, request_id="declare")
-        self._names = {each.name for each in body.jobs}.union(body.others)
-        self._queues = {each.job.queue for each in body.jobs}.union(body.queues or ())
-        self._submitted: dict[str, list[tuple[Job, bool]]] = {}
-        roles = None if call.principal is None else call.principal.roles
-        self.may_write = roles is None or not roles.isdisjoint(permissions.SUBMIT.roles)
+        self.parser = JobParser(call.services, request_id="reconcile")
+        self._created = reserved
+        self._queues: dict[str, QueueCounts] = {}
+        """The required tag sets of each queue, as they would be after the puts so far."""
+        self._new_queues = 0
+        self._demand: dict[str, Usage] = {}
 
-    async def find_submitted(self) -> None:
-        """Look for submitted jobs that would run beside a new one. Call this before `plan`."""
-        missing = [each for each in self._body.jobs if self._state.named(each.name) is None]
-        self._submitted = await find_submitted(self._call.services, missing)
+    async def apply(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
+        """Check all, then put, then prune, so that a failure never leaves a renamed job missing."""
+        puts = [await self.plan(named) for named in request.jobs]
+        results = [
+            schedule_rules.decide(request, named, put.checked)
+            for named, put in zip(request.jobs, puts, strict=True)
+        ]
+        written = 0
+        if not (request.dry_run or any(result.problem for result in results)):
+            writes = {
+                index: self._operation(request.jobs[index].name, put)
+                for index, put in enumerate(puts)
+                if put.checked.is_write
+            }
+            for index, changed in zip(writes, await self._propose([*writes.values()]), strict=True):
+                results[index] = self._result(puts[index], changed)
+                written += results[index].is_write
+        if request.prune is None or any(result.problem for result in results):
+            return messages.SchedulesApplied(results, written)
+        removed, cursor = schedule_rules.select_removals(request, await self._owned(request.prune))
+        if not request.dry_run:
+            await self._propose([operations.CancelJobs([int(each.job_id)]) for each in removed])
+        return messages.SchedulesApplied(results, written, removed, cursor)
 
-    def plan(self, declared: DeclaredJob, prefix: str) -> Step:
-        """Plan one declaration. Raises InvalidRequest or NotFound, with `prefix` before fields."""
-        name, force = declared.name, self._body.force
-        known, job = self._state.declarations.get(name), self._state.named(name)
-        hidden = job is not None and self._call.named_job(name) is None
-        if hidden or any(each and each.queue != declared.job.queue for each in (known, job)):
-            return Step(DeclarationResult(name, "refused", detail="another queue uses this name"))
-        owner = "" if job is None else messages.owner_of(job.options.tags)
-        if owner not in ("", messages.CODE_OWNER):
-            return _leave(name, "refused", job, f"a job of this name is managed by {owner!r}")
-        if self._body.submit and job is not None:
-            return _leave(name, "unchanged" if owner else "refused", job)
-        if known is not None and not (force or self._body.submit):
-            if declared.fingerprint == known.fingerprint:
-                self._confirm(name)
-                if job is None:
-                    return _leave(name, "ended", job, "its job was cancelled or has ended")
-                return _leave(name, "unchanged", job)
-            if declared.fingerprint in known.superseded and self._holds.is_held(name):
-                return _leave(name, "superseded", job, _why_superseded(known))
-        return self._plan_put(declared, known, job, prefix)
+    async def plan(self, named: messages.NamedJob) -> Put:
+        """Find out what a put would do, whoever owns the job."""
+        await self._call.services.time_slice.begin()
+        job = new = None
+        try:
+            workflow = await parse_steps(self._call, named.job)
+            job = self._call.named_job(named.name)
+            if job is None:
+                require_own_name(self._call, named.name, named.job.queue)
+            parsed = parse_put(self.parser, named.job, workflow, job)
+            checked, new = self.compare(job, parsed), parsed.job
+        except TimeballError as error:
+            checked = CheckedJob("refused", problem=error.problem())
+        if job is not None:
+            checked = replace(checked, job_id=str(job.id), version=job.version, owner=owner_of(job))
+        return Put(checked, new)
 
-    def _plan_put(
-        self, declared: DeclaredJob, known: Declaration | None, job: Job | None, prefix: str
-    ) -> Step:
-        name, fields = declared.name, msgspec.structs.asdict(declared.job)
-        if fields.pop("steps") is not None:
-            raise InvalidRequest.at(f"{prefix}steps", "not allowed in a declaration: put the job")
-        if messages.owner_of(fields["tags"]) or len(fields["tags"]) >= messages.MAX_TAGS:
-            detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
-            raise InvalidRequest.at(f"{prefix}tags", detail)
-        definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
-        parsed = self._parser.build(definition, prefix, None if job is None else job.timetable)
+    def compare(self, job: Job | None, parsed: ParsedJob) -> CheckedJob:
+        """Return how a definition would change a job. Raises what the put would be refused with."""
         new = parsed.job
         assert new.timetable is not None
-        if parsed.over is not None:
-            return _leave(name, "refused", job, "the declared schedule has no future run time")
-        description = describe_timetable(new.timetable)
-        if job is None and (step := self._leave_submitted(name, description)):
-            return step
-        if obstacle := self._obstacle(declared, job):
-            return _leave(name, "refused", job, obstacle)
-        same = known is not None and known.fingerprint == declared.fingerprint
-        status: DeclarationStatus = "changed"
-        if job is None or (same and not changed_fields(job, new)):
-            status = "created" if job is None else "unchanged"
-        result = DeclarationResult(
-            name,
+        status: Literal["create", "change", "unchanged", "ended"]
+        changes = [] if job is None else changed_fields(job, new)
+        if job is None:
+            status = "create" if parsed.over is None else "ended"
+        else:
+            require_same_keys(self._call, job, new)
+            if changes and parsed.over is not None:
+                raise parsed.over
+            status = "change" if changes else "unchanged"
+        if status in ("create", "change"):
+            self._count(new, creates=job is None)
+        return CheckedJob(
             status,
-            "" if job is None else str(job.id),
-            description,
-            "; ".join(parsed.warnings or ()),
+            changes=changes,
+            description=describe_timetable(new.timetable),
+            warnings=parsed.warnings or [],
         )
-        declaration = Declaration(name, new.queue, declared.module, declared.fingerprint)
-        operation = _operation(declaration, known, job, new)
-        return Step(result, None if status == "unchanged" else operation)
 
-    def _obstacle(self, declared: DeclaredJob, job: Job | None) -> str:
-        """Return why the job cannot be put, or ""."""
-        if not self.may_write:
-            return "this API key needs the role `submit` to create or change a job"
-        if job is not None:
-            if (job.partition_key, job.options.concurrency_key) != (
-                declared.job.partition_key,
-                declared.job.concurrency_key,
+    def owned_job(self, name: str, owner: str) -> Job | None:
+        """Return the job of a name, if it has this owner and the caller may see it."""
+        job = self._call.named_job(name)
+        return job if job is not None and owner_of(job) == owner else None
+
+    def refusal(self, changed: Changed, queue: str) -> TimeballError:
+        """Return the error for a planned put that the state machine rejected."""
+        if changed.status in _RACES:
+            return PreconditionFailed(schedule_rules.CHANGED_MEANWHILE)
+        return change_error(changed, self._call.request, self._call.job(changed.job), queue)
+
+    async def _owned(self, prune: messages.Prune) -> list[DeclarationResult]:
+        return [
+            result_for(listing_key(job), "removed", job)
+            async for job in recurring_jobs(self._call.services, prune.cursor)
+            if prune.queue in (None, job.queue) and self.owned_job(listing_key(job), prune.owner)
+        ]
+
+    def _operation(self, name: str, put: Put) -> operations.AnyOperation:
+        checked, new = put
+        assert new is not None
+        if checked.status == "create":
+            return operations.PutJob(name, new)
+        change = replacement(new, self._state.level)
+        return operations.UpdateJob(int(checked.job_id), checked.version, change)
+
+    async def _propose(self, planned: Sequence[operations.AnyOperation]) -> list[Any]:
+        results, propose = [], self._call.services.propose
+        for start in range(0, len(planned), _PROPOSED_AT_ONCE):
+            batch = planned[start : start + _PROPOSED_AT_ONCE]
+            results += await all_results([propose(operation) for operation in batch])
+        return results
+
+    def _result(self, put: Put, changed: Changed) -> CheckedJob:
+        assert put.new is not None
+        job = self._call.job(changed.job)
+        # An earlier attempt of this request may have made the same change.
+        raced = changed.status is ChangeStatus.OTHER_VERSION
+        if changed.status in CHANGE_STATUSES or (
+            raced and job and not changed_fields(job, put.new)
+        ):
+            return replace(put.checked, job_id=str(changed.job), version=changed.version)
+        return schedule_rules.refused(put.checked, self.refusal(changed, put.new.queue))
+
+    def _count(self, new: operations.NewJob, *, creates: bool) -> None:
+        """Count a put against the cluster's limits, and raise if it exceeds one."""
+        state = self._state
+        counts = self._queues.get(new.queue)
+        if counts is None:
+            known = state.queues.get(new.queue) or QueueCounts(new.queue)
+            self._new_queues += not known.jobs
+            counts = self._queues[new.queue] = dataclasses.replace(
+                known, requirements=dict(known.requirements)
+            )
+        if creates:
+            configured = state.configured.get(new.queue)
+            if configured is not None and configured.settings.state == DRAINING:
+                raise QueueDraining.at("queue", "the queue is draining: resume it first")
+            queues = len(state.queues) + self._new_queues
+            if state.backlog + self._created >= state.settings.max_pending or (
+                not counts.jobs and queues > limits.max_queues(state.level)
             ):
-                return (
-                    "the partition key and the concurrency key of a job cannot change: cancel job "
-                    f"{job.id}, and the declaration creates a new one"
-                )
-            if not (self._body.force or messages.owner_of(job.options.tags)):
-                return "a job of this name exists that was not declared in code"
-        return ""
-
-    def _leave_submitted(self, name: str, description: str) -> Step | None:
-        """Return the step if the task has a submitted job. `description` is the declared one."""
-        standing_in = None
-        for job, has_arguments in self._submitted.get(name, ()):
-            step = _leave(name, "submitted", job)
-            same_times = step.result.description == description
-            if same_times and not has_arguments:
-                return step
-            if same_times or not has_arguments:
-                standing_in = standing_in or job
-        if standing_in is None:
-            return None
-        detail = (
-            f"job {standing_in.id}, which was submitted, runs this task with other arguments or at "
-            "other times: cancel it, and the declaration takes over"
-        )
-        # A submit goes on to create its own job. No worker declares one beside it.
-        return _leave(name, "refused" if self._body.submit else "submitted", standing_in, detail)
-
-    def with_job(self, result: DeclarationResult, queue: str) -> DeclarationResult:
-        """Add the job that a submit to `queue` returns, if it has one."""
-        job = self._call.named_job(result.name)  # also if another request has just created it
-        if result.status == "submitted":
-            job = self._call.job(int(result.job_id))
-        elif job is not None and messages.owner_of(job.options.tags) != messages.CODE_OWNER:
-            return result
-        if job is None or job.recurrence is None or job.queue != queue:
-            return result
-        is_new, job_id = result.status == "created", str(job.id)
-        nominals = (each.nominal_ms for each in self._state.executions_of(job))
-        created = messages.JobCreated(
-            "created" if is_new else "duplicate",
-            job_id,
-            encode_execution_id(job_id, max(nominals, default=job.recurrence.planned_ms)),
-            render_fires(job, self._call.services.now_ms()),
-            warnings=[result.detail] if is_new and result.detail else [],
-        )
-        return msgspec.structs.replace(result, job=created)
-
-    def plan_undeclared(self, module: str) -> list[Step]:
-        """Plan the jobs that a module declared before and does not declare now."""
-        steps, visible = [], self._call.visible
-        declarations = self._state.declarations.of_module(module)
-        declarations = [each for each in declarations if visible is None or visible(each.queue)]
-        own = self._own_queues(declarations)
-        for known in declarations:
-            if known.name in self._names:
-                continue
-            job = self._call.named_job(known.name)
-            if job is not None and messages.owner_of(job.options.tags) != messages.CODE_OWNER:
-                job = None
-            if known.queue not in own:
-                if job is not None and self._may_be_left_behind(known, job, own):
-                    steps.append(_leave(known.name, "undeclared", job, _why_not_pruned(known)))
-            elif known.fingerprint == REMOVED:
-                self._confirm(known.name)
-            elif job is not None:
-                if self._body.prune:
-                    removal = Declaration(known.name, known.queue, module, REMOVED)
-                    result = _leave(known.name, "removed", job).result
-                    steps.append(Step(result, _operation(removal, known, job, None)))
-                else:
-                    detail = f"{module} no longer declares it, but its job still runs"
-                    steps.append(_leave(known.name, "undeclared", job, detail))
-        return steps
-
-    def _own_queues(self, of_module: list[Declaration]) -> set[str]:
-        """Return the queues in which a module's name means this program, and not another."""
-        if self._queues:
-            return self._queues
-        # The program has no task left, or its client is from before `queues`.
-        used = {each.queue for each in of_module}
-        return used if len(used) == 1 else set()
-
-    def _may_be_left_behind(self, known: Declaration, job: Job, own: set[str]) -> bool:
-        """Whether to mention a job in a queue that the program does not use, but may have used."""
-        if self._holds.is_held(known.name):
-            return self._body.prune and not own
-        moved = (f"{queue}.{job.options.task}" in self._names for queue in own)
-        return self._body.prune or any(moved)
-
-    async def apply(self, step: Step) -> DeclarationResult:
-        """Propose a step's operation, and return what happened."""
-        result, operation = step
-        if operation is None or self._body.dry_run:
-            return result
-        self._holds.confirm(result.name)  # first, so that no other request finds it abandoned
-        changed: Changed = await self._call.services.propose(operation)
-        if changed.status not in _STATUSES:
-            return DeclarationResult(result.name, "refused", detail=self._refusal(changed))
-        status = "removed" if operation.job is None else _STATUSES[changed.status]
-        return msgspec.structs.replace(result, status=status, job_id=str(changed.job))
-
-    def _refusal(self, changed: Changed) -> str:
-        if changed.status is ChangeStatus.OTHER_VERSION:
-            return "another request changed the job at the same time"
-        full = len(self._state.declarations) >= MAX_DECLARATIONS
-        if changed.status is ChangeStatus.FULL and full:
-            return f"the cluster has reached its limit of {MAX_DECLARATIONS:,} declared jobs"
-        error = change_error(changed, self._call.request, self._call.job(changed.job))
-        return error.detail
-
-    def _confirm(self, name: str) -> None:
-        if not self._body.dry_run:
-            self._holds.confirm(name)
+                raise no_capacity(state)
+            size = new_job_bytes(new)
+            add_usage(self._demand, new.queue, 1, size)
+            if (refusal := state.refusal_of(self._demand)) is not None:
+                add_usage(self._demand, new.queue, -1, -size)
+                raise no_room(refusal, new.queue)
+            self._created += 1
+        requires = (new.options or NO_OPTIONS).requires
+        if not counts.can_add_requirements(requires, state.level):
+            raise too_many_requirements("")
+        counts.count_options(Options(requires=requires), 1)
 
 
-def _leave(name: str, status: DeclarationStatus, job: Job | None, detail: str = "") -> Step:
+def is_permitted(call: Call, permission: Permission) -> bool:
+    """Whether the caller's API key has a permission beyond the one that its endpoint requires."""
+    return call.principal is None or not call.principal.roles.isdisjoint(permission.roles)
+
+
+def owner_of(job: Job | None) -> str:
+    """Return a job's owner, or "" if it has none."""
+    return "" if job is None else messages.owner_of(job.options.tags)
+
+
+def result_for(
+    name: str, status: DeclarationStatus, job: Job | None, detail: str = ""
+) -> DeclarationResult:
+    """Return a result that describes the job as it is now."""
     if job is None or job.timetable is None:
-        return Step(DeclarationResult(name, status, detail=detail))
-    description = describe_timetable(job.timetable)
-    return Step(DeclarationResult(name, status, str(job.id), description, detail))
+        return DeclarationResult(name, status, detail=detail)
+    return DeclarationResult(name, status, str(job.id), describe_timetable(job.timetable), detail)
 
 
-def _operation(
-    new: Declaration, known: Declaration | None, job: Job | None, put: operations.NewJob | None
-) -> operations.DeclareJob:
-    expected = None if known is None else known.fingerprint
-    return operations.DeclareJob(new, put, expected, 0 if job is None else job.id)
-
-
-def _why_not_pruned(known: Declaration) -> str:
-    return (
-        f"no task of this program uses queue {known.queue!r}, so the job may belong to another "
-        f"program with a module {known.module}; if it does not, prune with `--queue {known.queue}`"
-    )
-
-
-def _why_superseded(known: Declaration) -> str:
-    what = "removed its job" if known.fingerprint == REMOVED else "changed it"
-    return (
-        f"a later deploy has {what}; this version takes effect again {HOLD_S // 60} minutes after "
-        "the last worker of that deploy has stopped"
-    )
+async def recurring_jobs(services: Services, after: str = "") -> AsyncIterator[Job]:
+    """Iterate by name over the recurring jobs. Other requests are served in between."""
+    while jobs := services.state.recurring.after(after, _SCANNED_AT_ONCE):
+        after = listing_key(jobs[-1])
+        for job in jobs:
+            yield job
+        await services.time_slice.begin()

@@ -6,14 +6,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from timeball.client.messages import DeclaredJob, owner_of
+from timeball.client.messages import DeclaredJob
+from timeball.cluster.api.declarations.reconcile import owner_of, recurring_jobs
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.services import Services
-from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import Job
-
-_PAGE = 200
 
 
 class _Call(msgspec.Struct):
@@ -40,17 +38,15 @@ async def find_submitted(
         names[declared.job.queue, task] = declared.name
     queues = {queue for queue, _ in names}
     found: dict[str, list[tuple[Job, bool]]] = {}
-    key = ""
-    while names and (jobs := services.state.recurring.after(key, _PAGE)):
-        key = listing_key(jobs[-1])
-        for job in jobs:
-            if job.queue not in queues or owner_of(job.options.tags):
-                continue
-            try:
-                call = _decoder.decode(job.payload)
-            except msgspec.DecodeError:
-                continue
-            if name := names.get((job.queue, call.task)):
-                found.setdefault(name, []).append((job, bool(call.args)))
-        await services.time_slice.begin()
+    if not names:
+        return found
+    async for job in recurring_jobs(services):
+        if job.queue not in queues or owner_of(job):
+            continue
+        try:
+            call = _decoder.decode(job.payload)
+        except msgspec.DecodeError:
+            continue
+        if name := names.get((job.queue, call.task)):
+            found.setdefault(name, []).append((job, bool(call.args)))
     return found

@@ -8,15 +8,21 @@ from typing import Literal
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PermissionDenied, PreconditionFailed
+from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import change_error, conflict_at, no_such_job, version_mismatch
+from timeball.cluster.api.job_errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.parameters import IF_MATCH_HEADER, IF_NONE_MATCH_HEADER
+from timeball.cluster.api.parsing.job_changes import (
+    CHANGE_STATUSES,
+    replacement,
+    require_own_name,
+    require_same_keys,
+)
 from timeball.cluster.api.parsing.job_options import parse_changed_options
 from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id, parse_retry_policy
 from timeball.cluster.api.parsing.preconditions import (
@@ -45,8 +51,8 @@ from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import feature_levels, operations
-from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 
 endpoints = Endpoints("jobs")
@@ -56,11 +62,6 @@ _CANCELLED = Reply(
     messages.JobCancelled,
     "The job was cancelled, its worker was asked to stop, or it had already finished.",
 )
-_CHANGE_STATUSES: dict[ChangeStatus, Literal["created", "changed", "unchanged"]] = {
-    ChangeStatus.CREATED: "created",
-    ChangeStatus.CHANGED: "changed",
-    ChangeStatus.UNCHANGED: "unchanged",
-}
 _CANCEL_STATUSES: dict[CancelStatus, Literal["cancelled", "requested", "finished"]] = {
     CancelStatus.CANCELLED: "cancelled",
     CancelStatus.REQUESTED: "requested",
@@ -108,25 +109,10 @@ async def put_job(call: Call) -> HandlerResult:
 async def _put(call: Call, write: Write[Changed], body: messages.JobPut, only_new: bool) -> Changed:
     name, workflow = call.request.parameters["name"], await parse_steps(call, body)
     job = call.named_job(name)
-    if job is None and call.scope is not None:
+    if job is None:
         require_own_name(call, name, body.queue)
     new = parse_put(JobParser(call.services), body, workflow, job).job
     return await write.propose(operations.PutJob(name, new, only_new))
-
-
-def require_own_name(call: Call, name: str, queue: str) -> None:
-    """Check a name that a key limited to queues wants to take.
-
-    Names are cluster-wide. If such a key could try any name, it would learn which ones other
-    queues use, and could take them first.
-    """
-    if not name.startswith(f"{queue}."):
-        raise PermissionDenied(
-            "an API key that is limited to queues can only create job names that begin with the"
-            f" job's queue and a dot: use '{queue}.{name}'"
-        )
-    if call.services.state.named(name) is not None:
-        raise conflict_at("name", "this name is taken: choose another one")
 
 
 async def _replace(
@@ -142,28 +128,11 @@ async def _replace(
     if job is None:
         raise PreconditionFailed(f"no job is named {name!r}: omit If-Match to create it")
     new = parse_put(JobParser(call.services), body, workflow, job).job
-    options = new.options or NO_OPTIONS
-    if (new.queue, new.partition_key, options.concurrency_key) != (
-        job.queue,
-        job.partition_key,
-        job.options.concurrency_key,
-    ):
-        raise change_error(Changed(ChangeStatus.FIXED), request, job)
+    require_same_keys(call, job, new)
     version = condition.version_of(job, named=True)
     if version is None:
         raise version_mismatch(request, job.version)
-    change = operations.Change(
-        payload=new.payload,
-        retry=new.retry or DEFAULT_POLICY,
-        priority=new.priority,
-        timeout_ms=new.timeout_ms,
-        timetable=new.timetable,
-        requires=options.requires,
-        tags=options.tags,
-        expires_after_ms=options.expires_after_ms,
-        # The fields above are for older nodes. This one also carries options that are newer.
-        options=options if call.services.state.level >= feature_levels.REPLACE_OPTIONS else None,
-    )
+    change = replacement(new, services.state.level)
     return await write.propose(operations.UpdateJob(job.id, version, change))
 
 
@@ -312,7 +281,7 @@ def _render_change(
     call: Call, changed: Changed, body: messages.Request, *, named: bool = False
 ) -> HandlerResult:
     """Render the result of a change, or raise the error that it stands for."""
-    status = _CHANGE_STATUSES.get(changed.status)
+    status = CHANGE_STATUSES.get(changed.status)
     job = call.job(changed.job)
     if status is None:
         queue = body.queue if isinstance(body, messages.JobPut) else ""

@@ -1,12 +1,24 @@
-"""Compares a parsed definition with an existing job."""
+"""Compares the definition of a named job with the existing job, and checks that it may be put."""
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
+from timeball.client.errors import PermissionDenied
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.job_errors import change_error, conflict_at
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+
+CHANGE_STATUSES: dict[ChangeStatus, Literal["created", "changed", "unchanged"]] = {
+    ChangeStatus.CREATED: "created",
+    ChangeStatus.CHANGED: "changed",
+    ChangeStatus.UNCHANGED: "unchanged",
+}
 
 
 def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
@@ -24,3 +36,47 @@ def changed_fields(job: Job, new: operations.NewJob) -> list[str]:
     pairs["steps"] = (job.options.workflow, options.pop("workflow"))
     pairs |= {name: (getattr(job.options, name), value) for name, value in options.items()}
     return [name for name, (before, after) in pairs.items() if before != after]
+
+
+def require_same_keys(call: Call, job: Job, new: operations.NewJob) -> None:
+    """Raise Conflict if a definition has another queue, partition key or concurrency key."""
+    wanted = (new.queue, new.partition_key, (new.options or NO_OPTIONS).concurrency_key)
+    if wanted != (job.queue, job.partition_key, job.options.concurrency_key):
+        raise change_error(Changed(ChangeStatus.FIXED), call.request, job)
+
+
+def replacement(new: operations.NewJob, level: int) -> operations.Change:
+    """Return the change that replaces a job's whole definition, at a feature level."""
+    options = new.options or NO_OPTIONS
+    return operations.Change(
+        payload=new.payload,
+        retry=new.retry or DEFAULT_POLICY,
+        priority=new.priority,
+        timeout_ms=new.timeout_ms,
+        timetable=new.timetable,
+        requires=options.requires,
+        tags=options.tags,
+        expires_after_ms=options.expires_after_ms,
+        # The fields above are for older nodes. This one also carries options that are newer.
+        options=options if level >= feature_levels.REPLACE_OPTIONS else None,
+    )
+
+
+def require_name_prefix(call: Call, name: str, queue: str) -> None:
+    """Check a name that the caller wants to take.
+
+    Names are cluster-wide. If a key that is limited to queues could try any name, it would learn
+    which ones other queues use, and could take them first.
+    """
+    if call.scope is not None and not name.startswith(f"{queue}."):
+        raise PermissionDenied(
+            "an API key that is limited to queues can only create job names that begin with the"
+            f" job's queue and a dot: use '{queue}.{name}'"
+        )
+
+
+def require_own_name(call: Call, name: str, queue: str) -> None:
+    """Check the name of a new job. It may belong to a job that the caller cannot see."""
+    require_name_prefix(call, name, queue)
+    if call.services.state.named(name) is not None:
+        raise conflict_at("name", "this name is taken: choose another one")

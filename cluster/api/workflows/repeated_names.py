@@ -28,8 +28,14 @@ class _Holder(msgspec.Struct):
     steps: dict[_Name, msgspec.Raw] | None = None
 
 
+class _NamedJob(msgspec.Struct):
+    job: _Holder | None = None
+    """Missing in the follow-up `jobs` of a completion."""
+
+
 class _Body(_Holder):
     items: list[_Holder] = []
+    jobs: list[_NamedJob] | None = None
 
 
 _call: Any = operator.call
@@ -50,8 +56,8 @@ def repeated_name_errors(call: Call) -> dict[int, InvalidRequest]:
             body = _msgpack.decode(request.body)
     except RecursionError:  # the value that is nested so deeply is refused when it is parsed
         return {}
-    errors = {}
-    for place, holder in enumerate(body.items or [body]):
+    errors, named = {}, [each.job for each in body.jobs or () if each.job]
+    for place, holder in enumerate(body.items or named or [body]):
         names = list(map(str, holder.steps or ()))
         if len(set(names)) < len(names):
             name = next(name for name, count in Counter(names).items() if count > 1)
@@ -63,4 +69,4 @@ def repeated_name_errors(call: Call) -> dict[int, InvalidRequest]:
 def require_unique_names(call: Call) -> None:
     """Raise InvalidRequest if the body's `steps` repeat a name."""
     if errors := repeated_name_errors(call):
-        raise errors[0]
+        raise errors[min(errors)]

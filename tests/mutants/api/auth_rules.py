@@ -156,8 +156,8 @@ RULES = (
     Mutant(
         "auth-names-probed",
         "A limited key cannot probe for job names.",
-        f"{ENDPOINTS}/job_updates.py::require_own_name",
-        'if not name.startswith(f"{queue}."):',
+        "cluster/api/parsing/job_changes.py::require_name_prefix",
+        'if call.scope is not None and not name.startswith(f"{queue}."):',
         "if False:",
         ["test_job_name_does_not_reveal_whether_another_queue_uses_it"],
     ),

@@ -2,14 +2,15 @@
 
 from mutants.mutant import Mutant
 
-RECONCILE = "client/cli/schedule_files/reconcile.py"
+RECONCILER = "cluster/api/declarations/reconcile.py::Reconciler"
+RULES_OF_OWNERS = "client/schedule_rules.py"
 COMMAND = "client/runners/job_command.py"
 
 RULES = (
     Mutant(
         "file-applied-despite-problems",
         "A file with a job that the cluster rejects changes nothing.",
-        f"{RECONCILE}::plan",
+        "client/cli/schedule_files/upload.py::Upload.check",
         "if problems:",
         "if False:",
         ["test_a_change_that_the_cluster_forbids_stops_the_whole_file"],
@@ -17,26 +18,50 @@ RULES = (
     Mutant(
         "file-replaces-foreign-jobs",
         "A file does not replace a job of another owner.",
-        f"{RECONCILE}::plan",
-        "and not take_over",
+        f"{RULES_OF_OWNERS}::decide",
+        "and not request.take_over",
         "and False",
         ["test_a_job_of_another_owner_is_replaced_only_on_request"],
     ),
     Mutant(
         "file-overwrites-later-edits",
         "A job is put only at the version that was checked.",
-        f"{RECONCILE}::carry_out",
-        "change.version or None",
-        "None",
+        f"{RULES_OF_OWNERS}::decide",
+        "if checked.is_write and ",
+        "if False and ",
         ["test_a_job_that_changes_after_the_check_is_not_overwritten"],
     ),
     Mutant(
         "import-prunes-other-queues",
         "An import replaces only the same crontab in the same queue.",
-        f"{RECONCILE}::owned_by",
-        "queue=queue",
-        "queue=None",
+        f"{RECONCILER}._owned",
+        "prune.queue in (None, job.queue) and ",
+        "",
         ["test_import_leaves_the_jobs_of_other_crontabs_alone"],
+    ),
+    Mutant(
+        "request-applied-despite-refusal",
+        "A request with a refused job changes nothing.",
+        f"{RECONCILER}.apply",
+        "request.dry_run or any(result.problem for result in results)",
+        "request.dry_run",
+        ["test_apply_with_a_refused_job_neither_puts_nor_prunes"],
+    ),
+    Mutant(
+        "prune-removes-foreign-jobs",
+        "Pruning removes only the jobs of its owner.",
+        f"{RECONCILER}.owned_job",
+        " and owner_of(job) == owner",
+        "",
+        ["test_apply_prunes_only_the_owners_jobs_that_the_key_may_list"],
+    ),
+    Mutant(
+        "prune-removes-later-names",
+        "A full list of names to keep removes nothing after its last name.",
+        f"{RULES_OF_OWNERS}::select_removals",
+        " and (not end or job.name < end)",
+        "",
+        ["test_prune_in_several_requests_keeps_every_job_of_the_file"],
     ),
     Mutant(
         "repeated-commands-by-position",

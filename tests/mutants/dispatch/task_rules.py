@@ -90,7 +90,7 @@ RULES = (
     Mutant(
         "task-fails-after-a-server-upgrade",
         "A worker that could not name its tasks releases those that it lacks.",
-        "client/worker/task_filter.py::TaskFilter.is_foreign",
+        "client/older_servers.py::TaskFilter.is_foreign",
         "return delivery.task not in self._known",
         "return False",
         ["test_a_worker_adapts_to_an_old_server_and_to_its_upgrade"],
@@ -130,8 +130,8 @@ RULES = (
     Mutant(
         "output-loses-the-report",
         "A server that rejects output still gets the report.",
-        "client/worker/output_fallback.py::OutputFallback.__call__",
-        'not any(one.field.endswith(".output") for one in error.errors)',
+        "client/older_servers.py::OutputFallback.__call__",
+        "not self.rejected_by(error, self._clock() * 1_000)",
         "True",
         ["test_an_old_server_gets_the_reports_without_output"],
     ),

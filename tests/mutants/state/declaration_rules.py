@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-RECONCILE = "cluster/api/declarations/reconcile.py::Reconciler"
+RECONCILE = "cluster/api/declarations/code.py::CodeReconciler"
 OLD_WORKER = "test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does"
 
 RULES = (
@@ -50,7 +50,7 @@ RULES = (
         "declaration-by-work-key",
         "A key that may only work creates no job.",
         f"{RECONCILE}._obstacle",
-        "if not self.may_write:",
+        "if not is_permitted(self._call, permissions.SUBMIT):",
         "if False:",
         ["test_api_key_declares_only_what_its_role_and_queues_allow"],
     ),

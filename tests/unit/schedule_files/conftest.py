@@ -7,10 +7,15 @@ from click.testing import CliRunner
 
 from timeball.client.cli import context, main
 from timeball.client.testing import SyncVirtualCluster
+from timeball.cluster.api import routes
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def cluster(monkeypatch, request):
+    """With the parameter "0.5.0", the node lacks the endpoint that came after that release."""
+    if getattr(request, "param", "") == "0.5.0":
+        older = tuple(each for each in routes.ENDPOINTS if each.id != "applySchedules")
+        monkeypatch.setattr(routes, "ENDPOINTS", older)
     with SyncVirtualCluster() as cluster:
         monkeypatch.setattr(context, "asyncio", SimpleNamespace(run=cluster._run))
         monkeypatch.setattr(context, "Client", lambda *_, **__: cluster._cluster.client())

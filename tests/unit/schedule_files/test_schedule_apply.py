@@ -8,6 +8,7 @@ import pytest
 
 from timeball.client import Cron, Every, Retry, Worker, messages, task
 from timeball.client.api.client import Client
+from timeball.cluster.api import routes
 
 FILE = '''\
 owner = "billing"
@@ -33,7 +34,10 @@ env = { LANG = "C" }
 '''
 HEAD = 'owner = "billing"\n[schedules.good]\nevery = "1m"\n[schedules.bad]\n'
 
+each_server = pytest.mark.parametrize("cluster", ["current", "0.5.0"], indirect=True)
 
+
+@each_server
 def test_a_file_creates_its_jobs_and_applying_it_again_changes_nothing(schedule, jobs):
     planned = schedule("apply s.toml --dry-run", FILE).stdout
     assert "would create nightly: At 03:00 on Monday to Friday (Europe/Berlin)" in planned
@@ -70,6 +74,7 @@ def test_schedule_file_means_the_same_in_any_encoding_and_line_ending(schedule, 
     assert "0 changed, 0 removed, 2 unchanged" in schedule("apply s.toml", data).stdout
 
 
+@each_server
 def test_prune_removes_only_the_jobs_of_this_owner(schedule, jobs, cluster):
     schedule("apply s.toml", FILE)
     schedule("apply other.toml", 'owner = "billing-2"\n[schedules.other]\nevery = "1m"')
@@ -83,6 +88,7 @@ def test_prune_removes_only_the_jobs_of_this_owner(schedule, jobs, cluster):
     assert "needs an owner" in schedule("apply s.toml --prune", 'owner = ""', code=1).stderr
 
 
+@each_server
 def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
     schedule("apply s.toml", FILE)
     other = FILE.replace("billing", "shop")
@@ -142,19 +148,35 @@ def test_a_change_that_the_cluster_forbids_stops_the_whole_file(schedule, jobs):
     assert jobs() == before
 
 
+@each_server
 def test_a_job_that_changes_after_the_check_is_not_overwritten(schedule, jobs, monkeypatch):
     schedule("apply s.toml", FILE)
-    check = Client.check_schedules
+    apply = Client.apply_schedules
 
-    async def check_then_edit(client, *args, **kwargs):
-        results = await check(client, *args, **kwargs)
-        await client.update_job(results[0].job_id, tags=["managed-by:shop"])
-        return results
+    async def check_then_edit(client, request):
+        response = await apply(client, request)
+        if request.dry_run:
+            await client.update_job(response.results[0].job_id, priority=1)
+        return response
 
-    monkeypatch.setattr(Client, "check_schedules", check_then_edit)
+    monkeypatch.setattr(Client, "apply_schedules", check_then_edit)
     error = schedule("apply s.toml", FILE.replace("0 3", "0 4"), code=1).stderr
+    assert "nightly: another request changed the job" in error
     assert "Stopped after 0 of 1 changes" in error
-    assert jobs()["nightly"].tags == ("managed-by:shop",)
+    assert jobs()["nightly"].priority == 1
+
+
+@each_server
+def test_prune_in_several_requests_keeps_every_job_of_the_file(schedule, jobs, monkeypatch):
+    def file_of(names):
+        return 'owner = "o"\n' + "".join(f'[schedules.{name}]\nevery = "1h"\n' for name in names)
+
+    schedule("apply s.toml", file_of("abcdefghijk"))
+    monkeypatch.setattr(messages, "MAX_KEPT_NAMES", 2)
+    monkeypatch.setattr(messages, "MAX_BATCH", 2)
+    report = schedule("apply s.toml --prune", file_of("jdhei")).stdout
+    assert report.endswith("0 created, 0 changed, 6 removed, 5 unchanged\n")
+    assert list(jobs()) == list("dehij")
 
 
 def test_expired_schedule_does_not_block_the_file(schedule, jobs):
@@ -289,9 +311,8 @@ def test_invalid_step_in_a_schedule_file_is_named(schedule, jobs, right, wrong, 
     assert not jobs()
 
 
-def test_a_cluster_without_the_endpoint_is_named_as_the_cause(schedule, monkeypatch):
-    async def check_elsewhere(client, *_, **__):
-        await client._get("/v1/newer", dict)
-
-    monkeypatch.setattr(Client, "check_schedules", check_elsewhere)
+def test_a_cluster_without_schedule_files_is_named_as_the_cause(request, monkeypatch):
+    older = tuple(each for each in routes.ENDPOINTS if not each.id.endswith("Schedules"))
+    monkeypatch.setattr(routes, "ENDPOINTS", older)
+    schedule = request.getfixturevalue("schedule")
     assert "older release, upgrade it" in schedule("apply s.toml", FILE, code=1).stderr

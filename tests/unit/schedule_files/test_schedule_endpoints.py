@@ -1,5 +1,6 @@
-"""Listing recurring jobs, and checking named jobs before they are put."""
+"""Listing recurring jobs, and checking and applying named ones."""
 
+import asyncio
 import random
 
 from support.auth_nodes import AuthNodes
@@ -97,3 +98,54 @@ async def test_schedule_check_predicts_each_put_and_changes_nothing():
     fits, exceeds = (await nodes.admin("POST", "/v1/schedules/check", body))["results"]
     assert fits["status"] == "create"
     assert "max_pending" in exceeds["problem"]["detail"]
+
+
+APPLY = "/v1/schedules/apply"
+
+
+def owned(name, owner="ops", **fields):
+    job = {"queue": name.partition(".")[0], "schedule": HOURLY, "tags": [f"managed-by:{owner}"]}
+    return {"name": name, "job": job | fields}
+
+
+async def names(nodes):
+    return [view["name"] for view in (await nodes.admin("GET", "/v1/schedules"))["schedules"]]
+
+
+@virtual
+async def test_apply_with_a_refused_job_neither_puts_nor_prunes():
+    nodes = await AuthNodes().start()
+    await nodes.admin("POST", APPLY, {"jobs": [owned("q.old"), owned("q.theirs", "code")]})
+    body = {"jobs": [owned("q.new"), owned("q.theirs")], "prune": {"owner": "ops"}}
+    response = await nodes.admin("POST", APPLY, body)
+    assert [result["status"] for result in response["results"]] == ["create", "refused"]
+    assert (response["written"], await names(nodes)) == (0, ["q.old", "q.theirs"])
+
+    response = await nodes.admin("POST", APPLY, body | {"take_over": True})
+    assert [result["version"] for result in response["results"]] == [1, 2]
+    assert [job["name"] for job in response["removed"]] == ["q.old"]
+    assert (response["written"], await names(nodes)) == (2, ["q.new", "q.theirs"])
+
+
+@virtual
+async def test_apply_prunes_only_the_owners_jobs_that_the_key_may_list():
+    nodes = await AuthNodes().start()
+    jobs = [owned("hidden.job"), owned("q.job"), owned("q.theirs", "code")]
+    await nodes.admin("POST", APPLY, {"jobs": jobs})
+    body = {"prune": {"owner": "ops"}}
+    submitter = await nodes.create_key("submitter", "submit")
+    assert (await nodes.ask(submitter, "POST", APPLY, body)).status == 403
+    tenant = await nodes.create_key("tenant", "admin", queues=["q"])
+    assert b"hidden" not in (await nodes.ask(tenant, "POST", APPLY, body)).response.body
+    assert await names(nodes) == ["hidden.job", "q.theirs"]
+
+
+@virtual
+async def test_of_concurrent_applies_a_repeat_succeeds_and_a_different_one_is_refused():
+    nodes = await AuthNodes().start()
+    await nodes.admin("POST", APPLY, {"jobs": [owned("q.job")]})
+    bodies = [{"jobs": [owned("q.job", priority=priority)]} for priority in (1, 1, 2)]
+    responses = await asyncio.gather(*(nodes.admin("POST", APPLY, body) for body in bodies))
+    statuses = [response["results"][0]["status"] for response in responses]
+    assert statuses == ["change", "change", "refused"]
+    assert (await nodes.admin("GET", "/v1/jobs/by-name/q.job"))["priority"] == 1

@@ -115,6 +115,7 @@ async def test_every_write_route_is_idempotent_in_one_way_or_another(desk):
         *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
+        "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         "/v1/schedules/declare",  # a repeat finds its declarations in effect
         "/v1/workflows",  # receipts, like the next two; see test_workflow_api
         *("/v1/workflows/{workflow_id}/cancel", "/v1/workflows/{workflow_id}/retry"),

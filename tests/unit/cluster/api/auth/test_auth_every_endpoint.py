@@ -16,7 +16,7 @@ from timeball.cluster.api.routes import ENDPOINTS
 ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
-    "submit": "declareSchedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
+    "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
@@ -82,7 +82,7 @@ def sample(endpoint, ids):
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
         "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
         "putJob": {"queue": queue, "schedule": HOURLY},
-        "checkSchedules": {
+        "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
         },
         "declareSchedules": {

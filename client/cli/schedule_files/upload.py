@@ -1,0 +1,159 @@
+"""Sends a file's jobs to the cluster's reconciler, and reports problems by file and line.
+
+A file may need many requests. All are first sent as a dry run, so that a bad line changes nothing.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import Literal
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import paginate
+from timeball.client.api.client import Client
+from timeball.client.cli.context import format_error
+from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
+from timeball.client.errors import TimeballError, from_problem
+
+Progress = Callable[[str, int, int], None]
+"""Receives the stage, and how many of how many jobs have passed it."""
+
+_BATCH_JOBS = 500
+_BATCH_BYTES = messages.MAX_BODY_BYTES // 2
+
+
+class Change(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What happens to one job. "ended" is a declared job that has no future run time."""
+
+    action: Literal["create", "change", "remove", "unchanged", "ended"]
+    name: str
+    description: str
+    fields: list[str] = []
+    job_id: str = ""
+    version: int = 0
+
+
+class Upload:
+    """One run of `schedule apply` or `import`. `options` is the request without its jobs."""
+
+    def __init__(
+        self, client: Client, declarations: Sequence[Declaration], options: messages.ScheduleApply
+    ) -> None:
+        self._client = client
+        self._declarations = declarations
+        self._options = options
+        self.changes: dict[str, Change] = {}
+        """By name: one per declaration, in order, then the removals."""
+        self.warnings: list[str] = []
+
+    async def check(self, progress: Progress) -> None:
+        """Find out what would change. Raises `InvalidFile` if the cluster would refuse any job."""
+        problems: list[str] = []
+        created = done = 0
+        for batch in _batches(self._declarations):
+            response = await self._send(batch, dry_run=True, reserved=created)
+            for declared, checked in zip(batch, response.results, strict=True):
+                created += checked.status == "create"
+                if checked.problem is not None:
+                    problems += _located(declared, checked.problem)
+                self._record(declared.name, checked)
+                for warning in checked.warnings:
+                    field, _, detail = warning.partition(": ")
+                    self.warnings.append(f"{declared.locate(field)}: {detail}")
+            done += len(batch)
+            progress("checked", done, len(self._declarations))
+        if problems:
+            raise InvalidFile(problems)
+        async for _ in self._prune(dry_run=True):
+            pass
+
+    async def apply(self, progress: Progress) -> None:
+        """Make the changes that `check` found, unless one of the jobs has changed since."""
+        writes = [
+            declared
+            for declared in self._declarations
+            if self.changes[declared.name].action in ("create", "change")
+        ]
+        removals = sum(change.action == "remove" for change in self.changes.values())
+        total, done, failure = len(writes) + removals, 0, ""
+        try:
+            for batch in _batches(writes):
+                versions = {each.name: self.changes[each.name].version for each in batch}
+                response = await self._send(batch, versions=versions)
+                for declared, result in zip(batch, response.results, strict=True):
+                    if result.problem is not None:
+                        done, failure = done + response.written, f"{declared.name}: "
+                        raise from_problem(result.problem)
+                    if result.status == "ended":  # its last run time has passed since the check
+                        self._record(declared.name, result)
+                done += len(batch)
+                progress("applied", done, total)
+            if removals:
+                async for count in self._prune(dry_run=False):
+                    done += count
+                    progress("applied", done, total)
+        except TimeballError as error:
+            raise click.ClickException(
+                f"{failure}{format_error(error)}\nStopped after {done:,} of {total:,} changes. Run"
+                " the command again to make the rest."
+            ) from error
+
+    async def _send(self, batch: list[Declaration], **fields: object) -> messages.SchedulesApplied:
+        jobs = tuple(messages.NamedJob(declared.name, declared.job) for declared in batch)
+        request = replace(self._options, jobs=jobs, prune=None, **fields)
+        return await self._client.apply_schedules(request)
+
+    async def _prune(self, *, dry_run: bool) -> AsyncIterator[int]:
+        """Record the removals, and yield their number for each request."""
+        if (prune := self._options.prune) is None:
+            return
+        names = sorted(declared.name for declared in self._declarations)
+
+        def send(cursor: str | None) -> Awaitable[messages.SchedulesApplied]:
+            keep = names[bisect_right(names, cursor or "") :][: messages.MAX_KEPT_NAMES]
+            page = replace(prune, keep=tuple(keep), cursor=cursor or "")
+            return self._client.apply_schedules(messages.ScheduleApply(prune=page, dry_run=dry_run))
+
+        async for response in paginate(send):
+            for job in response.removed:
+                change = Change("remove", job.name, job.description, job_id=job.job_id)
+                self.changes[job.name] = change
+            yield len(response.removed)
+
+    def _record(self, name: str, checked: messages.CheckedJob) -> None:
+        if checked.status != "refused":
+            fields = [field.removesuffix("_ms") for field in checked.changes]
+            self.changes[name] = Change(
+                checked.status, name, checked.description, fields, checked.job_id, checked.version
+            )
+
+
+def _located(declared: Declaration, problem: messages.Problem) -> list[str]:
+    errors = problem.errors or [messages.FieldError("", problem.detail or problem.title)]
+    return [f"{declared.locate(error.field)}: {error.detail}" for error in errors]
+
+
+def _batches(declarations: Sequence[Declaration]) -> Iterator[list[Declaration]]:
+    """Split declarations into requests. Raises `InvalidFile` for one that cannot be sent."""
+    batch: list[Declaration] = []
+    size = 0
+    for declared in declarations:
+        try:
+            packed = msgspec.msgpack.encode(declared.job)
+            if len(packed) > _BATCH_BYTES:
+                raise ValueError(f"a payload has at most {messages.MAX_PAYLOAD_BYTES:,} bytes")
+            msgspec.msgpack.decode(packed, type=messages.JobPut)
+        except (OverflowError, ValueError, msgspec.ValidationError) as error:
+            raise InvalidFile([f"{declared.locate('')}: {error}"]) from None
+        if len(batch) == _BATCH_JOBS or size + len(packed) > _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(declared)
+        size += len(packed)
+    if batch:
+        yield batch

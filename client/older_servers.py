@@ -1,0 +1,159 @@
+"""Everything that the client does differently for a server of an earlier release.
+
+The client never asks for a server's version, because the nodes differ during an upgrade. It sends
+the current request, and reacts to the response.
+
+| a server before | lacks | the client | see |
+|---|---|---|---|
+| 0.2.0 | a recurring job's `runs` | computes them | `runs_so_far` |
+| 0.2.0 | request ids on every write | may raise `OutcomeUnknown` | `transport.flow.Repeat` |
+| 0.4.0 | `tasks` in a claim | omits them, and releases other tasks | `TaskFilter` |
+| 0.4.0 | `output` in a report | omits it | `OutputFallback` |
+| 0.4.0 | declarations | submits with a plain create; a worker logs an error | `lacks_route` |
+| 0.4.0 | counts of dead letters | asks for confirmation without a count | `lacks_route` |
+| 0.4.0 | the list of workers | ignores the error, like any other | `worker.registration` |
+| 0.5.0 | `queues` in a declaration | omits them | `declare_without_queues` |
+| 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Generic, TypeVar
+
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from timeball.client import messages, schedule_rules
+from timeball.client.errors import InvalidRequest, NotFound, TimeballError
+from timeball.client.messages import DeclarationResult, Failure, Report, Success
+
+Outcome = TypeVar("Outcome", Success, Failure)
+
+
+def lacks_route(error: TimeballError) -> bool:
+    """Whether a request that names no object in its path may have failed for an unknown route."""
+    return error.http_status in (404, 405)
+
+
+class NewerField:
+    """A request field that older servers reject. After a rejection it is omitted for a while."""
+
+    def __init__(self, name: str, omit_ms: int) -> None:
+        self._name = name
+        self._omit_ms = omit_ms
+        self._omit_until_ms = -math.inf
+
+    def is_omitted(self, now_ms: float) -> bool:
+        """Whether a request that is sent now leaves the field out."""
+        return now_ms < self._omit_until_ms
+
+    def rejected_by(self, error: TimeballError, now_ms: float) -> bool:
+        """Whether a request failed because of the field. If so, the next ones omit it."""
+        if not any(one.field.rpartition(".")[2] == self._name for one in error.errors):
+            return False
+        self._omit_until_ms = now_ms + self._omit_ms
+        return True
+
+
+class TaskFilter(NewerField):
+    """The tasks that a worker names in its claims from one queue."""
+
+    def __init__(self, tasks: tuple[str, ...]) -> None:
+        super().__init__("tasks", 60_000)
+        self._tasks = tasks
+        self._known = frozenset(tasks)
+
+    def for_claim(self, now_ms: int) -> tuple[str, ...]:
+        """Return the tasks to name in a claim that is sent now."""
+        return () if self.is_omitted(now_ms) else self._tasks
+
+    def is_foreign(self, delivery: messages.Delivery) -> bool:
+        """Whether a claim that named no tasks got one that this worker lacks.
+
+        A delivery with a task shows that the servers have been upgraded since.
+        """
+        if not delivery.task:
+            return False
+        self._omit_until_ms = -math.inf
+        return delivery.task not in self._known
+
+
+class OutputFallback(NewerField, Generic[Outcome]):
+    """Wraps `Client.complete` or `Client.fail`, so that a report counts even without its output."""
+
+    def __init__(self, send: Callable[[Sequence[Outcome]], Awaitable[list[Report]]]) -> None:
+        super().__init__("output", 10_000)
+        self._send: Callable[[Sequence[Outcome]], Awaitable[list[Report]]] = send
+        self._clock = asyncio.get_running_loop().time
+
+    async def __call__(self, items: Sequence[Outcome]) -> list[Report]:
+        """Send a batch of reports."""
+        if not self.is_omitted(self._clock() * 1_000):
+            try:
+                return await self._send(items)
+            except InvalidRequest as error:
+                if not self.rejected_by(error, self._clock() * 1_000):
+                    raise
+        return await self._send([replace(item, output="") for item in items])
+
+
+def runs_so_far(view: messages.TimetableView, counts: Mapping[str, int] | None) -> int | None:
+    """Return how often a recurring job has run. `counts` is its executions by state, if known."""
+    if view.runs is None and counts is not None:
+        return max(0, view.fired - counts.get("scheduled", 0))
+    return view.runs
+
+
+async def declare_without_queues(
+    send: Callable[[messages.ScheduleDeclaration], Awaitable[list[DeclarationResult]]],
+    declaration: messages.ScheduleDeclaration,
+) -> list[DeclarationResult]:
+    """Send a declaration, and again without `queues` if the server does not know that field."""
+    try:
+        return await send(declaration)
+    except InvalidRequest as error:
+        if error.errors != [messages.FieldError("queues", "unknown field")]:
+            raise
+    return await send(replace(declaration, queues=UNSET))
+
+
+async def apply_one_by_one(
+    request: messages.ScheduleApply,
+    check: Callable[..., Awaitable[list[messages.CheckedJob]]],
+    put: Callable[..., Awaitable[messages.JobChanged]],
+    schedules: Callable[..., AsyncIterator[messages.ScheduleView]],
+    cancel: Callable[[str], Awaitable[object]],
+) -> messages.SchedulesApplied:
+    """Serve a request with other methods of `Client`, by the rules that the server uses."""
+    checked = await check(request.jobs, reserved=request.reserved) if request.jobs else []
+    pairs = zip(request.jobs, checked, strict=True)
+    results, written = [schedule_rules.decide(request, *pair) for pair in pairs], 0
+    if not (request.dry_run or any(result.problem for result in results)):
+        for index, (named, result) in enumerate(zip(request.jobs, results, strict=True)):
+            if result.is_write:
+                try:
+                    job = await put(
+                        named.name, if_version=result.version or None, **asdict(named.job)
+                    )
+                except TimeballError as error:
+                    results[index] = schedule_rules.refused(result, error)
+                    break
+                results[index] = replace(result, job_id=job.job_id, version=job.version)
+                written += 1
+    if (prune := request.prune) is None or any(result.problem for result in results):
+        return messages.SchedulesApplied(results, written)
+    tag = messages.OWNER_TAG + prune.owner
+    owned = [
+        DeclarationResult(view.name, "removed", view.job_id, view.description)
+        async for view in schedules(queue=prune.queue, tag=tag, page_size=500, consistency="strong")
+        if view.name and view.owner == prune.owner
+    ]
+    removed, cursor = schedule_rules.select_removals(request, owned)
+    for each in () if request.dry_run else removed:
+        with suppress(NotFound):
+            await cancel(each.job_id)
+    return messages.SchedulesApplied(results, written, removed, cursor)
