@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, paginate
 from timeball.client.errors import TimeballError
-from timeball.client.messages import MAX_BATCH, Consistency, DeadReason, DeadSelection
+from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
 
@@ -45,16 +45,8 @@ class DeadLetterCalls(BaseClient):
         Raises:
             NotFound: The cluster does not serve `queue`.
         """
-        query: dict[str, Time | None] = {
-            "queue": queue,
-            "task": task,
-            "job": job,
-            "error_type": error_type,
-            "reason": reason,
-            "died_after": died_after,
-            "died_before": died_before,
-            "limit": page_size,
-        }
+        query = _filters(queue, task, job, error_type, reason, died_after, died_before)
+        query["limit"] = page_size
         pages = self._pages("/v1/dead", messages.ExecutionList, query, consistency, min_index)
         async for page in pages:
             for execution in page.executions:
@@ -78,18 +70,10 @@ class DeadLetterCalls(BaseClient):
 
         The filters are those of `dead`. It returns the `limit` largest groups, and the total.
         """
+        query = _filters(queue, task, job, error_type, reason, died_after, died_before)
+        fresh = self._freshness(consistency, min_index)
         return await self._get(
-            "/v1/dead/groups",
-            messages.DeadGroups,
-            queue=queue,
-            task=task,
-            job=job,
-            error_type=error_type,
-            reason=reason,
-            died_after=died_after,
-            died_before=died_before,
-            limit=limit,
-            **self._freshness(consistency, min_index),
+            "/v1/dead/groups", messages.DeadGroups, **query, limit=limit, **fresh
         )
 
     async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
@@ -137,16 +121,8 @@ class DeadLetterCalls(BaseClient):
         If the call fails partway, a note on the exception gives the count so far, and it is safe to
         call again. Raises `NotFound` if the cluster does not serve `queue`.
         """
-        selection = DeadSelection(
-            queue=queue,
-            task=task,
-            job_id=job,
-            error_type=error_type,
-            reason=reason,
-            died_after=_instant(died_after, "died_after"),
-            died_before=_instant(died_before, "died_before"),
-        )
-        return await self._move("replay", selection, limit)
+        filters = _filters(queue, task, job, error_type, reason, died_after, died_before)
+        return await self._move("replay", filters, limit)
 
     async def purge_matching(
         self,
@@ -164,24 +140,20 @@ class DeadLetterCalls(BaseClient):
 
         Without filters this deletes every dead letter. Otherwise it works like `replay_matching`.
         """
-        selection = DeadSelection(
-            queue=queue,
-            task=task,
-            job_id=job,
-            error_type=error_type,
-            reason=reason,
-            died_after=_instant(died_after, "died_after"),
-            died_before=_instant(died_before, "died_before"),
-        )
-        return await self._move("purge", selection, limit)
+        filters = _filters(queue, task, job, error_type, reason, died_after, died_before)
+        return await self._move("purge", filters, limit)
 
-    async def _move(self, verb: str, selection: DeadSelection, limit: int | None) -> int:
-        """Replay or purge a selection page by page, starting with its newest dead letter."""
-        newest = await self._newest(selection)
+    async def _move(self, verb: str, filters: dict[str, Time], limit: int | None) -> int:
+        """Replay or purge the matches page by page, starting with the newest dead letter."""
+        for name in filters.keys() & {"died_after", "died_before"}:
+            filters[name] = instant(filters[name], name)
+        newest = await self._newest(filters)
         if newest is None or (limit is not None and limit < 1):
             return 0
         # A page that is retried after a lost response must not match executions that died since.
-        chosen = {**_given(selection), "died_before": newest}
+        chosen = {**filters, "died_before": newest}
+        if "job" in chosen:
+            chosen["job_id"] = chosen.pop("job")
         moved = matched = 0
 
         def move(cursor: str | None) -> Awaitable[messages.DeadMoved]:
@@ -201,10 +173,9 @@ class DeadLetterCalls(BaseClient):
             raise
         return moved
 
-    async def _newest(self, selection: DeadSelection) -> str | None:
+    async def _newest(self, filters: dict[str, Time]) -> str | None:
         """Return the time just after the newest match died; None if nothing matches."""
-        query: dict[str, Time | None] = {**_given(selection), "limit": 1}
-        query["job"] = query.pop("job_id", None)
+        query = {**filters, "limit": 1}
         async for page in self._pages("/v1/dead", messages.ExecutionList, query, "strong"):
             for letter in page.executions:
                 assert letter.finished_at is not None, "it is dead"
@@ -213,11 +184,7 @@ class DeadLetterCalls(BaseClient):
         return None
 
 
-def _instant(value: Time | None, field: str) -> str | int | None:
-    return None if value is None else instant(value, field)
-
-
-def _given(selection: DeadSelection) -> dict[str, str | int]:
-    names = ("queue", "task", "job_id", "error_type", "reason", "died_after", "died_before")
-    fields = ((name, getattr(selection, name)) for name in names)
-    return {name: value for name, value in fields if value is not None}
+def _filters(*values: Time | None) -> dict[str, Time]:
+    """Return the query parameters for the filters that were given, in the order of `dead`."""
+    names = ("queue", "task", "job", "error_type", "reason", "died_after", "died_before")
+    return {name: value for name, value in zip(names, values, strict=True) if value is not None}

@@ -16,6 +16,7 @@ from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.duration import Milliseconds
+from timeball.client.cli.options.groups import Decorator, combined
 from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
@@ -47,12 +48,20 @@ class CliContext(NamedTuple):
         except TimeballError as error:
             raise click.ClickException(format_error(error)) from error
 
-    def collect(self, listing: Callable[[Client, int], AsyncIterator[T]], limit: int) -> list[T]:
-        """Return the first `limit` items of `listing`, which takes a client and a page size."""
+    def run(self, request: Callable[[Client], Awaitable[T]], render: Callable[[T], str]) -> T:
+        """Call `request`, and print its response as `show` does."""
+        response = self.call(request)
+        self.show(response, lambda: render(response))
+        return response
+
+    def collect(
+        self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
+    ) -> list[T]:
+        """Return the first `limit` items of `listing`, a method of `Client` such as `jobs`."""
 
         async def take(client: Client) -> list[T]:
             items: list[T] = []
-            generator = cast("Any", listing(client, min(limit, MAX_BATCH)))
+            generator = cast("Any", listing(client, page_size=min(limit, MAX_BATCH), **filters))
             async with aclosing(generator) as pages:
                 async for item in pages:
                     items.append(item)
@@ -120,31 +129,28 @@ def require_utf8(parameters: Mapping[str, object]) -> None:
                 raise click.BadParameter("the value is not valid UTF-8", param_hint=hint) from error
 
 
-def consistency_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add --consistency and --min-index, named like the client's keyword arguments."""
-    consistency = click.option(
+consistency_options = combined(
+    click.option(
         "--consistency",
         type=click.Choice(get_args(Consistency)),
         default="applied",
         show_default=True,
         help="applied: read the node's local state, which may lag. strong: include every "
         "acknowledged write.",
-    )
-    min_index = click.option(
+    ),
+    click.option(
         "--min-index",
         type=click.IntRange(0, MAX_INDEX),
         default=0,
         help="Wait until the node has applied the log up to this index before reading.",
-    )
-    return consistency(min_index(command))
+    ),
+)
+"""Adds --consistency and --min-index, named like the client's keyword arguments."""
 
 
-def limit_option(command: Callable[P, None]) -> Callable[P, None]:
-    """Add --limit to a list command."""
-    return click.option(
-        "--limit",
-        type=click.IntRange(1, 100_000),
-        default=50,
-        show_default=True,
-        help="Maximum number of rows. The newest come first.",
-    )(command)
+def limit_option(
+    default: int = 50, of: str = "rows. The newest come first", maximum: int = 100_000
+) -> Decorator:
+    """Return the --limit option of a list command."""
+    kind, text = click.IntRange(1, maximum), f"Maximum number of {of}."
+    return click.option("--limit", type=kind, default=default, show_default=True, help=text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from datetime import UTC, date, datetime, time
 from typing import Any, get_args
 
@@ -82,11 +83,7 @@ def create(
 @with_client
 def list_keys(cli: CliContext, /, **read_options: Any) -> None:
     """List API keys, including revoked and expired ones. Secrets are never shown."""
-
-    async def fetch(client: Client) -> list[ApiKeyView]:
-        return [key async for key in client.api_keys(page_size=1_000, **read_options)]
-
-    keys = cli.call(fetch)
+    keys = cli.collect(Client.api_keys, sys.maxsize, **read_options)
     rows = [
         (
             key.name,
@@ -107,8 +104,7 @@ def list_keys(cli: CliContext, /, **read_options: Any) -> None:
 @with_client
 def revoke(cli: CliContext, name: str) -> None:
     """Revoke the API key NAME permanently, and end its open requests."""
-    key = cli.call(lambda client: client.revoke_api_key(name))
-    cli.show(key, lambda: _format_details(key))
+    cli.run(lambda client: client.revoke_api_key(name), _format_details)
 
 
 @apikey.command()

@@ -9,6 +9,7 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET
 
+from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.commands import replace_node
 from timeball.client.cli.commands.backup import backup
@@ -57,9 +58,7 @@ def _leader_counts(
         return {}
     brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
     try:
-        queues = brief.collect(
-            lambda client, size: client.queues(page_size=size, **read_options), MAX_QUEUES
-        )
+        queues = brief.collect(Client.queues, MAX_QUEUES, **read_options)
     except click.ClickException:
         return {}
     return {queue.name: queue for queue in queues}

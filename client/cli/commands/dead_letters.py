@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
-from typing import Any, ParamSpec, get_args
+from collections.abc import Sequence
+from typing import Any, get_args
 
 import click
 
@@ -12,6 +11,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.history import last_error
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.groups import combined, option_group
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.errors import TimeballError
 from timeball.client.messages import (
@@ -23,8 +23,6 @@ from timeball.client.messages import (
     Replayed,
 )
 from timeball.client.older_servers import lacks_route
-
-P = ParamSpec("P")
 
 _FILTERS = (
     click.option("--queue", help="Only dead letters in this queue."),
@@ -53,37 +51,18 @@ _FILTERS = (
     ),
 )
 _FILTER_NAMES = ("queue", "task", "job", "error_type", "reason", "died_after", "died_before")
-
-
-def _filter_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the dead-letter filters to a command, passed as its `filters` parameter."""
-
-    @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given = {name: kwargs.pop(name) for name in _FILTER_NAMES}
-        kwargs["filters"] = {name: value for name, value in given.items() if value is not None}
-        command(*args, **kwargs)
-
-    for option in reversed(_FILTERS):
-        wrapped = option(wrapped)
-    return wrapped
-
-
-def _selection_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the arguments that select dead letters, by id or by filter."""
-    for option in (
-        click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
-        click.option(
-            "--limit",
-            type=click.IntRange(1),
-            help="Act on at most this many matching dead letters, newest first.",
-        ),
-        click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
-        _filter_options,
-        click.argument("execution_ids", nargs=-1),
-    ):
-        command = option(command)
-    return command
+_filter_options = option_group(_FILTERS, _FILTER_NAMES, "filters")
+_selection_options = combined(
+    click.argument("execution_ids", nargs=-1),
+    _filter_options,
+    click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
+    click.option(
+        "--limit",
+        type=click.IntRange(1),
+        help="Act on at most this many matching dead letters, newest first.",
+    ),
+    click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
+)
 
 
 @click.group()
@@ -93,14 +72,12 @@ def dead() -> None:
 
 @dead.command(name="list")
 @_filter_options
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
 def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_options: Any) -> None:
     """List dead letters, newest first."""
-    views = cli.collect(
-        lambda client, page_size: client.dead(page_size=page_size, **filters, **read_options), limit
-    )
+    views = cli.collect(Client.dead, limit, **filters, **read_options)
     cli.show(views, lambda: _dead_table(views))
 
 
@@ -125,13 +102,7 @@ def _dead_table(views: Sequence[ExecutionView]) -> str:
 
 @dead.command()
 @_filter_options
-@click.option(
-    "--limit",
-    type=click.IntRange(1, MAX_BATCH),
-    default=50,
-    show_default=True,
-    help="Maximum number of groups. The largest come first.",
-)
+@limit_option(50, "groups. The largest come first", MAX_BATCH)
 @consistency_options
 @with_client
 def groups(cli: CliContext, /, filters: dict[str, Any], **options: Any) -> None:
@@ -164,25 +135,18 @@ def _groups_table(response: DeadGroups) -> str:
 @dead.command()
 @_selection_options
 @with_client
-def replay(
-    cli: CliContext,
-    /,
-    execution_ids: tuple[str, ...],
-    filters: dict[str, Any],
-    everything: bool,
-    limit: int | None,
-    yes: bool,
-) -> None:
+def replay(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) -> None:
     """Run dead letters again, with a fresh set of attempts.
 
     Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
     execution is not a dead letter.
     """
     if execution_ids:
-        _reject_filters(filters, everything, limit)
+        _reject_filters(**options)
         _show_results(cli, cli.call(lambda client: client.replay(execution_ids)), "replayed")
         return
-    _confirm(cli, "Replay", filters, everything, limit, yes)
+    _confirm(cli, "Replay", **options)
+    filters, limit = options["filters"], options["limit"]
     count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))
     cli.show({"replayed": count}, lambda: f"{count} replayed")
     if count != limit:
@@ -191,7 +155,7 @@ def replay(
 
 def _mention_steps(cli: CliContext, filters: dict[str, Any]) -> None:
     """Explain why a replay by filter has left the steps of workflows."""
-    left = cli.collect(lambda client, size: client.dead(page_size=size, **filters), 100)
+    left = cli.collect(Client.dead, 100, **filters)
     if step := next((view for view in left if view.step), None):
         click.echo(
             "Steps of workflows are not replayed. Retry their workflows instead, for example with "
@@ -203,25 +167,18 @@ def _mention_steps(cli: CliContext, filters: dict[str, Any]) -> None:
 @dead.command()
 @_selection_options
 @with_client
-def purge(
-    cli: CliContext,
-    /,
-    execution_ids: tuple[str, ...],
-    filters: dict[str, Any],
-    everything: bool,
-    limit: int | None,
-    yes: bool,
-) -> None:
+def purge(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) -> None:
     """Delete dead letters permanently.
 
     Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
     execution is not a dead letter.
     """
     if execution_ids:
-        _reject_filters(filters, everything, limit)
+        _reject_filters(**options)
         _show_results(cli, cli.call(lambda client: client.purge(execution_ids)), "purged")
         return
-    _confirm(cli, "Purge", filters, everything, limit, yes)
+    _confirm(cli, "Purge", **options)
+    filters, limit = options["filters"], options["limit"]
     count = cli.call(lambda client: client.purge_matching(limit=limit, **filters))
     cli.show({"purged": count}, lambda: f"{count} purged")
 
@@ -234,7 +191,7 @@ def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done:
         raise click.ClickException(f"{refused} of {len(responses)} were not {done}")
 
 
-def _reject_filters(filters: dict[str, Any], everything: bool, limit: int | None) -> None:
+def _reject_filters(filters: dict[str, Any], everything: bool, limit: int | None, **_: Any) -> None:
     if filters or everything or limit is not None:
         raise click.UsageError("execution ids cannot be combined with filters, --all or --limit")
 

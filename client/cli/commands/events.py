@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import aclosing
-from typing import get_args
+from typing import Any, get_args
 
 import click
 import msgspec
@@ -34,17 +34,7 @@ _CATEGORIES = ("execution", "job", "admin")
     "--state", "states", multiple=True, help="Only events that led to this state. Repeatable."
 )
 @with_client
-def events(
-    cli: CliContext,
-    /,
-    follow: bool,
-    after: str | None,
-    queue: str | None,
-    job: str | None,
-    task: str | None,
-    types: tuple[str, ...],
-    states: tuple[str, ...],
-) -> None:
+def events(cli: CliContext, /, follow: bool, after: str | None, **filters: Any) -> None:
     """Print job, execution and admin events, one per line (with --json, one object per line).
 
     Without --follow, prints the events that the node still holds in memory, or those after --after,
@@ -54,10 +44,7 @@ def events(
         after = OLDEST
 
     async def print_events(client: Client) -> None:
-        stream = client.events(
-            after=after, queue=queue, job=job, task=task, types=types, states=states, follow=follow
-        )
-        async with aclosing(stream) as events:
+        async with aclosing(client.events(after=after, follow=follow, **filters)) as events:
             async for event in events:
                 click.echo(msgspec.json.encode(event) if cli.as_json else _line(event))
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
@@ -29,8 +30,7 @@ execution.add_command(export)
 @with_client
 def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
     """Show an execution with its attempts."""
-    view = cli.call(lambda client: client.execution(execution_id, **read_options))
-    cli.show(view, lambda: _format_details(view))
+    cli.run(lambda client: client.execution(execution_id, **read_options), _format_details)
 
 
 @execution.command()
@@ -72,37 +72,14 @@ def _format_output(attempt: AttemptView) -> str:
     "--due-after", help="Only executions due at or after this time (ISO 8601 or epoch ms)."
 )
 @click.option("--due-before", help="Only executions due before this time (ISO 8601 or epoch ms).")
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
-def list_executions(
-    cli: CliContext,
-    /,
-    queue: str | None,
-    job: str | None,
-    state: str | None,
-    tag: str | None,
-    task: str | None,
-    due_after: str | None,
-    due_before: str | None,
-    limit: int,
-    **read_options: Any,
-) -> None:
+def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List the executions in memory, newest first. `search` also finds older ones."""
-    views = cli.collect(
-        lambda client, page_size: client.executions(
-            queue=queue,
-            job=job,
-            state=state,
-            tag=tag,
-            task=task,
-            due_after=due_after and parse_timestamp(due_after),
-            due_before=due_before and parse_timestamp(due_before),
-            page_size=page_size,
-            **read_options,
-        ),
-        limit,
-    )
+    for name in ("due_after", "due_before"):
+        filters[name] = filters[name] and parse_timestamp(filters[name])
+    views = cli.collect(Client.executions, limit, **filters)
     cli.show(views, lambda: executions_table(views))
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Sequence
-from typing import Any, ParamSpec, get_args
+from collections.abc import Sequence
+from typing import Any, get_args
 
 import click
 
@@ -14,6 +14,7 @@ from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.groups import combined
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
 from timeball.client.cli.workbook import writing_workbook
 from timeball.client.messages import (
@@ -27,11 +28,9 @@ from timeball.client.messages import (
     StatisticsGroup,
 )
 
-P = ParamSpec("P")
-
 _QUEUE = click.option("--queue", help="Only executions in this queue.")
 _TASK = click.option("--task", help='Only executions of this task ("" for no task).')
-_FILTERS = (
+_search_options = combined(
     _QUEUE,
     _TASK,
     click.option("--job", help="Only executions of the job with this id."),
@@ -63,30 +62,22 @@ _FILTERS = (
         help="Only executions that ended before this time.",
     ),
 )
+"""The filters, named like the keyword arguments of `Client.search_executions`."""
 _FIGURES = [
     *("succeeded", "dead", "cancelled", "skipped", "failed attempts"),
     *("lag p50", "lag p99", "duration p50", "duration p99", "scheduled"),
 ]
 
 
-def _search_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the filters, named like the keyword arguments of `Client.search_executions`."""
-    for option in reversed(_FILTERS):
-        command = option(command)
-    return command
-
-
 @click.command()
 @_search_options
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
 def search(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """Search the history of executions, most recently finished first."""
     require_order(filters["finished_after"], filters["finished_before"])
-    found = cli.collect(
-        lambda client, page_size: client.search_executions(page_size=page_size, **filters), limit
-    )
+    found = cli.collect(Client.search_executions, limit, **filters)
     cli.show(found, lambda: _found_table(found))
 
 
@@ -180,7 +171,7 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 @click.option(
     "--step", "step_ms", type=DURATION, help="Show one row per interval of this length, such as 1h."
 )
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
 def stats(

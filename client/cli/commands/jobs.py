@@ -105,8 +105,7 @@ def create(
     if name is not None:
         _put(cli, name, schedule, idempotency, definition)
         return
-    created = cli.call(lambda client: client.create(schedule=schedule, **idempotency, **definition))
-    cli.show(created, lambda: _created(created))
+    cli.run(lambda client: client.create(schedule=schedule, **idempotency, **definition), _created)
 
 
 def _put(
@@ -123,8 +122,7 @@ def _put(
     if "expires_at" in definition:
         raise click.UsageError("--expires-at cannot be used with --name; use --expires-after")
     timetable = schedule
-    response = cli.call(lambda client: client.put_job(name, schedule=timetable, **definition))
-    cli.show(response, lambda: format_change(response))
+    cli.run(lambda client: client.put_job(name, schedule=timetable, **definition), format_change)
 
 
 @job.command()
@@ -183,8 +181,7 @@ def update(
             return await client.update_job(job_id, **given, if_version=if_version)
         return await _with_retry(client, job_id, retry_changes, given, if_version)
 
-    response = cli.call(change)
-    cli.show(response, lambda: format_change(response))
+    cli.run(change, format_change)
 
 
 async def _with_retry(
@@ -231,8 +228,7 @@ def _or_unset(value: T | None) -> T | UnsetType:
 @with_job_id
 def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
     """Show a job."""
-    view = cli.call(lambda client: client.job(job_id, **read_options))
-    cli.show(view, lambda: _format_details(view))
+    cli.run(lambda client: client.job(job_id, **read_options), _format_details)
 
 
 @job.command(name="list")
@@ -244,35 +240,14 @@ def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
     "--created-after", help="Only jobs created at or after this time (ISO 8601 or epoch ms)."
 )
 @click.option("--created-before", help="Only jobs created before this time (ISO 8601 or epoch ms).")
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
-def list_jobs(
-    cli: CliContext,
-    /,
-    queue: str | None,
-    state: str | None,
-    tag: str | None,
-    task: str | None,
-    created_after: str | None,
-    created_before: str | None,
-    limit: int,
-    **read_options: Any,
-) -> None:
+def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
-    views = cli.collect(
-        lambda client, page_size: client.jobs(
-            queue=queue,
-            state=state,
-            tag=tag,
-            task=task,
-            created_after=created_after and parse_timestamp(created_after),
-            created_before=created_before and parse_timestamp(created_before),
-            page_size=page_size,
-            **read_options,
-        ),
-        limit,
-    )
+    for name in ("created_after", "created_before"):
+        filters[name] = filters[name] and parse_timestamp(filters[name])
+    views = cli.collect(Client.jobs, limit, **filters)
     cli.show(views, lambda: _jobs_table(views))
 
 

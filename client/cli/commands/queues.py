@@ -6,16 +6,23 @@ import re
 from typing import Any
 
 import click
-from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.task_worker import Size
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
 """The option value that removes a limit."""
+_FIELDS = {
+    "max_size": "max_bytes",
+    "archive_keep": "archive_keep_ms",
+    "archive_max_size": "archive_max_bytes",
+}
+"""The options of `queue set` whose fields have other names."""
 
 
 @click.group()
@@ -23,31 +30,12 @@ def queue() -> None:
     """Inspect, pause, drain and limit queues."""
 
 
-class LimitType(click.ParamType[int]):
-    """A number of executions, or "none", which converts to 0."""
-
-    name = "number|none"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int:
-        """Parse the text; anything else is a usage error."""
-        if isinstance(value, int):
-            return value
-        text = str(value)
-        if text == NONE:
-            return 0
-        if re.fullmatch(r"[1-9][0-9]{0,6}", text) is None or int(text) > 1_000_000:
-            self.fail(f"expected a number from 1 to 1000000 or {NONE!r}, got {text!r}", param, ctx)
-        return int(text)
-
-
 class OrNone(click.ParamType[int]):
     """A positive value of another type, or "none", which converts to 0."""
 
-    def __init__(self, kind: click.ParamType[int]) -> None:
+    def __init__(self, kind: click.ParamType[int], name: str = "") -> None:
         self._kind = kind
-        self.name = f"{kind.name}|{NONE}"
+        self.name = f"{name or kind.name}|{NONE}"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -55,9 +43,13 @@ class OrNone(click.ParamType[int]):
         """Parse the text; anything else is a usage error."""
         if value == NONE:
             return 0
-        if not (converted := self._kind.convert(value, param, ctx)):
-            self.fail(f"must be more than 0, or {NONE!r} for the default", param, ctx)
-        return converted
+        try:
+            if converted := self._kind.convert(value, param, ctx):
+                return converted
+            problem = "must be more than 0"
+        except click.BadParameter as error:
+            problem = error.message.removesuffix(".")
+        self.fail(f"{problem}; to remove the limit, give {NONE!r}", param, ctx)
 
 
 class RateType(click.ParamType[RateLimit]):
@@ -84,23 +76,16 @@ class RateType(click.ParamType[RateLimit]):
 
 
 _NO_RATE = RateLimit(executions=0)
+_CONCURRENCY = OrNone(click.IntRange(1, 1_000_000), "number")
 
 
 @queue.command("list")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 100_000),
-    default=100,
-    show_default=True,
-    help="Maximum number of rows.",
-)
+@limit_option(100, "rows")
 @consistency_options
 @with_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
-    queues = cli.collect(
-        lambda client, page_size: client.queues(page_size=page_size, **read_options), limit
-    )
+    queues = cli.collect(Client.queues, limit, **read_options)
     cli.show(queues, lambda: _table(queues))
 
 
@@ -110,16 +95,14 @@ def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 @with_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show a queue's settings and execution counts."""
-    response = cli.call(lambda client: client.queue(name, **read_options))
-    cli.show(response, lambda: _format_details(response))
+    cli.run(lambda client: client.queue(name, **read_options), _format_details)
 
 
-def _if_version(command: Any) -> Any:
-    return click.option(
-        "--if-version",
-        type=click.IntRange(0),
-        help="Apply the change only if the queue's settings are still at this version.",
-    )(command)
+_if_version = click.option(
+    "--if-version",
+    type=click.IntRange(0),
+    help="Apply the change only if the queue's settings are still at this version.",
+)
 
 
 @queue.command()
@@ -128,8 +111,7 @@ def _if_version(command: Any) -> Any:
 @with_client
 def pause(cli: CliContext, name: str, if_version: int | None) -> None:
     """Stop delivering jobs. The queue still accepts new jobs, and running jobs continue."""
-    response = cli.call(lambda client: client.pause_queue(name, if_version=if_version))
-    cli.show(response, lambda: _format_details(response))
+    cli.run(lambda client: client.pause_queue(name, if_version=if_version), _format_details)
 
 
 @queue.command()
@@ -138,8 +120,7 @@ def pause(cli: CliContext, name: str, if_version: int | None) -> None:
 @with_client
 def drain(cli: CliContext, name: str, if_version: int | None) -> None:
     """Reject new jobs, and keep delivering the existing ones."""
-    response = cli.call(lambda client: client.drain_queue(name, if_version=if_version))
-    cli.show(response, lambda: _format_details(response))
+    cli.run(lambda client: client.drain_queue(name, if_version=if_version), _format_details)
 
 
 @queue.command()
@@ -148,20 +129,19 @@ def drain(cli: CliContext, name: str, if_version: int | None) -> None:
 @with_client
 def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     """Make a paused or draining queue accept and deliver jobs again. Limits are unchanged."""
-    response = cli.call(lambda client: client.resume_queue(name, if_version=if_version))
-    cli.show(response, lambda: _format_details(response))
+    cli.run(lambda client: client.resume_queue(name, if_version=if_version), _format_details)
 
 
 @queue.command("set")
 @click.argument("name")
 @click.option(
     "--max-concurrency",
-    type=LimitType(),
+    type=_CONCURRENCY,
     help="Maximum number of executions running at once, across all workers.",
 )
 @click.option(
     "--max-concurrency-per-key",
-    type=LimitType(),
+    type=_CONCURRENCY,
     help="Maximum number of executions running at once for each concurrency key.",
 )
 @click.option("--rate", type=RateType(), help="Maximum delivery rate, such as 100/1s or 5/1m.")
@@ -195,16 +175,12 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
 @with_client
 def set_limits(
     cli: CliContext,
+    /,
     name: str,
-    max_concurrency: int | None,
-    max_concurrency_per_key: int | None,
     rate: RateLimit | None,
     burst: int | None,
-    max_pending: int | None,
-    max_size: int | None,
-    archive_keep: int | None,
-    archive_max_size: int | None,
     if_version: int | None,
+    **limits: int | None,
 ) -> None:
     """Set a queue's concurrency, rate and archive limits, and its quotas.
 
@@ -212,35 +188,21 @@ def set_limits(
     """
     if burst is not None and (rate is None or rate is _NO_RATE):
         raise click.UsageError("--burst requires a --rate other than 'none'")
-    limits = (max_concurrency, max_concurrency_per_key, rate, archive_keep, archive_max_size)
-    if all(given is None for given in (*limits, max_pending, max_size)):
+    given: dict[str, Any] = {
+        _FIELDS.get(option, option): value or None
+        for option, value in limits.items()
+        if value is not None
+    }
+    if rate is not None:
+        given["rate_limit"] = None if rate is _NO_RATE else replace(rate, burst=burst)
+    if not given:
         raise click.UsageError(
             "nothing to set: specify --max-concurrency, --max-concurrency-per-key, --rate, "
             "--max-pending, --max-size, --archive-keep or --archive-max-size"
         )
-    limit: RateLimit | UnsetType | None = UNSET
-    if rate is not None:
-        limit = None
-        if rate is not _NO_RATE:
-            limit = RateLimit(executions=rate.executions, per_ms=rate.per_ms, burst=burst)
-    response = cli.call(
-        lambda client: client.update_queue(
-            name,
-            max_concurrency=_bound(max_concurrency),
-            max_concurrency_per_key=_bound(max_concurrency_per_key),
-            rate_limit=limit,
-            archive_keep_ms=_bound(archive_keep),
-            archive_max_bytes=_bound(archive_max_size),
-            max_pending=_bound(max_pending),
-            max_bytes=_bound(max_size),
-            if_version=if_version,
-        )
+    cli.run(
+        lambda client: client.update_queue(name, if_version=if_version, **given), _format_details
     )
-    cli.show(response, lambda: _format_details(response))
-
-
-def _bound(given: int | None) -> int | UnsetType | None:
-    return UNSET if given is None else given or None
 
 
 def _rate(limit: RateLimit | None) -> str | None:

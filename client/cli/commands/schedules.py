@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import get_args
+from typing import Any, get_args
 
 import click
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.declare import declare
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
-from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client
 from timeball.client.cli.options.schedule import (
     describe,
     details,
@@ -32,7 +33,7 @@ def schedule() -> None:
     """List and preview schedules, and keep them in files or import them from a crontab."""
 
 
-for _command in (apply, import_crontab, export):
+for _command in (apply, import_crontab, export, declare):
     schedule.add_command(_command)
 
 
@@ -43,31 +44,12 @@ for _command in (apply, import_crontab, export):
     "--state", type=click.Choice(get_args(ScheduleState)), help="Only jobs in this state."
 )
 @click.option("--search", help="Only jobs whose name contains this text.")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 1_000_000),
-    default=1_000,
-    show_default=True,
-    help="Maximum number of rows.",
-)
+@limit_option(1_000, "rows", 1_000_000)
 @with_client
-def list_schedules(
-    cli: CliContext,
-    /,
-    queue: str | None,
-    owner: str | None,
-    state: ScheduleState | None,
-    search: str | None,
-    limit: int,
-) -> None:
+def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
     """List recurring jobs by name, each with its next run and its last outcome."""
     tag = OWNER_TAG + owner if owner else None
-    views = cli.collect(
-        lambda client, size: client.schedules(
-            queue=queue, tag=tag, state=state, search=search, page_size=size
-        ),
-        limit + 1,
-    )
+    views = cli.collect(Client.schedules, limit + 1, tag=tag, **filters)
     cli.show(views[:limit], lambda: _listed(views[:limit]))
     if len(views) > limit:
         click.echo(f"There are more than {limit:,}: raise --limit or add a filter.", err=True)
@@ -134,14 +116,14 @@ def preview(
             "no schedule given: specify --cron, --every, --at, --after or --schedule"
         )
     requested = schedule
-    response = cli.call(
+    cli.run(
         lambda client: client.preview_schedule(
             requested,
             after=None if later_than is None else parse_timestamp(later_than),
             count=count,
-        )
+        ),
+        _previewed,
     )
-    cli.show(response, lambda: _previewed(response))
 
 
 def _previewed(response: SchedulePreviewed) -> str:
@@ -153,6 +135,3 @@ def _previewed(response: SchedulePreviewed) -> str:
         ]
     )
     return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"
-
-
-schedule.add_command(declare)

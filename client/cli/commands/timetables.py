@@ -8,11 +8,12 @@ from typing import Any, get_args
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.job import with_job_id
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.cli.options.schedule import describe, parse_timestamp
 from timeball.client.messages import (
+    MAX_BATCH,
     FateView,
     FireView,
     JobBackfilled,
@@ -30,8 +31,7 @@ from timeball.client.older_servers import runs_so_far
 @with_job_id
 def pause(cli: CliContext, job_id: str, reason: str) -> None:
     """Stop scheduling new runs of a recurring job. Runs that are due or running continue."""
-    response = cli.call(lambda client: client.pause_job(job_id, reason=reason))
-    cli.show(response, lambda: format_change(response))
+    cli.run(lambda client: client.pause_job(job_id, reason=reason), format_change)
 
 
 @click.command()
@@ -47,8 +47,7 @@ def pause(cli: CliContext, job_id: str, reason: str) -> None:
 @with_job_id
 def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
     """Resume a recurring job that is paused, or parked after an error."""
-    response = cli.call(lambda client: client.resume_job(job_id, missed=missed))
-    cli.show(response, lambda: format_change(response))
+    cli.run(lambda client: client.resume_job(job_id, missed=missed), format_change)
 
 
 @click.command()
@@ -74,22 +73,16 @@ def trigger(cli: CliContext, job_id: str) -> None:
 @with_job_id
 def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
     """Run a recurring job for each scheduled time in a past range that has no execution."""
-    response = cli.call(
+    cli.run(
         lambda client: client.backfill_job(
             job_id, start=parse_timestamp(start), until=parse_timestamp(until)
-        )
+        ),
+        _backfilled,
     )
-    cli.show(response, lambda: _backfilled(response))
 
 
 @click.command()
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 1_000),
-    default=20,
-    show_default=True,
-    help="Maximum number of history rows. The newest come first.",
-)
+@limit_option(20, "history rows. The newest come first", MAX_BATCH)
 @click.option(
     "--fires",
     type=click.IntRange(0, 100),

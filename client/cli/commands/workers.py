@@ -6,9 +6,10 @@ from typing import Any
 
 import click
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.executions import executions_table
-from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.logs import printable
 from timeball.client.messages import WorkerDetails, WorkerView
 
@@ -18,35 +19,24 @@ def workers() -> None:
     """List workers, and quiet, resume or terminate them by name."""
 
 
-_limit_option = click.option(
-    "--limit",
-    type=click.IntRange(1, 100_000),
-    default=1_000,
-    show_default=True,
-    help="Maximum number of rows.",
-)
-
-
 @workers.command("list")
 @click.option("--queue", help="Only workers of this queue.")
-@_limit_option
+@limit_option(1_000, "rows")
 @with_client
 def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
     """List the workers that were active in the last 30 seconds or hold a lease."""
-    views = cli.collect(lambda client, size: client.workers(queue=queue, page_size=size), limit)
+    views = cli.collect(Client.workers, limit, queue=queue)
     cli.show(views, lambda: _table(views))
 
 
 @workers.command()
 @click.argument("name")
-@_limit_option
+@limit_option(1_000, "rows")
 @consistency_options
 @with_client
 def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> None:
     """List the executions that worker NAME holds."""
-    views = cli.collect(
-        lambda client, size: client.worker_executions(name, page_size=size, **read_options), limit
-    )
+    views = cli.collect(Client.worker_executions, limit, name=name, **read_options)
     cli.show(views, lambda: executions_table(views))
 
 
@@ -56,8 +46,7 @@ def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> N
 @with_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show the current instruction (quiet or terminate) for worker NAME."""
-    response = cli.call(lambda client: client.worker(name, **read_options))
-    cli.show(response, lambda: _format_details(response))
+    cli.run(lambda client: client.worker(name, **read_options), _format_details)
 
 
 @workers.command()

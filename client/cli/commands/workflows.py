@@ -8,6 +8,7 @@ from typing import Any, TypeVar, get_args
 import click
 import msgspec
 
+from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.documents import read_json
@@ -20,6 +21,7 @@ from timeball.client.messages import (
     NewWorkflow,
     StepView,
     WorkflowChanged,
+    WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
     WorkflowView,
@@ -49,15 +51,10 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
                "b": {"queue": "q", "after": ["a"]}}}
     """
     new = _read_workflow(file)
-    created = cli.call(
-        lambda client: client.create_workflow(
-            new.steps,
-            name=new.name if name is None else name,
-            idempotency_key=idempotency_key or new.idempotency_key,
-        )
+    label, key = new.name if name is None else name, idempotency_key or new.idempotency_key
+    cli.run(
+        lambda client: client.create_workflow(new.steps, name=label, idempotency_key=key), _status
     )
-    pairs = [("status", created.status), ("workflow", created.workflow_id)]
-    cli.show(created, lambda: output.key_values(pairs))
 
 
 @workflow.command(name="list")
@@ -65,12 +62,12 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
 @click.option("--name", help="Only workflows with this name.")
 @click.option("--queue", help="Only workflows with a step in this queue.")
 @click.option("--job", help="Only workflows that the job with this id has started.")
-@limit_option
+@limit_option()
 @consistency_options
 @with_client
 def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List workflows, newest first."""
-    found = cli.collect(lambda client, size: client.workflows(page_size=size, **filters), limit)
+    found = cli.collect(Client.workflows, limit, **filters)
     cli.show(found, lambda: _table(found))
 
 
@@ -90,8 +87,7 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
 @with_client
 def get(cli: CliContext, /, workflow_id: str, **options: Any) -> None:
     """Show a workflow and its steps, parents first."""
-    view = cli.call(lambda client: client.workflow(workflow_id, **options))
-    cli.show(view, lambda: _details(view))
+    view = cli.run(lambda client: client.workflow(workflow_id, **options), _details)
     if view.cursor is not None and view.steps:
         click.echo("There are more steps; raise --limit, or select some with --state.", err=True)
 
@@ -123,7 +119,7 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
 @with_client
 def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
     """Cancel a workflow's unfinished steps. Its failure and clean-up steps still run."""
-    _show_change(cli, cli.call(lambda client: client.cancel_workflow(workflow_id, force=force)))
+    cli.run(lambda client: client.cancel_workflow(workflow_id, force=force), _status)
 
 
 @workflow.command()
@@ -131,7 +127,7 @@ def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
 @with_client
 def retry(cli: CliContext, /, workflow_id: str) -> None:
     """Resume an ended workflow at its failed steps, and keep its finished work."""
-    _show_change(cli, cli.call(lambda client: client.retry_workflow(workflow_id)))
+    cli.run(lambda client: client.retry_workflow(workflow_id), _status)
 
 
 def _read_workflow(file: str) -> NewWorkflow:
@@ -153,9 +149,8 @@ def _convert(document: Any, kind: type[T], place: str) -> T:
         ) from None
 
 
-def _show_change(cli: CliContext, changed: WorkflowChanged) -> None:
-    pairs = [("status", changed.status), ("workflow", changed.workflow_id)]
-    cli.show(changed, lambda: output.key_values(pairs))
+def _status(response: WorkflowCreated | WorkflowChanged) -> str:
+    return output.key_values([("status", response.status), ("workflow", response.workflow_id)])
 
 
 def _table(summaries: Sequence[WorkflowSummary]) -> str:

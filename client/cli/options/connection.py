@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import warnings
-from collections.abc import Callable
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
 from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, parse_urls, resolve
+from timeball.client.cli.options.groups import option_group
 
 _OPTIONS = (
     click.option(
@@ -43,22 +42,9 @@ _OPTIONS = (
 )
 
 
-def connection_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add --url, --api-key, --api-key-file and --ca-file, passed together as `connection`."""
-
-    @functools.wraps(command)
-    def wrapped(*args: Any, **options: Any) -> None:
-        command(*args, connection=_pop_settings(options), **options)
-
-    decorated: Callable[..., None] = wrapped
-    for option in reversed(_OPTIONS):
-        decorated = option(decorated)
-    return decorated
-
-
-def _pop_settings(options: dict[str, Any]) -> ConnectionSettings:
+def _settings(options: dict[str, Any]) -> ConnectionSettings:
     try:
-        urls = parse_urls(",".join(options.pop("urls")))
+        urls = parse_urls(",".join(options.get("urls", ())))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--url") from error
     context = click.get_current_context()
@@ -70,12 +56,18 @@ def _pop_settings(options: dict[str, Any]) -> ConnectionSettings:
         try:
             settings = resolve(
                 None if is_default else urls,
-                options.pop("api_key"),
-                options.pop("api_key_file"),
-                options.pop("ca_file"),
+                options.get("api_key"),
+                options.get("api_key_file"),
+                options.get("ca_file"),
             )
         except ValueError as error:
             raise click.UsageError(str(error)) from None
     for warning in caught:
         click.echo(f"Warning: {warning.message}", err=True)
     return settings
+
+
+connection_options = option_group(
+    _OPTIONS, ("urls", "api_key", "api_key_file", "ca_file"), "connection", _settings
+)
+"""Adds --url, --api-key, --api-key-file and --ca-file, passed together as `connection`."""

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from typing import Any, ParamSpec, get_args
+from typing import Any, get_args
 
 import click
 
 from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.groups import option_group
 from timeball.client.messages import Idempotency, JobView, KeyScope, KeyUntil, OnDuplicate
 
-P = ParamSpec("P")
 _RULE = {
     "key_window_ms": "window_ms",
     "key_scope": "scope",
@@ -51,23 +49,9 @@ _OPTIONS = (
 )
 
 
-def key_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the key options to a command, passed as `idempotency`: keywords for `Client.create`."""
-
-    @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given = {field: kwargs.pop(name) for name, field in _RULE.items()}
-        rule = {field: value for field, value in given.items() if value is not None}
-        kwargs["idempotency"] = _create_arguments(kwargs.pop("key"), rule)
-        command(*args, **kwargs)
-
-    for option in reversed(_OPTIONS):
-        wrapped = option(wrapped)
-    return wrapped
-
-
-def _create_arguments(key: object, rule: dict[str, Any]) -> dict[str, Any]:
-    if key is None:
+def _create_arguments(given: dict[str, Any]) -> dict[str, Any]:
+    rule = {field: given[name] for name, field in _RULE.items() if name in given}
+    if (key := given.get("key")) is None:
         if rule:
             raise click.UsageError(
                 "--key-window, --key-until, --key-scope and --on-duplicate require --key"
@@ -78,6 +62,10 @@ def _create_arguments(key: object, rule: dict[str, Any]) -> dict[str, Any]:
     if rule.get("window_ms") == 0:
         raise click.UsageError("--key-window must be greater than 0")
     return {"idempotency_key": key} | ({"idempotency": Idempotency(**rule)} if rule else {})
+
+
+key_options = option_group(_OPTIONS, ("key", *_RULE), "idempotency", _create_arguments)
+"""Adds the key options, passed as `idempotency`: keywords for `Client.create`."""
 
 
 def describe_key(view: JobView) -> list[tuple[str, str | None]]:

@@ -10,6 +10,7 @@ import click
 
 from timeball.client.cli.context import CliContext
 from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.groups import option_group
 from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.messages import JobView
 
@@ -43,21 +44,14 @@ _OPTIONS = (
 )
 
 
-def job_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the requirement, tag and expiry options. Those given are passed as `options`."""
+def _parsed(given: dict[str, Any]) -> dict[str, Any]:
+    if "expires_at" in given:
+        given["expires_at"] = parse_timestamp(given["expires_at"])
+    return given
 
-    @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given: dict[str, Any] = {name: kwargs.pop(name) for name in _FIELDS}
-        options = {name: value for name, value in given.items() if value not in (None, ())}
-        if "expires_at" in options:
-            options["expires_at"] = parse_timestamp(options["expires_at"])
-        kwargs["options"] = options
-        command(*args, **kwargs)
 
-    for option in reversed(_OPTIONS):
-        wrapped = option(wrapped)
-    return wrapped
+job_options = option_group(_OPTIONS, _FIELDS, "options", _parsed)
+"""Adds the requirement, tag and expiry options. Those given are passed as `options`."""
 
 
 def describe_job_options(view: JobView) -> list[tuple[str, object]]:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from typing import Any, ParamSpec, get_args
+from typing import Any, get_args
 
 import click
 import msgspec
 
 from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.groups import option_group
 from timeball.client.messages import BackoffName, Retry
 
-P = ParamSpec("P")
 _FIELDS = ("max_attempts", "backoff", "max_ms", "jitter_pct", "non_retryable_errors")
 
 _OPTIONS = (
@@ -50,22 +48,8 @@ _OPTIONS = (
         help="Error type that fails the job permanently, without retries. Repeatable.",
     ),
 )
-
-
-def retry_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the retry options to a command. Those given are passed as `retry_changes`."""
-
-    @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given = {name: kwargs.pop(name) for name in (*_FIELDS, "retry_delays")}
-        kwargs["retry_changes"] = {
-            name: value for name, value in given.items() if value not in (None, ())
-        }
-        command(*args, **kwargs)
-
-    for option in reversed(_OPTIONS):
-        wrapped = option(wrapped)
-    return wrapped
+retry_options = option_group(_OPTIONS, (*_FIELDS, "retry_delays"), "retry_changes")
+"""Adds the retry options. Those given are passed as `retry_changes`."""
 
 
 def apply_retry_options(retry: Retry, retry_changes: dict[str, Any]) -> Retry:

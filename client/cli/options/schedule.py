@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import re
-from collections.abc import Callable
-from typing import Any, NamedTuple, ParamSpec, cast, get_args
+from typing import Any, NamedTuple, cast, get_args
 
 import click
 
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.groups import option_group
 from timeball.client.messages import (
     After,
     At,
@@ -28,8 +27,6 @@ from timeball.client.messages import (
     WindowExcluded,
 )
 from timeball.client.messages.warnings import epoch_seconds_hint
-
-P = ParamSpec("P")
 
 _OPTIONS = (
     click.option(
@@ -126,24 +123,24 @@ _OPTIONS = (
 class ScheduleOptions(NamedTuple):
     """The schedule options as given. An omitted option is None or empty."""
 
-    at: tuple[str, ...]
-    after: int | None
-    every: tuple[int, ...]
-    anchor: str | None
-    cron: tuple[str, ...]
-    time_zone: str | None
-    start: str | None
-    until: str | None
-    max_runs: int | None
-    jitter_ms: int | None
-    exclude_dates: tuple[str, ...]
-    exclude_windows: tuple[str, ...]
-    catch_up: CatchUp | None
-    catch_up_window_ms: int | None
-    catch_up_limit: int | None
-    overlap: Overlap | None
-    pause_on_failure: bool | None
-    schedule_json: str | None
+    at: tuple[str, ...] = ()
+    after: int | None = None
+    every: tuple[int, ...] = ()
+    anchor: str | None = None
+    cron: tuple[str, ...] = ()
+    time_zone: str | None = None
+    start: str | None = None
+    until: str | None = None
+    max_runs: int | None = None
+    jitter_ms: int | None = None
+    exclude_dates: tuple[str, ...] = ()
+    exclude_windows: tuple[str, ...] = ()
+    catch_up: CatchUp | None = None
+    catch_up_window_ms: int | None = None
+    catch_up_limit: int | None = None
+    overlap: Overlap | None = None
+    pause_on_failure: bool | None = None
+    schedule_json: str | None = None
 
     def names(self, *fields: str) -> list[str]:
         """Return the option names of those `fields` that were given (default: all fields)."""
@@ -154,20 +151,13 @@ class ScheduleOptions(NamedTuple):
         ]
 
 
-def schedule_options(command: Callable[P, None]) -> Callable[P, None]:
-    """Add the schedule options to a command, passed as its `schedule` parameter."""
-
-    @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        given = ScheduleOptions(
-            **{name: cast("Any", kwargs.pop(name)) for name in ScheduleOptions._fields}
-        )
-        kwargs["schedule"] = build_schedule(given)
-        command(*args, **kwargs)
-
-    for option in reversed(_OPTIONS):
-        wrapped = option(wrapped)
-    return wrapped
+schedule_options = option_group(
+    _OPTIONS,
+    ScheduleOptions._fields,
+    "schedule",
+    lambda given: build_schedule(ScheduleOptions(**given)),
+)
+"""Adds the schedule options, passed as `schedule`."""
 
 
 def build_schedule(given: ScheduleOptions) -> Schedule | None:
@@ -295,18 +285,10 @@ def _common(given: ScheduleOptions) -> dict[str, Any]:
     if given.exclude_dates:
         exclude.append(DatesExcluded(list(given.exclude_dates), given.time_zone))
     exclude.extend(WindowExcluded(text, given.time_zone) for text in given.exclude_windows)
-    fields = {
-        "start": None if given.start is None else parse_timestamp(given.start),
-        "until": None if given.until is None else parse_timestamp(given.until),
-        "max_runs": given.max_runs,
-        "jitter_ms": given.jitter_ms,
-        "exclude": exclude or None,
-        "catch_up": given.catch_up,
-        "catch_up_window_ms": given.catch_up_window_ms,
-        "catch_up_limit": given.catch_up_limit,
-        "overlap": given.overlap,
-        "pause_on_failure": given.pause_on_failure,
-    }
+    fields = {name: getattr(given, name) for name in _COMMON if not name.startswith("exclude_")}
+    fields["exclude"] = exclude or None
+    for name in ("start", "until"):
+        fields[name] = fields[name] and parse_timestamp(fields[name])
     return {name: value for name, value in fields.items() if value is not None}
 
 

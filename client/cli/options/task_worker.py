@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import click
 
 from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.groups import combined
 
 MAX_CONCURRENCY = 10_000
 ALL_QUEUES = "*"
@@ -122,10 +122,4 @@ _OPTIONS = {
 }
 TASK_OPTIONS = tuple(_OPTIONS)
 """Their parameter names. The value of one that was not given is None or empty."""
-
-
-def task_worker_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options to a command."""
-    for option in reversed(_OPTIONS.values()):
-        command = option(command)
-    return command
+task_worker_options = combined(*_OPTIONS.values())

@@ -174,8 +174,8 @@ DEAD = (
         "repeats-meet-what-died-since",
         "The client moves what is dead when it begins, and nothing that dies meanwhile.",
         "client/api/dead_letters.py::DeadLetterCalls._move",
-        '{**_given(selection), "died_before": newest}',
-        "_given(selection)",
+        '{**filters, "died_before": newest}',
+        "dict(filters)",
         ["test_bulk_replay_ignores_dead_letters_created_after_it_started"],
     ),
 )
