@@ -1,4 +1,4 @@
-"""Everything that the client does differently for a server of an earlier release.
+"""What the client does differently for a server of an earlier release.
 
 The client never asks for a server's version, because the nodes differ during an upgrade. It sends
 the current request, and reacts to the response.
@@ -12,8 +12,12 @@ the current request, and reacts to the response.
 | 0.4.0 | declarations | submits with a plain create; a worker logs an error | `lacks_route` |
 | 0.4.0 | counts of dead letters | asks for confirmation without a count | `lacks_route` |
 | 0.4.0 | the list of workers | ignores the error, like any other | `worker.registration` |
+| 0.4.0 | `archive` for a backup | omits it, as for a node without one | `api.backup` |
+| 0.5.0 | `reports_timeout` in a heartbeat | omits it | `NewerField` in `worker.heartbeats` |
 | 0.5.0 | `queues` in a declaration | omits them | `declare_without_queues` |
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
+
+For any other missing route, the command line says that the cluster needs an upgrade.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ def lacks_route(error: TimeballError) -> bool:
 class NewerField:
     """A request field that older servers reject. After a rejection it is omitted for a while."""
 
-    def __init__(self, name: str, omit_ms: int) -> None:
+    def __init__(self, name: str, omit_ms: int = 60_000) -> None:
         self._name = name
         self._omit_ms = omit_ms
         self._omit_until_ms = -math.inf
@@ -55,15 +59,19 @@ class NewerField:
         """Whether a request failed because of the field. If so, the next ones omit it."""
         if not any(one.field.rpartition(".")[2] == self._name for one in error.errors):
             return False
-        self._omit_until_ms = now_ms + self._omit_ms
+        self.omit(now_ms)
         return True
+
+    def omit(self, now_ms: float) -> None:
+        """Leave the field out for a while from now."""
+        self._omit_until_ms = max(self._omit_until_ms, now_ms + self._omit_ms)
 
 
 class TaskFilter(NewerField):
     """The tasks that a worker names in its claims from one queue."""
 
     def __init__(self, tasks: tuple[str, ...]) -> None:
-        super().__init__("tasks", 60_000)
+        super().__init__("tasks")
         self._tasks = tasks
         self._known = frozenset(tasks)
 

@@ -160,6 +160,13 @@ class BaseClient:
     async def _get(self, path: str, response_type: type[T], **query: Time | None) -> T:
         return await self._call(read_call(path, response_type, query))
 
+    async def _create(
+        self, path: str, response_type: type[T], body: bytes | None, request_id: str | None
+    ) -> T:
+        """Create something. Every release recognises a repeat of this by its request id."""
+        request_id, repeat = request_id or self.new_request_id(), Repeat.ALWAYS_SAFE
+        return await self._call(Call("POST", path, response_type, body, request_id, repeat=repeat))
+
     def _pages(
         self,
         path: str,

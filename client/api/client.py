@@ -170,15 +170,7 @@ class Client(
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if self._batchers is not None and request_id is None:
             return await self._batchers.get().create(job)
-        call = Call(
-            "POST",
-            "/v1/jobs",
-            messages.JobCreated,
-            encode_request(job),
-            request_id or self.new_request_id(),
-            repeat=Repeat.ALWAYS_SAFE,
-        )
-        return await self._call(call)
+        return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
 
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -18,6 +19,8 @@ from timeball.client.transport.flow import (
     encode_request,
     in_batches,
 )
+
+T = TypeVar("T")
 
 
 class LeaseCalls(BaseClient):
@@ -79,15 +82,8 @@ class LeaseCalls(BaseClient):
             preferences.append("delivery=ahead")
         if share:
             preferences.append(f"share={share:d}")
-        call = Call(
-            "POST",
-            "/v1/claims",
-            messages.Claimed,
-            body,
-            prefer=", ".join(preferences),
-            wait_ms=claim.wait_ms,
-            lane=Lane.LEASES,
-            repeat=Repeat.ALWAYS_SAFE,
+        call = _lease_call(
+            "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
         )
         return await self._call(call, timeout_ms)
 
@@ -97,14 +93,8 @@ class LeaseCalls(BaseClient):
         """Release any leases that were granted to the cancelled claims with these request ids."""
         results: list[messages.Report] = []
         for batch in in_batches(request_ids):
-            call = Call(
-                "POST",
-                "/v1/claims/withdraw",
-                messages.Reports,
-                encode_request({"request_ids": batch}),
-                lane=Lane.LEASES,
-                repeat=Repeat.ALWAYS_SAFE,
-            )
+            body = encode_request({"request_ids": batch})
+            call = _lease_call("/v1/claims/withdraw", messages.Reports, body)
             results += (await self._call(call, timeout_ms)).results
         return results
 
@@ -159,16 +149,7 @@ class LeaseCalls(BaseClient):
         results: list[messages.Report] = []
         for batch, count in encode_batches(items):
             body = encode_request({"items": batch})
-            path, prefer = f"/v1/executions/{verb}", "return=minimal"
-            call = Call(
-                "POST",
-                path,
-                messages.Reports,
-                body,
-                prefer=prefer,
-                lane=Lane.LEASES,
-                repeat=Repeat.ALWAYS_SAFE,
-            )
+            call = _lease_call(f"/v1/executions/{verb}", messages.Reports, body, "return=minimal")
             reported = (await self._call(call, timeout_ms)).results
             results += _expand_minimal(reported, items[len(results) : len(results) + count])
         return results
@@ -176,6 +157,14 @@ class LeaseCalls(BaseClient):
 
 _Held = messages.Hold | messages.Success | messages.Failure
 """One item of a report request."""
+
+
+def _lease_call(
+    path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
+) -> Call[T]:
+    """Build a write that a node recognises by its request id or its fencing tokens."""
+    lane, repeat = Lane.LEASES, Repeat.ALWAYS_SAFE
+    return Call("POST", path, kind, body, prefer=prefer, wait_ms=wait_ms, lane=lane, repeat=repeat)
 
 
 def _expand_minimal(

@@ -69,15 +69,7 @@ class TimetableCalls(JobCalls):
             expires_at=expires_at,
             expires_after_ms=expires_after_ms,
         )
-        return await self._call(
-            Call(
-                "PATCH",
-                f"/v1/jobs/{segment(job_id)}",
-                messages.JobChanged,
-                encode_request(update),
-                if_version=if_version,
-            )
-        )
+        return await self._change("PATCH", segment(job_id), update, if_version)
 
     @shows_keywords(JobKeywords)
     async def put_job(
@@ -120,15 +112,7 @@ class TimetableCalls(JobCalls):
             )
         fields["steps"] = None if steps is None else dict(steps)
         put = messages.JobPut(schedule=schedule, payload=payload, **fields)
-        return await self._call(
-            Call(
-                "PUT",
-                f"/v1/jobs/by-name/{segment(name)}",
-                messages.JobChanged,
-                encode_request(put),
-                if_version=if_version,
-            )
-        )
+        return await self._change("PUT", f"by-name/{segment(name)}", put, if_version)
 
     async def job_by_name(
         self, name: str, *, consistency: Consistency = "applied", min_index: int = 0
@@ -143,7 +127,7 @@ class TimetableCalls(JobCalls):
         Executions that are already due, leased or waiting for a retry continue. `reason` is shown
         with the job. Raises `NotFound`, or `Conflict` if the job has ended or is not recurring.
         """
-        return await self._change(job_id, "pause", messages.PauseRequest(reason))
+        return await self._change("POST", f"{segment(job_id)}/pause", messages.PauseRequest(reason))
 
     async def resume_job(
         self, job_id: str, *, missed: messages.MissedInPause = "skip"
@@ -154,7 +138,8 @@ class TimetableCalls(JobCalls):
         schedule's catch-up policy. Raises `NotFound`, or `Conflict` if the job has ended or is not
         recurring.
         """
-        return await self._change(job_id, "resume", messages.ResumeRequest(missed))
+        request = messages.ResumeRequest(missed)
+        return await self._change("POST", f"{segment(job_id)}/resume", request)
 
     async def trigger_job(
         self, job_id: str, *, request_id: str | None = None
@@ -165,15 +150,8 @@ class TimetableCalls(JobCalls):
         `request_id` (default: random) create only one run. Raises `NotFound`, `Overloaded`, or
         `Conflict` if the job is cancelled or not recurring.
         """
-        return await self._call(
-            Call(
-                "POST",
-                f"/v1/jobs/{segment(job_id)}/trigger",
-                messages.JobTriggered,
-                request_id=request_id or self.new_request_id(),
-                repeat=Repeat.ALWAYS_SAFE,
-            )
-        )
+        path = f"/v1/jobs/{segment(job_id)}/trigger"
+        return await self._create(path, messages.JobTriggered, None, request_id)
 
     async def backfill_job(
         self, job_id: str, *, start: Time, until: Time
@@ -294,7 +272,9 @@ class TimetableCalls(JobCalls):
         return (await self._call(call)).results
 
     async def _change(
-        self, job_id: str, verb: str, request: messages.Request
+        self, method: str, target: str, request: messages.Request, if_version: int | None = None
     ) -> messages.JobChanged:
-        path = f"/v1/jobs/{segment(job_id)}/{verb}"
-        return await self._call(Call("POST", path, messages.JobChanged, encode_request(request)))
+        path, body = f"/v1/jobs/{target}", encode_request(request)
+        return await self._call(
+            Call(method, path, messages.JobChanged, body, if_version=if_version)
+        )

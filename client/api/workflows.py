@@ -12,7 +12,7 @@ from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
 from timeball.client.times import Duration
-from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.flow import Call, encode_request
 
 
 class WorkflowCalls(ExecutionCalls):
@@ -47,16 +47,7 @@ class WorkflowCalls(ExecutionCalls):
                 f"{len(body)} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
                 "to the data, or add steps at run time",
             )
-        return await self._call(
-            Call(
-                "POST",
-                "/v1/workflows",
-                messages.WorkflowCreated,
-                body,
-                request_id or self.new_request_id(),
-                repeat=Repeat.ALWAYS_SAFE,
-            )
-        )
+        return await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
 
     async def workflow(
         self,

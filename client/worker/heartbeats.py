@@ -12,6 +12,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction
+from timeball.client.older_servers import NewerField
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease, clock_of
 
@@ -22,8 +23,6 @@ PROGRESS_MS = 1_000
 _BATCH_FRACTION = 18
 """Heartbeats that are due within this fraction of a lease share a request."""
 _MAX_SLEEP_MS = 60_000
-_ASK_AGAIN_MS = 60_000
-"""How long heartbeats leave out `reports_timeout` after a server has rejected it."""
 
 
 class LeaseKeeper:
@@ -47,7 +46,8 @@ class LeaseKeeper:
         """Whether a lease outlasts its timeout; None until the cluster has said so."""
         self.on_interrupt: Callable[[Lease], None] = lambda _: None
         """Like `interrupted`, but called at once, in any thread."""
-        self._ask_from_ms = 0 if hold_timeouts else NEVER_MS
+        self._hold_timeouts = hold_timeouts
+        self._reports_timeout = NewerField("reports_timeout")
         self.leases: dict[int, Lease] = {}
         """By token."""
         self._client = client
@@ -108,7 +108,7 @@ class LeaseKeeper:
     def timeouts_refused(self) -> None:
         """Leave timeouts to the cluster for a while: it is too old to let a worker report them."""
         self.holds_timeouts = False
-        self._ask_from_ms = max(self._ask_from_ms, self.now_ms() + _ASK_AGAIN_MS)
+        self._reports_timeout.omit(self.now_ms())
 
     def due(self) -> list[Lease]:
         """List the leases that need a heartbeat now, with those that soon will."""
@@ -166,12 +166,12 @@ class LeaseKeeper:
     async def _send(
         self, client: Client, leases: list[Lease], now_ms: int, **options: int
     ) -> tuple[list[Hold | Beat], list[Heartbeat]]:
-        asks = now_ms >= self._ask_from_ms
+        asks = self._hold_timeouts and not self._reports_timeout.is_omitted(now_ms)
         beats = [lease.next_beat(now_ms, asks) for lease in leases]
         try:
             responses = await client.heartbeat(beats, **options)
         except InvalidRequest as error:
-            if not (asks and any(one.field.endswith(".reports_timeout") for one in error.errors)):
+            if not (asks and self._reports_timeout.rejected_by(error, now_ms)):
                 raise
             self.timeouts_refused()
             return await self._send(client, leases, now_ms, **options)

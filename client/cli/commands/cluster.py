@@ -74,7 +74,7 @@ def snapshot(cli: CliContext) -> None:
 
     Exits with 1 if that node is already writing a snapshot.
     """
-    begun = cli.call(lambda client: client.take_snapshot())
+    begun = cli.call(Client.take_snapshot)
     cli.show(begun, lambda: f"node {begun.node} started a snapshot at log index {begun.index}")
 
 
@@ -86,7 +86,7 @@ def repair_time(cli: CliContext) -> None:
     Correct the clocks first. No job is lost or run again. Delays and retry backoffs that began
     while log time was ahead start over. The cluster pauses for about a second. Safe to repeat.
     """
-    repaired = cli.call(lambda client: client.repair_time())
+    repaired = cli.call(Client.repair_time)
     text = f"log time was set back by {timedelta(seconds=repaired.rewound_ms // 1000)}"
     cli.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import click
-from msgspec import UNSET, UnsetType
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
@@ -39,7 +38,9 @@ from timeball.client.messages import (
     Timetable,
 )
 
-T = TypeVar("T")
+_attempt_timeout = click.option(
+    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
+)
 
 
 @click.group()
@@ -72,9 +73,7 @@ def job() -> None:
     help="Partitions of a queue take turns, so one key's backlog does not delay other keys.",
 )
 @retry_options
-@click.option(
-    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
-)
+@_attempt_timeout
 @key_options
 @click.option(
     "--concurrency-key",
@@ -121,8 +120,7 @@ def _put(
         raise click.UsageError("--name requires a recurring schedule, such as --cron or --every")
     if "expires_at" in definition:
         raise click.UsageError("--expires-at cannot be used with --name; use --expires-after")
-    timetable = schedule
-    cli.run(lambda client: client.put_job(name, schedule=timetable, **definition), format_change)
+    cli.run(lambda client: client.put_job(name, schedule=schedule, **definition), format_change)
 
 
 @job.command()
@@ -134,9 +132,7 @@ def _put(
     help="Among due jobs in a queue, higher priorities are delivered first.",
 )
 @retry_options
-@click.option(
-    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
-)
+@_attempt_timeout
 @click.option("--no-attempt-timeout", is_flag=True, help="Remove the time limit for attempts.")
 @job_options
 @click.option("--no-requires", is_flag=True, help="Remove all worker requirements.")
@@ -166,39 +162,26 @@ def update(
     """Update a job. Omitted settings are unchanged; a new schedule replaces the old one."""
     if no_attempt_timeout and attempt_timeout_ms is not None:
         raise click.UsageError("--attempt-timeout and --no-attempt-timeout are mutually exclusive")
-    given: dict[str, Any] = {
-        "payload": UNSET if payload is None else read_json(payload, "--payload"),
-        "schedule": _or_unset(schedule),
-        "priority": _or_unset(priority),
-        "timeout_ms": None if no_attempt_timeout else _or_unset(attempt_timeout_ms),
-        **_updated_options(options, no_requires, no_tags, no_expiry),
-    }
-    if not retry_changes and all(value is UNSET for value in given.values()):
+    given = {"schedule": schedule, "priority": priority, "timeout_ms": attempt_timeout_ms}
+    fields: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    if payload is not None:
+        fields["payload"] = read_json(payload, "--payload")
+    if no_attempt_timeout:
+        fields["timeout_ms"] = None
+    fields |= _updated_options(options, no_requires, no_tags, no_expiry)
+    if not (retry_changes or fields):
         raise click.UsageError("nothing to update: specify an option such as --payload or --cron")
 
     async def change(client: Client) -> JobChanged:
-        if not retry_changes:
-            return await client.update_job(job_id, **given, if_version=if_version)
-        return await _with_retry(client, job_id, retry_changes, given, if_version)
+        version = if_version
+        if retry_changes:
+            # The API replaces the whole policy. The condition keeps a concurrent change to it.
+            view = await client.job(job_id, consistency="strong")
+            fields["retry"] = apply_retry_options(view.retry, retry_changes)
+            version = if_version or view.version
+        return await client.update_job(job_id, **fields, if_version=version)
 
     cli.run(change, format_change)
-
-
-async def _with_retry(
-    client: Client,
-    job_id: str,
-    retry_changes: dict[str, Any],
-    given: dict[str, Any],
-    if_version: int | None,
-) -> JobChanged:
-    """Merge changes into the current retry policy, which the API replaces as a whole.
-
-    The update is conditional on the version that was read, so a concurrent change is not lost.
-    """
-    view = await client.job(job_id, consistency="strong")
-    retry = apply_retry_options(view.retry, retry_changes)
-    version = view.version if if_version is None else if_version
-    return await client.update_job(job_id, **given, retry=retry, if_version=version)
 
 
 def _updated_options(
@@ -216,10 +199,6 @@ def _updated_options(
         option = both[0].removesuffix("_ms").replace("_", "-").replace("tags", "tag")
         raise click.UsageError(f"--{option} cannot be combined with the --no-* flag that clears it")
     return {**options, **cleared}
-
-
-def _or_unset(value: T | None) -> T | UnsetType:
-    return UNSET if value is None else value
 
 
 @job.command()

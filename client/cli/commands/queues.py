@@ -49,7 +49,7 @@ class OrNone(click.ParamType[int]):
             problem = "must be more than 0"
         except click.BadParameter as error:
             problem = error.message.removesuffix(".")
-        self.fail(f"{problem}; to remove the limit, give {NONE!r}", param, ctx)
+        raise click.BadParameter(f"{problem}; to remove the limit, give {NONE!r}", ctx, param)
 
 
 class RateType(click.ParamType[RateLimit]):

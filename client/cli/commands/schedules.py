@@ -115,15 +115,8 @@ def preview(
         raise click.UsageError(
             "no schedule given: specify --cron, --every, --at, --after or --schedule"
         )
-    requested = schedule
-    cli.run(
-        lambda client: client.preview_schedule(
-            requested,
-            after=None if later_than is None else parse_timestamp(later_than),
-            count=count,
-        ),
-        _previewed,
-    )
+    after = None if later_than is None else parse_timestamp(later_than)
+    cli.run(lambda client: client.preview_schedule(schedule, after=after, count=count), _previewed)
 
 
 def _previewed(response: SchedulePreviewed) -> str:

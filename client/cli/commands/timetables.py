@@ -94,11 +94,9 @@ def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
 @consistency_options
 @with_client
 @with_job_id
-def explain(cli: CliContext, job_id: str, /, limit: int, fires: int, **read_options: Any) -> None:
+def explain(cli: CliContext, job_id: str, /, **options: Any) -> None:
     """Show the outcome of a recurring job's past scheduled times, and its next fire times."""
-    response = cli.call(
-        lambda client: client.explain_job(job_id, limit=limit, fires=fires, **read_options)
-    )
+    response = cli.call(lambda client: client.explain_job(job_id, **options))
     cli.warn_about(response.history)
     cli.show(response, lambda: _explained(response))
 

@@ -97,7 +97,8 @@ class CodeReconciler:
             detail = f"expected at most {messages.MAX_TAGS - 1} tags, and no `managed-by:` tag"
             raise InvalidRequest.at(f"{prefix}tags", detail)
         definition = messages.NewJob(**{**fields, "tags": (*fields["tags"], _OWNER)})
-        parsed = self._reconciler.parser.build(definition, prefix, job and job.timetable)
+        former = None if job is None else job.timetable
+        parsed = self._reconciler.parser.build(definition, prefix, former)
         new = parsed.job
         assert new.timetable is not None
         if parsed.over is not None:
