@@ -153,7 +153,10 @@ class Fuzzed:
                 self._mend(case)
         response = self._ask(case, positive=positive)
         self.counts[label, response.status_code] += 1
-        case.validate_response(response)
+        # These two report an invalid job in its result, so 200 can be a rejection too.
+        by_job = case.path in ("/v1/schedules/check", "/v1/schedules/apply")
+        refused = by_job and response.status_code == 200 and b"refused" in response.content
+        case.validate_response(response, checks=AS_DESCRIBED if refused else None)
         if response.status_code >= 400 and response.request.method != "HEAD":
             check_problem(response, positive=positive)
 
@@ -355,6 +358,8 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
         assert all(error.field and error.detail for error in problem.errors)
         for error in problem.errors if positive else ():
             if re.fullmatch(FRACTION, error.detail) or error.detail == BESIDE_STEPS:
+                continue
+            if error.detail.endswith("is declared twice"):
                 continue
             told = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (

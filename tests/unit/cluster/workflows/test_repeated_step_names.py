@@ -45,6 +45,7 @@ async def test_workflow_with_a_duplicate_step_name_is_rejected(encoding):
     for request in (
         ("POST", "/v1/workflows", {"steps": STEPS}),
         ("PUT", "/v1/jobs/by-name/etl", job),
+        ("POST", "/v1/schedules/apply", {"jobs": [{"name": "etl", "job": job}]}),
     ):
         status, problem = await send(nodes, *request, encoding)
         assert (status, problem["detail"][: len(REFUSAL)]) == (400, REFUSAL)
