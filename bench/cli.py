@@ -64,8 +64,8 @@ def demo(as_json: bool, keep: Path | None) -> None:
     and with 1 otherwise.
     """
     keep = prepare_keep(keep)
-    with _folder(keep) as folder, progress_printer() as show:
-        outcome = run_or_exit(_in_time(folder, show), _EXPECTED_ERRORS)
+    with _directory(keep) as directory, progress_printer() as show:
+        outcome = run_or_exit(_in_time(directory, show), _EXPECTED_ERRORS)
     if as_json:
         click.echo(outcome.as_json())
     else:
@@ -73,20 +73,20 @@ def demo(as_json: bool, keep: Path | None) -> None:
     sys.exit(EXIT_BROKEN if outcome.failures else 0)
 
 
-async def _in_time(folder: Path, show: Callable[[str], None]) -> Outcome:
+async def _in_time(directory: Path, show: Callable[[str], None]) -> Outcome:
     limit = asyncio.timeout(LIMIT_S)
     try:
         async with limit:
-            return await run_demo(folder, show)
+            return await run_demo(directory, show)
     except TimeoutError as error:
         what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
         raise WaitTimedOut(f"timed out waiting for {what}") from error
 
 
 @contextmanager
-def _folder(keep: Path | None) -> Iterator[Path]:
+def _directory(keep: Path | None) -> Iterator[Path]:
     if keep is not None:
         yield keep
         return
-    with tempfile.TemporaryDirectory(prefix="timeball-demo-") as folder:
-        yield Path(folder)
+    with tempfile.TemporaryDirectory(prefix="timeball-demo-") as directory:
+        yield Path(directory)

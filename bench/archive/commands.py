@@ -57,7 +57,7 @@ def archive() -> None:
 def overhead(rate: float, seconds: float, pairs: int) -> None:
     """Compare p99 fire lag and the cluster's CPU time with the archive on and off."""
     options = Options(rate=rate, seconds=seconds)
-    _report(lambda folder, show: under_load.overhead(folder, options, pairs, show))
+    _report(lambda directory, show: under_load.overhead(directory, options, pairs, show))
 
 
 @archive.command()
@@ -73,7 +73,7 @@ def overhead(rate: float, seconds: float, pairs: int) -> None:
 def soak(rate: float, seconds: float, max_mib: int) -> None:
     """Check that memory and disk level off under load, and report the bytes per execution."""
     options = Options(rate=rate, seconds=seconds)
-    _report(lambda folder, show: under_load.soak(folder, options, max_mib, show))
+    _report(lambda directory, show: under_load.soak(directory, options, max_mib, show))
 
 
 @archive.command()
@@ -86,7 +86,7 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
 )
 def search(executions: int) -> None:
     """Compare lookups and first pages in two archives of different size. Starts no cluster."""
-    _report(lambda folder, show: searches.compare(folder, executions, show))
+    _report(lambda directory, show: searches.compare(directory, executions, show))
 
 
 def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:

@@ -142,9 +142,9 @@ _READS: dict[str, Callable[[int], commands.Read]] = {
 """Each builds a read from the number of a random execution."""
 
 
-async def compare(folder: Path, size: int, show: Show) -> Figures:
+async def compare(directory: Path, size: int, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` executions and with all."""
-    small, large = samples = [Sample(folder / str(n), n) for n in (size // 10, size)]
+    small, large = samples = [Sample(directory / str(n), n) for n in (size // 10, size)]
     rng, violations = random.Random(1), []
     reads: Figures = {}
     async with AsyncExitStack() as stack:

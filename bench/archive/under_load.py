@@ -25,12 +25,12 @@ SAMPLES = 30
 _MIB = 1024 * 1024
 
 
-async def overhead(folder: Path, options: scenarios.Options, pairs: int, show: Show) -> Figures:
+async def overhead(root: Path, options: scenarios.Options, pairs: int, show: Show) -> Figures:
     """Alternate runs with the archive off and on, and compare the medians."""
     runs: dict[bool, list[Figures]] = {False: [], True: []}
     for number in range(2 * pairs):
         archive = number % 4 in (1, 2)  # neither always goes first
-        (directory := folder / str(number)).mkdir()
+        (directory := root / str(number)).mkdir()
         figures, _ = await scenarios.fire_lag(directory, replace(options, archive=archive), show)
         runs[archive].append(figures)
         shutil.rmtree(directory)
@@ -49,10 +49,10 @@ async def overhead(folder: Path, options: scenarios.Options, pairs: int, show: S
     return report | {"violations": violations}
 
 
-async def soak(folder: Path, options: scenarios.Options, max_mib: int, show: Show) -> Figures:
+async def soak(root: Path, options: scenarios.Options, max_mib: int, show: Show) -> Figures:
     """Run one load, and sample the largest node's memory and disk."""
     archive = {"max_bytes": max_mib * _MIB}
-    async with Driver.opened(folder, show, limits=options.limits, archive=archive) as driver:
+    async with Driver.opened(root, show, limits=options.limits, archive=archive) as driver:
         assert driver.cluster is not None
         samples: list[Figures] = []
         sampling = asyncio.create_task(_sample(driver.cluster, options, samples))

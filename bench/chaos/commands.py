@@ -105,14 +105,14 @@ async def _rounds(
     try:
         while left > 0 and not any(done.violations for done in rounds):
             number = len(rounds) + 1
-            folder = base / f"round-{number}"
-            folder.mkdir()
+            directory = base / f"round-{number}"
+            directory.mkdir()
             length = min(left, ROUND_S)
             show(f"round {number}: {length:g} s of faults")
             trial = MixedTrial(random.Random(rng.random()), rate, faults, length)
-            rounds.append(await RoundRunner(folder, trial, show).execute(number))
+            rounds.append(await RoundRunner(directory, trial, show).execute(number))
             if keep is None and not rounds[-1].violations:
-                await asyncio.to_thread(shutil.rmtree, folder)
+                await asyncio.to_thread(shutil.rmtree, directory)
             left -= length
     finally:
         if keep is None and not any(base.iterdir()):

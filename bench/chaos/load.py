@@ -222,10 +222,10 @@ class WorkerPool:
     """Worker processes that are killed, or frozen past their leases, one at a time."""
 
     def __init__(
-        self, urls: Sequence[str], folder: Path, recorder: Recorder, rng: random.Random
+        self, urls: Sequence[str], directory: Path, recorder: Recorder, rng: random.Random
     ) -> None:
         self._urls = list(urls)
-        self._folder = folder
+        self._directory = directory
         self._recorder = recorder
         self._rng = rng
         self._workers: list[WorkerProcess] = []
@@ -246,11 +246,11 @@ class WorkerPool:
     async def _add_worker(self) -> None:
         self._started += 1
         first = self._started % len(self._urls)
-        worker = WorkerProcess(f"worker-{self._started}", self._folder, self._recorder)
+        worker = WorkerProcess(f"worker-{self._started}", self._directory, self._recorder)
         self._workers.append(worker)
         self.histories.append(worker.history)
         urls = self._urls[first:] + self._urls[:first]
-        await worker.start(urls, self._folder / "cured", LEASE_MS)
+        await worker.start(urls, self._directory / "cured", LEASE_MS)
 
     async def inject_faults(self, stop: asyncio.Event) -> None:
         """Kill or freeze one worker after another until `stop`."""

@@ -27,7 +27,7 @@ class MixedLoad:
     def __init__(
         self,
         cluster: ProxiedCluster,
-        folder: Path,
+        directory: Path,
         recorder: Recorder,
         rng: random.Random,
         rate: float,
@@ -37,7 +37,7 @@ class MixedLoad:
         self._recorder = recorder
         self._rng = rng
         self._rate = rate
-        self._workers = load.WorkerPool(self._urls, folder, recorder, self._child())
+        self._workers = load.WorkerPool(self._urls, directory, recorder, self._child())
 
     @property
     def histories(self) -> list[Path]:
@@ -96,9 +96,9 @@ class MixedTrial:
         self._faults = faults
         self._seconds = seconds
 
-    def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> MixedLoad:
+    def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> MixedLoad:
         """Build the mixed load from the trial's seed."""
-        return MixedLoad(cluster, folder, recorder, self._rng, self._rate)
+        return MixedLoad(cluster, directory, recorder, self._rng, self._rate)
 
     async def inject_faults(self, nemesis: Nemesis) -> None:
         """Inject one fault after another. Raises `NotRecovered`."""

@@ -120,7 +120,7 @@ def render(report: Report, rounds: Sequence[RoundResult], console: Console) -> N
             text = f"{violation.rule}: {violation.subject}: {violation.detail}"
             console.print(text, markup=False, soft_wrap=True)
         if each.violations:
-            console.print(f"kept: {each.folder}", markup=False, soft_wrap=True)
+            console.print(f"kept: {each.directory}", markup=False, soft_wrap=True)
     console.print(f"violations: {report.violations}")
 
 

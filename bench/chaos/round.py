@@ -48,7 +48,7 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one round."""
 
     number: int
-    folder: Path
+    directory: Path
     seconds: float
     findings: dict[str, Finding]
     gaps: list[Gap]
@@ -83,7 +83,7 @@ class Load(Protocol):
 class Trial(Protocol):
     """Defines a round: its load, its faults and its rules."""
 
-    def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Load:
+    def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Load:
         """Create the round's clients."""
 
     async def inject_faults(self, nemesis: Nemesis) -> None:
@@ -96,11 +96,11 @@ class Trial(Protocol):
 class RoundRunner:
     """Runs one round."""
 
-    def __init__(self, folder: Path, trial: Trial, show: Callable[[str], None]) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, trial: Trial, show: Callable[[str], None]) -> None:
+        self._directory = directory
         self._trial = trial
         self._show = show
-        self._history = folder / f"{CLIENT}.history.jsonl"
+        self._history = directory / f"{CLIENT}.history.jsonl"
         self.run: Run | None = None
         """The recorded run, available after the round for further measurements."""
 
@@ -111,12 +111,12 @@ class RoundRunner:
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with AsyncExitStack() as stack:
             recorder = stack.enter_context(Recorder(self._history, CLIENT))
-            cluster = ProxiedCluster.in_directory(self._folder, cluster="chaos", limits=LIMITS)
+            cluster = ProxiedCluster.in_directory(self._directory, cluster="chaos", limits=LIMITS)
             await stack.enter_async_context(cluster)
             urls = {name: cluster.url(name) for name in cluster.names}
             nodes = await stack.enter_async_context(node_observer(urls, recorder))
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
-            load = self._trial.load(cluster, self._folder, recorder)
+            load = self._trial.load(cluster, self._directory, recorder)
             stack.push_async_callback(load.end)
             nemesis = Nemesis(cluster, nodes, recorder, self._show)
             try:
@@ -176,7 +176,7 @@ class RoundRunner:
         events = read_history([self._history, *workers])
         events += [
             NodeLoggedError(at_us=0, source=CLIENT, node=path.stem, line=line)
-            for path in sorted(self._folder.glob("[abc].log"))
+            for path in sorted(self._directory.glob("[abc].log"))
             for line in path.read_text("utf-8", "replace").splitlines()
             if any(mark in line for mark in LOGGED_ERRORS)
         ]
@@ -194,7 +194,7 @@ class RoundRunner:
         counts["executions"] = len(final.executions)
         return RoundResult(
             number=number,
-            folder=self._folder,
+            directory=self._directory,
             seconds=round(took_us / 1e6, 1),
             findings=findings,
             gaps=gaps(run),

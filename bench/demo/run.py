@@ -84,21 +84,23 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.json.encode(report)
 
 
-async def run_demo(folder: Path, show: Callable[[str], None]) -> Outcome:
-    """Run the demo with all its files in `folder`. No process outlives the call.
+async def run_demo(directory: Path, show: Callable[[str], None]) -> Outcome:
+    """Run the demo with all its files in `directory`. No process outlives the call.
 
     Raises `WaitTimedOut` if a step does not have its expected effect. Start-up errors propagate.
     """
     began = time.monotonic()
     async with AsyncExitStack() as stack:
-        history = folder / f"{CLIENT}.history.jsonl"
+        history = directory / f"{CLIENT}.history.jsonl"
         recorder = stack.enter_context(Recorder(history, CLIENT))
         show("Starting three nodes")
-        cluster = await stack.enter_async_context(LocalCluster.in_directory(folder, cluster="demo"))
+        cluster = await stack.enter_async_context(
+            LocalCluster.in_directory(directory, cluster="demo")
+        )
         urls = {name: cluster.url(name) for name in cluster.names}
         nodes = await stack.enter_async_context(node_observer(urls, recorder))
         client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
-        scenario = Scenario(cluster, nodes, client, folder, show)
+        scenario = Scenario(cluster, nodes, client, directory, show)
         stack.push_async_callback(scenario.end)
         await scenario.run()
         show("Stopping the workers, comparing the nodes")

@@ -44,7 +44,7 @@ class Scenario:
         cluster: LocalCluster,
         nodes: Nodes,
         client: RecordingClient,
-        folder: Path,
+        directory: Path,
         show: Callable[[str], None],
     ) -> None:
         self.watch = Watch()
@@ -53,9 +53,9 @@ class Scenario:
         self._nodes = nodes
         self._client = client
         self._recorder: Recorder = client.recorder
-        self._folder = folder
+        self._directory = directory
         self._show = show
-        self._cure = folder / "poison-cured"
+        self._cure = directory / "poison-cured"
 
     async def run(self) -> None:
         """Run the whole scenario. Raises `WaitTimedOut` if a step fails."""
@@ -178,7 +178,7 @@ class Scenario:
 
     async def _add_worker(self) -> None:
         name = f"worker-{len(self.workers) + 1}"
-        worker = WorkerProcess(name, self._folder, self._recorder)
+        worker = WorkerProcess(name, self._directory, self._recorder)
         self.workers[name] = worker
         self.watch.follow(worker.history)
         await worker.start(self._cluster.urls, self._cure, LEASE_MS)

@@ -53,8 +53,8 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
 
     Raises WorkloadFailed or NodeFailed.
     """
-    with tempfile.TemporaryDirectory(prefix="timeball-capacity-") as folder:
-        cluster = LocalCluster.in_directory(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="timeball-capacity-") as directory:
+        cluster = LocalCluster.in_directory(Path(directory))
         cluster.launcher = ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
         async with cluster, aiohttp.ClientSession() as http:
             try:

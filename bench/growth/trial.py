@@ -129,8 +129,10 @@ async def _fill_free_memory(session: Session) -> None:
 
 async def measure(dimension: str, count: int) -> Run:
     """Raises WorkloadFailed or NodeFailed, possibly in an ExceptionGroup."""
-    with tempfile.TemporaryDirectory(prefix="timeball-growth-") as folder:
-        cluster = LocalCluster.in_directory(Path(folder), process={"connections_per_peer": 10_000})
+    with tempfile.TemporaryDirectory(prefix="timeball-growth-") as directory:
+        cluster = LocalCluster.in_directory(
+            Path(directory), process={"connections_per_peer": 10_000}
+        )
         async with cluster, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
             try:
                 async with asyncio.timeout(_LIMIT_S):

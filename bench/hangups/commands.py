@@ -46,11 +46,11 @@ def hangups(pollers: int, seconds: int, jobs: int) -> None:
     consumed, a claim is still waiting at the end, a job did not complete, or a node's memory grew.
     """
     with (
-        tempfile.TemporaryDirectory(prefix="timeball-hangups-") as folder,
+        tempfile.TemporaryDirectory(prefix="timeball-hangups-") as directory,
         progress_printer() as show,
     ):
         report = run_or_exit(
-            Trial(pollers, seconds, jobs, show).run(Path(folder)), _EXPECTED_ERRORS
+            Trial(pollers, seconds, jobs, show).run(Path(directory)), _EXPECTED_ERRORS
         )
     violations = report.violations
     click.echo(msgspec.json.encode({**msgspec.structs.asdict(report), "violations": violations}))

@@ -122,12 +122,12 @@ class Trial:
         self._done: set[str] = set()
         self._attempts_used = 0
 
-    async def run(self, folder: Path) -> Report:
-        """Run the trial with all its files in `folder`. Cluster and client errors propagate."""
+    async def run(self, directory: Path) -> Report:
+        """Run the trial with all its files in `directory`. Cluster and client errors propagate."""
         async with AsyncExitStack() as stack:
             self._show("Starting three nodes")
             cluster = await stack.enter_async_context(
-                LocalCluster.in_directory(folder, cluster="hangups", limits=LIMITS)
+                LocalCluster.in_directory(directory, cluster="hangups", limits=LIMITS)
             )
             client = await stack.enter_async_context(Client(cluster.urls))
             session = await stack.enter_async_context(aiohttp.ClientSession())

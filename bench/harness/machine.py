@@ -46,11 +46,11 @@ class Processors(msgspec.Struct, frozen=True):
     """CPU steal time: taken by other guests of the same host."""
 
 
-def measure_speed(folder: Path) -> Speed:
+def measure_speed(directory: Path) -> Speed:
     """Measure CPU and disk speed. Takes about a quarter of a second."""
     load = round(os.getloadavg()[0], 2)
     loop_ns = min(_timed(_loop) for _ in range(ROUNDS)) / LOOPS
-    path = folder / "sync-speed"
+    path = directory / "sync-speed"
     with path.open("wb", buffering=0) as file:
 
         def sync() -> None:

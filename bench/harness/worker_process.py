@@ -29,10 +29,10 @@ _NUMBERS = {
 class WorkerProcess:
     """One worker; what it logs goes to `<name>.log` beside its history."""
 
-    def __init__(self, name: str, folder: Path, recorder: Recorder) -> None:
+    def __init__(self, name: str, directory: Path, recorder: Recorder) -> None:
         self.name = name
-        self.history = folder / f"{name}.history.jsonl"
-        self._log = folder / f"{name}.log"
+        self.history = directory / f"{name}.history.jsonl"
+        self._log = directory / f"{name}.log"
         self._recorder = recorder
         self._process: asyncio.subprocess.Process | None = None
 

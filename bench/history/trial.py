@@ -42,7 +42,7 @@ class Report(msgspec.Struct):
 
     @property
     def violations(self) -> list[str]:
-        """The promises that the run broke."""
+        """The guarantees that the run violated."""
         dead = checks.dead_among(self.jobs)
         return [
             f"node {name}: {violation}"

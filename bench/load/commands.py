@@ -332,10 +332,10 @@ def _run(
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
     with (
-        tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder,
+        tempfile.TemporaryDirectory(prefix="timeball-bench-") as directory,
         progress_display() as show,
     ):
-        return run_or_exit(measure(Path(folder), options, show), _EXPECTED_ERRORS)
+        return run_or_exit(measure(Path(directory), options, show), _EXPECTED_ERRORS)
 
 
 def _finish(title: str, figures: Figures, json_path: Path | None) -> None:

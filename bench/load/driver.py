@@ -112,13 +112,13 @@ class Driver:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         urls: Sequence[str],
         cluster: LocalCluster | None,
         speed: Speed,
         show: Show,
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.urls = list(urls)
         self.cluster = cluster
         self.show = show
@@ -137,7 +137,7 @@ class Driver:
     @contextlib.asynccontextmanager
     async def opened(
         cls,
-        folder: Path,
+        directory: Path,
         show: Show,
         *,
         urls: Sequence[str] = (),
@@ -149,11 +149,11 @@ class Driver:
         """Drive the cluster at `urls`; without any, one of three nodes started here."""
         async with AsyncExitStack() as stack:
             cluster = None
-            speed = measure_speed(folder)
+            speed = measure_speed(directory)
             if not urls:
                 show("Starting three nodes", 0.0)
                 cluster = LocalCluster.in_directory(
-                    folder,
+                    directory,
                     cluster="bench",
                     limits=limits,
                     process=process,
@@ -161,7 +161,7 @@ class Driver:
                     secure=secure,
                 )
                 await stack.enter_async_context(cluster)
-            driver = cls(folder, urls or (cluster.urls if cluster else ()), cluster, speed, show)
+            driver = cls(directory, urls or (cluster.urls if cluster else ()), cluster, speed, show)
             stack.push_async_callback(driver.close)
             if cluster is not None and secure:
                 await driver.create_key(cluster)
@@ -267,12 +267,12 @@ class Driver:
         if kill_leader_every_s and self.cluster is None:
             raise RunFailed("cannot kill nodes of an external cluster; omit --urls")
         self._runs += 1
-        folder = self.folder / f"run-{self._runs}"
-        folder.mkdir()
-        plan = msgspec.structs.replace(plan, folder=str(folder))
-        plan.save(folder / "plan.json")
+        directory = self.directory / f"run-{self._runs}"
+        directory.mkdir()
+        plan = msgspec.structs.replace(plan, directory=str(directory))
+        plan.save(directory / "plan.json")
         async with AsyncExitStack() as stack:
-            run = _Run(self, plan, folder)
+            run = _Run(self, plan, directory)
             stack.push_async_callback(run.end)
             return await run.observe(
                 lead_ms, window_s, hold_workers_ms, kill_leader_every_s, snapshots
@@ -282,11 +282,11 @@ class Driver:
 class _Run:
     """One run of a plan."""
 
-    def __init__(self, driver: Driver, plan: Plan, folder: Path) -> None:
+    def __init__(self, driver: Driver, plan: Plan, directory: Path) -> None:
         self._driver = driver
         self._plan = plan
-        self._folder = folder
-        path = folder / "plan.json"
+        self._directory = directory
+        path = directory / "plan.json"
         self._workers = [
             Generator("worker", n, path, plan.client, driver.environment)
             for n in range(plan.workers)
@@ -411,10 +411,10 @@ class _Run:
             generator.stop()
         await asyncio.gather(*(generator.wait() for generator in self._generators))
         self._driver.show("Counting", 1.0)
-        folder, plan = self._folder, self._plan
-        workers = [read_worker(folder / f"worker-{n}.record") for n in range(plan.workers)]
+        directory, plan = self._directory, self._plan
+        workers = [read_worker(directory / f"worker-{n}.record") for n in range(plan.workers)]
         submitters = [
-            read_submitter(folder / f"submitter-{n}.record") for n in range(plan.submitters)
+            read_submitter(directory / f"submitter-{n}.record") for n in range(plan.submitters)
         ]
         return workers, submitters
 

@@ -13,18 +13,18 @@ FACTORS = (0.5, 1.0, 2.0, 4.0)
 """The offered rates, as multiples of the highest held rate."""
 
 
-async def overload(folder: Path, options: Options, show: Show, *, held: float | None) -> Figures:
+async def overload(directory: Path, options: Options, show: Show, *, held: float | None) -> Figures:
     """Offer each multiple of `held` to a new cluster. Without `held`, search for it first."""
     broken: Counter[str] = Counter()
     if held is None:
-        found, _ = await peak(folder, options, show)
+        found, _ = await peak(directory, options, show)
         broken.update({name: found[name] for name in MUST_BE_ZERO})
         held = found["rate_held"]
         if held is None:
             raise RunFailed(f"not even {options.lowest:,.0f} a second was held; lower --from")
     points = []
     for factor in FACTORS:
-        figures, observed = await probe(folder, options, held * factor, show)
+        figures, observed = await probe(directory, options, held * factor, show)
         broken.update({name: figures[name] for name in MUST_BE_ZERO})
         points.append(_point(figures, observed, held))
     return {

@@ -31,7 +31,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What the load generators need to know; written to a file that each of them reads."""
 
     urls: list[str]
-    folder: str
+    directory: str
     name: str
     """Part of every request id, so that no two runs on one cluster share any."""
     queue: str

@@ -261,7 +261,7 @@ def run_context(observed: Observed, driver: Driver) -> Figures:
     """Return the settings, versions and machine needed to interpret the figures."""
     plan = msgspec.structs.asdict(observed.plan)
     unused = RAW_WORKER_SETTINGS if observed.plan.client == "library" else ("concurrency",)
-    omitted = ("urls", "folder", "name", *unused)
+    omitted = ("urls", "directory", "name", *unused)
     settings = {name: plan[name] for name in plan if name not in omitted}
     if driver.cluster is not None:
         configured = driver.cluster.settings

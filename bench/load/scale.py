@@ -14,22 +14,22 @@ from timeball.bench.load.scenarios import Options, fill, observe_fire_lag
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 
-async def scale(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+async def scale(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Many pending executions: their memory, the lag beside them, snapshots, restarts.
 
     With `keyed`, all but the lag is measured once more, in a second cluster whose pending jobs
     have idempotency keys. Raises RunFailed when the cluster was not started here.
     """
     plain = msgspec.structs.replace(options, keyed=False)
-    async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
+    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
         weight = await _measure_memory(driver, plain)
         observed = await observe_fire_lag(driver, plain)
         figures = fire_lag_figures(observed, driver)
         figures["scale"] = weight | await _save_and_restart(driver)
     if options.keyed:
-        keyed_folder = folder / "keyed"
-        keyed_folder.mkdir()
-        async with Driver.opened(keyed_folder, show, limits=options.limits) as driver:
+        keyed_directory = directory / "keyed"
+        keyed_directory.mkdir()
+        async with Driver.opened(keyed_directory, show, limits=options.limits) as driver:
             figures["scale_with_keys"] = await _measure_memory(driver, options)
             figures["scale_with_keys"] |= await _save_and_restart(driver)
     figures["settings"]["pending"] = options.pending

@@ -103,7 +103,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     fields: dict[str, object] = {
         "urls": driver.urls,
         "secure": options.secure,
-        "folder": str(driver.folder),
+        "directory": str(driver.directory),
         "name": secrets.token_hex(4),
         "queue": f"{QUEUE}-{secrets.token_hex(3)}",
         "mode": options.mode,
@@ -173,10 +173,10 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
     )
 
 
-async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+async def fire_lag(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Measure fire lag at a fixed rate, from the due time until a worker has the lease."""
     async with Driver.opened(
-        folder,
+        directory,
         show,
         urls=options.urls,
         limits=options.limits,
@@ -193,14 +193,14 @@ async def fire_lag(folder: Path, options: Options, show: Show) -> tuple[Figures,
 
 
 async def probe(
-    folder: Path, options: Options, rate: float, show: Show
+    directory: Path, options: Options, rate: float, show: Show
 ) -> tuple[Figures, Observed]:
     """Try one rate, which may be too high, on a cluster of its own."""
 
     def show_rate(text: str, share: float) -> None:
         show(f"{rate:,.0f}/s: {text}", share)
 
-    own = folder / "probe"
+    own = directory / "probe"
     own.mkdir()
     try:
         at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
@@ -209,7 +209,7 @@ async def probe(
         shutil.rmtree(own)  # the journal may hold millions of entries
 
 
-async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
     probes: list[Figures] = []
     broken: Counter[str] = Counter()
@@ -217,7 +217,7 @@ async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Obs
 
     async def holds(rate: float) -> bool:
         nonlocal kept
-        run = await probe(folder, options, rate, show)
+        run = await probe(directory, options, rate, show)
         why = shortfalls(run[0], options.p99_ms)
         probes.append(probe_figures(run[0], why))
         broken.update({name: run[0][name] for name in MUST_BE_ZERO})
@@ -237,9 +237,9 @@ async def peak(folder: Path, options: Options, show: Show) -> tuple[Figures, Obs
     return {**peak_figures, **figures, **broken}, observed
 
 
-async def submit(folder: Path, options: Options, show: Show) -> Figures:
+async def submit(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum create rate, with jobs due far ahead and no workers."""
-    async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
+    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
         plan = make_plan(
             driver,
             options,
@@ -263,9 +263,9 @@ async def submit(folder: Path, options: Options, show: Show) -> Figures:
         }
 
 
-async def claim(folder: Path, options: Options, show: Show) -> Figures:
+async def claim(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum rate of claims and completions on a backlog that is already due."""
-    async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
+    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
         observed = await _at_one_instant(driver, options, hold_workers_ms=1_000)
         arrivals = observed.merged.arrivals
         seconds = (arrivals.at_us[-1] / 1000 - observed.go_ms) / 1000 if arrivals.count else 0.0
@@ -278,12 +278,12 @@ async def claim(folder: Path, options: Options, show: Show) -> Figures:
         }
 
 
-async def burst(folder: Path, options: Options, show: Show) -> Figures:
+async def burst(directory: Path, options: Options, show: Show) -> Figures:
     """Make all executions due at the same time, with claims already waiting.
 
     They share one partition, in which the order is defined: the older job goes first.
     """
-    async with Driver.opened(folder, show, urls=options.urls, limits=options.limits) as driver:
+    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
         observed = await _at_one_instant(driver, options, hold_workers_ms=0)
         at_us = observed.merged.arrivals.at_us
         due_us = observed.start_ms * 1000
@@ -322,11 +322,11 @@ def _correctness(observed: Observed) -> Figures:
     return {"executions": account.delivered} | {name: getattr(account, name) for name in names}
 
 
-async def failover(folder: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+async def failover(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Run the open loop while leaders are killed, and measure the gaps that workers see."""
     if not options.kill_leader_every_s:
         raise RunFailed("the failover benchmark requires --kill-leader-every")
-    figures, observed = await fire_lag(folder, options, show)
+    figures, observed = await fire_lag(directory, options, show)
     if not observed.kills:
         raise RunFailed("the window ended before a leader was killed")
     return figures, observed

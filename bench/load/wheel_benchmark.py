@@ -112,8 +112,8 @@ class _SortedList:
 
 def compare_wheels(sizes: Sequence[int], show: Show) -> Figures:
     """Nanoseconds per operation, by size and contestant; `agree`: all fired the same in order."""
-    with tempfile.TemporaryDirectory(prefix="timeball-bench-") as folder:
-        speed = measure_speed(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="timeball-bench-") as directory:
+        speed = measure_speed(Path(directory))
     compared: Figures = {}
     agree = True
     for size in sizes:

@@ -86,11 +86,11 @@ def timetables(
     keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
-    folder = Path(tempfile.mkdtemp(prefix="timeball-timetables-")) if keep is None else keep
+    directory = Path(tempfile.mkdtemp(prefix="timeball-timetables-")) if keep is None else keep
     counts = {"each-second": each_second, "each-minute": each_minute}
     trial = TimetablesTrial(chosen, minutes * 60, counts, int(spacing), pause)
     with progress_printer() as show:
-        runner = RoundRunner(folder, trial, show)
+        runner = RoundRunner(directory, trial, show)
         done = run_or_exit(runner.execute(1), (NodeFailed, TimeoutError))
     assert runner.run is not None
     report = summarise(chosen, done, runner.run)
@@ -99,5 +99,5 @@ def timetables(
     else:
         render(report, done, Console(width=None if sys.stdout.isatty() else WIDTH))
     if keep is None and not report.violations:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     sys.exit(EXIT_BROKEN if report.violations else 0)

@@ -124,7 +124,7 @@ def render(report: Report, done: RoundResult, console: Console) -> None:
         text = f"{violation.rule}: {violation.subject}: {violation.detail}"
         console.print(text, markup=False, soft_wrap=True)
     if done.violations:
-        console.print(f"kept: {done.folder}", markup=False, soft_wrap=True)
+        console.print(f"kept: {done.directory}", markup=False, soft_wrap=True)
     console.print(f"violations: {report.violations}")
 
 

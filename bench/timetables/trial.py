@@ -34,7 +34,7 @@ class Timetables:
     def __init__(
         self,
         cluster: ProxiedCluster,
-        folder: Path,
+        directory: Path,
         recorder: Recorder,
         counts: dict[str, int],
         seconds: float,
@@ -44,7 +44,7 @@ class Timetables:
         self._recorder = recorder
         self._counts = counts
         self._seconds = seconds
-        self._workers = load.WorkerPool(self._urls, folder, recorder, random.Random(0))
+        self._workers = load.WorkerPool(self._urls, directory, recorder, random.Random(0))
 
     @property
     def histories(self) -> list[Path]:
@@ -93,9 +93,9 @@ class TimetablesTrial:
         self._spacing_s = spacing_s
         self._pause_s = pause_s
 
-    def load(self, cluster: ProxiedCluster, folder: Path, recorder: Recorder) -> Timetables:
+    def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Timetables:
         """Build the schedules and their workers."""
-        return Timetables(cluster, folder, recorder, self._counts, self._seconds)
+        return Timetables(cluster, directory, recorder, self._counts, self._seconds)
 
     async def inject_faults(self, nemesis: Nemesis) -> None:
         """Inject the planned faults until the timetables end. Raises `NotRecovered`."""

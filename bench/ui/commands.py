@@ -44,7 +44,7 @@ def ui() -> None:
 @_rounds
 def pages(size: int, rounds: int) -> None:
     """Compare each page's load time on a cluster with 1,000 executions and on a large one."""
-    _run(lambda folder, show: compare_page_loads(folder, size, rounds, show))
+    _run(lambda directory, show: compare_page_loads(directory, size, rounds, show))
 
 
 @ui.command()
@@ -66,7 +66,7 @@ def pages(size: int, rounds: int) -> None:
 def overviews(rate: int, seconds: int, rounds: int) -> None:
     """Compare p99 fire lag with and without five open overviews."""
     options = Options(rate=rate, seconds=seconds)
-    _run(lambda folder, show: compare_fire_lag(folder, options, rounds, show))
+    _run(lambda directory, show: compare_fire_lag(directory, options, rounds, show))
 
 
 def _run(measure: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, object]]) -> None:

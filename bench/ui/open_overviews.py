@@ -56,11 +56,13 @@ async def _p99_ms(driver: Driver, options: Options) -> float:
 
 
 async def compare_fire_lag(
-    folder: Path, options: Options, rounds: int, show: Callable[[str], None]
+    directory: Path, options: Options, rounds: int, show: Callable[[str], None]
 ) -> dict[str, Any]:
     """Return the p99 of every run, and the ratio of the medians. The overviews use the leader."""
     closed, opened, responses = [], [], []
-    async with Driver.opened(folder, lambda _step, _share: None, limits=options.limits) as driver:
+    async with Driver.opened(
+        directory, lambda _step, _share: None, limits=options.limits
+    ) as driver:
         for number in range(rounds):
             for with_overviews in (False, True) if number % 2 == 0 else (True, False):
                 show(f"Round {number + 1}, {'with' if with_overviews else 'without'} overviews")

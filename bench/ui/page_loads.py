@@ -160,7 +160,7 @@ def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
 
 
 async def compare_page_loads(
-    folder: Path, size: int, rounds: int, tell: Callable[[str], None]
+    directory: Path, size: int, rounds: int, show: Callable[[str], None]
 ) -> dict[str, Any]:
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
     async with AsyncExitStack() as stack:
@@ -168,8 +168,8 @@ async def compare_page_loads(
         await page.add_init_script(_STOPWATCH)
         addresses = []
         for name, each in (("small", SMALL), ("large", size)):
-            tell(f"Filling a cluster with {each:,} pending and {each:,} finished executions")
-            cluster = LocalCluster.in_directory(folder / name, limits={"max_pending": 2 * size})
+            show(f"Filling a cluster with {each:,} pending and {each:,} finished executions")
+            cluster = LocalCluster.in_directory(directory / name, limits={"max_pending": 2 * size})
             await stack.enter_async_context(cluster)
             session = await stack.enter_async_context(cluster.session())
             url = cluster.url(await cluster.leader())
@@ -179,6 +179,6 @@ async def compare_page_loads(
         for name in addresses[0]:
             loads = [[await _load(page, one[name]) for one in addresses] for _ in range(rounds)]
             pages[name] = _compare(*zip(*loads, strict=True))
-            tell(f"{name}: {pages[name]}")
+            show(f"{name}: {pages[name]}")
     worst = max(figures["ratio"] for figures in pages.values())
     return {"sizes": [SMALL, size], "pages": pages, "worst_ratio": worst}

@@ -92,7 +92,7 @@ async def work(plan: Plan, number: int, control: Control) -> None:
     record = client.log.record(
         claims=client.claims, reports=client.reports, repeats=None, internal_errors=None
     )
-    write_record(Path(plan.folder) / f"worker-{number}.record", record)
+    write_record(Path(plan.directory) / f"worker-{number}.record", record)
     control.done(client.log.settled)
 
 

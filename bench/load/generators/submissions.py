@@ -101,7 +101,7 @@ class Submissions(ABC):
         finally:
             for task in (sending, reporting, stopped):
                 task.cancel()
-        path = Path(self._plan.folder) / f"submitter-{self._number}.record"
+        path = Path(self._plan.directory) / f"submitter-{self._number}.record"
         write_record(path, self.record(began_ns, ended_ns))
         control.done(self.acknowledged)
 

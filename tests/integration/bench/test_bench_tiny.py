@@ -49,8 +49,8 @@ def tiny(cluster: LocalCluster, **other: Any) -> Options:
     return Options(**{**fields, "batch": 20, "urls": cluster.urls, **other})
 
 
-def is_empty(folder: Path) -> bool:
-    return not list(folder.iterdir())
+def is_empty(directory: Path) -> bool:
+    return not list(directory.iterdir())
 
 
 def clean(figures: dict[str, Any]) -> bool:

@@ -57,16 +57,16 @@ def test_demo_passes_all_its_checks_and_runs_every_planned_event(tmp_path: Path)
 def test_an_interrupted_demo_leaves_no_process_behind(
     tmp_path: Path, number: signal.Signals
 ) -> None:
-    folder = tmp_path / "kept"
-    with subprocess.Popen([*COMMAND, str(folder)], stderr=subprocess.PIPE, text=True) as demo:
+    directory = tmp_path / "kept"
+    with subprocess.Popen([*COMMAND, str(directory)], stderr=subprocess.PIPE, text=True) as demo:
         assert demo.stderr is not None
         for line in demo.stderr:
             if "Submitting" in line:
                 break
-        assert _processes_naming(str(folder))
+        assert _processes_naming(str(directory))
         demo.send_signal(number)
         assert demo.wait(timeout=30) == 130
-    assert not _processes_naming(str(folder))
+    assert not _processes_naming(str(directory))
 
 
 def test_demo_rejects_a_non_empty_directory_and_leaves_it_unchanged(tmp_path: Path) -> None:
@@ -77,8 +77,8 @@ def test_demo_rejects_a_non_empty_directory_and_leaves_it_unchanged(tmp_path: Pa
     assert [path.name for path in tmp_path.iterdir()] == ["precious"]
 
 
-def _processes_naming(folder: str) -> list[int]:
-    """The processes, other than this one, with the folder in their command line."""
+def _processes_naming(directory: str) -> list[int]:
+    """The processes, other than this one, with the directory in their command line."""
     found = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
@@ -87,6 +87,6 @@ def _processes_naming(folder: str) -> list[int]:
             command = (entry / "cmdline").read_bytes()
         except OSError:  # it has ended in the meantime
             continue
-        if folder.encode() in command:
+        if directory.encode() in command:
             found.append(int(entry.name))
     return found

@@ -23,7 +23,7 @@ TOTAL = 6
 def make_plan(**changes: object) -> Plan:
     fields = {
         "urls": ["http://127.0.0.1:1"],
-        "folder": "",
+        "directory": "",
         "name": "run",
         "queue": "bench",
         "total": TOTAL,

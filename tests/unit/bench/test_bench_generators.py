@@ -79,7 +79,7 @@ class Later:
 def make_plan(**changes: object) -> Plan:
     fields: dict[str, object] = {
         "urls": ["http://127.0.0.1:1"],
-        "folder": "",
+        "directory": "",
         "name": "run",
         "queue": "bench",
         "total": 6,

@@ -40,7 +40,7 @@ async def test_library_worker_accounting_detects_early_lost_and_double_accepted_
         await client.complete([Success("id", token) for token in range(len(calls))])
 
     plan = Plan(
-        urls=[], folder="", name="run", queue="bench", total=5, rate=0.0, mode="preloaded",
+        urls=[], directory="", name="run", queue="bench", total=5, rate=0.0, mode="preloaded",
         jobs_per_post=5, workers=1, executions_per_claim=1,
     )  # fmt: skip
     record = client.log.record(claims=0, reports=1, repeats=None, internal_errors=None)

@@ -20,7 +20,7 @@ from timeball.cluster.config import load_settings
 def round_of(number: int, gaps: list[Gap], *violations: Violation) -> RoundResult:
     return RoundResult(
         number=number,
-        folder=Path(f"/kept/round-{number}"),
+        directory=Path(f"/kept/round-{number}"),
         seconds=10.0,
         findings={"lost": Finding("lost", 50, list(violations))},
         gaps=gaps,

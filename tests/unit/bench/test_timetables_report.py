@@ -48,7 +48,7 @@ def summed_up(*violations: Violation) -> tuple[Report, RoundResult]:
     )
     done = RoundResult(
         number=1,
-        folder=Path("/kept"),
+        directory=Path("/kept"),
         seconds=4.0,
         findings={"once": Finding("once", 3, list(violations))},
         gaps=[Gap("kill_leader", 1, 800.0, 1_697.0)],
