@@ -16,9 +16,8 @@ from raft.test_raft_random import Schedule
 from support.raft_harness import Cluster, ListMachine, Puppet, SimDisk, virtual
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Misconfigured
-from timeball.cluster.raft.storage.metadata import Metadata, cluster_id
+from timeball.cluster.raft.storage.metadata import Metadata, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
-from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import (
     Admission,
     Append,
@@ -487,27 +486,6 @@ async def test_node_that_is_wiped_again_while_joining_still_catches_up():
     await cluster.settled()
 
 
-@virtual
-async def test_node_that_lost_acknowledged_entries_can_give_up_its_vote_and_rejoin():
-    cluster = await Cluster().start()
-    await cluster.propose(b"one", b"two")
-    name = cluster.followers()[0].name
-    cluster.kill(name)
-    disk, before = cluster[name].disk, on_disk(cluster[name].disk)
-    storage = Storage(disk, Path("/data"), cluster.settings)
-    storage.open(cluster_id("timeball", "abc"), name, ListMachine())
-    storage.truncate_from(storage.log.last_index)
-    storage.give_up_vote(before.incarnation + 1)
-    storage.close()
-    assert on_disk(disk).standing == "joining"
-    assert on_disk(disk).founders == before.founders
-    assert on_disk(disk).incarnation == before.incarnation + 1, "its old answers are not its own"
-    await cluster.start(name)
-    assert cluster[name].consensus.standing == "joining", "though its name is among the founders"
-    await cluster.wait(lambda: cluster[name].consensus.standing == "voter")
-    await cluster.settled()
-
-
 class WithEmptiedDisks(Schedule):
     """Wipes disks at random, but never so that two nodes lack a vote at the same time."""
 
@@ -649,10 +627,8 @@ async def test_forced_recovery_rejects_non_empty_directories_and_a_non_voter_sou
         recovered(cluster, directories)
     assert disk.files == before
     disk.remove(Path("/of-c/journal-00000000000000000001"))
-    storage = Storage(disk, Path("/data"), cluster.settings)
-    storage.open(cluster_id("timeball", "abc"), "a", ListMachine())
-    storage.give_up_vote(5)
-    storage.close()
+    joining = msgspec.structs.replace(on_disk(disk), standing="joining")
+    MetadataStore(disk, Path("/data")).save(joining)
     with pytest.raises(Misconfigured, match="from node 'a': it was not a voter"):
         recovered(cluster, directories)
 

@@ -23,7 +23,7 @@ from timeball.cluster.raft.interface import MemberStatus, StateMachine
 from timeball.cluster.raft.storage.filesystem import Disk, Lock
 from timeball.cluster.raft.storage.journal import Batch, Journal, segment_name
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
-from timeball.cluster.raft.storage.metadata import BLANK, JOINING, VOTER, Metadata, MetadataStore
+from timeball.cluster.raft.storage.metadata import BLANK, VOTER, Metadata, MetadataStore
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition, SnapshotStore
 
 _logger = logging.getLogger(__name__)
@@ -159,26 +159,14 @@ class Storage:
     def save_status(self, standing: MemberStatus, founders: Mapping[str, int]) -> None:
         """Store the member status durably, with the founders if they are known.
 
-        A disk never becomes blank again, and only `give_up_vote` demotes a voter.
+        A disk never becomes blank again, and a voter stays a voter.
         """
         self.wait()
         before = self.metadata
         assert standing != BLANK
-        assert before.standing != VOTER or standing == VOTER, "use `disown`"
+        assert before.standing != VOTER or standing == VOTER
         known = dict(founders) or before.founders
         self._save(msgspec.structs.replace(before, standing=standing, founders=known))
-
-    def give_up_vote(self, incarnation: int) -> None:
-        """Demote this disk, because it may lack entries that the node has acknowledged.
-
-        It takes the new id `incarnation` and rejoins like an emptied disk. Call this before the
-        engine starts.
-        """
-        assert incarnation != self.metadata.incarnation
-        fresh = msgspec.structs.replace(
-            self.metadata, standing=JOINING, incarnation=incarnation, vote=None
-        )
-        self._save(fresh)
 
     @property
     def unmarked(self) -> bool:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from raft.storage.test_raft_storage import (
     CLUSTER,
     DIR,
@@ -64,12 +62,8 @@ def test_power_loss_during_forced_recovery_leaves_no_partial_cluster():
     crash_at_every_change(lost_power, check)
 
 
-def test_giving_up_a_vote_always_changes_the_disk_id():
+def test_a_disk_keeps_its_first_id():
     storage, _ = filled(SimDisk(), last=3)
     storage.identify(7)
     storage.identify(8)
-    assert storage.metadata.incarnation == 7, "a disk keeps its number"
-    before = storage.metadata
-    with pytest.raises(AssertionError):
-        storage.give_up_vote(7)
-    assert storage.metadata == before
+    assert storage.metadata.incarnation == 7
