@@ -83,7 +83,7 @@ setup: $(TOOLS) $(NODE_TOOLS) programs system-packages
 
 # Chromium and a few tools, if they are missing. This alone needs root or sudo.
 system-packages:
-	$(PYTHON) tests/support/system_packages.py
+	$(PYTHON) tests/project/system_packages.py
 
 # External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
 programs: | $(BIN)/python

@@ -63,7 +63,8 @@ class Copy:
 
     def __init__(self, directory: Path) -> None:
         self.root = directory / "tree"
-        unwanted = shutil.ignore_patterns("__pycache__", "*.so", ".*")
+        # Bytecode is copied too, except pytest's, which keeps the path of its source.
+        unwanted = shutil.ignore_patterns("*-pytest-*.pyc", "*.so", ".*")
         for name in (*LAYERS, "tests"):
             shutil.copytree(ROOT / name, self.root / name, ignore=unwanted)
         shutil.copy(ROOT / "pyproject.toml", self.root)

@@ -151,9 +151,7 @@ def in_interpreted_copy(
 ) -> Came:
     """The results in a process that imports an uncompiled copy of the sources."""
     packages = tmp_path_factory.mktemp("interpreted")
-    unwanted = shutil.ignore_patterns(
-        "__pycache__", *(f"*{suffix}" for suffix in EXTENSION_SUFFIXES)
-    )
+    unwanted = shutil.ignore_patterns(*(f"*{suffix}" for suffix in EXTENSION_SUFFIXES))
     for layer in LAYERS:
         shutil.copytree(ROOT / layer, packages / "timeball" / layer, ignore=unwanted)
     paths = [str(packages), str(ROOT / "tests")]

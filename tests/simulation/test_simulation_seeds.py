@@ -5,6 +5,7 @@ More of them: `make simulate SEEDS=1000`. To replay one, see docs/internals/test
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
 import sys
@@ -21,21 +22,25 @@ from support.sim.shrink import shrink
 RUN = Path(__file__).with_name("simulate.py")
 
 
+@functools.cache
+def simulated(seed):
+    return simulate(plan(seed))
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, 30, 10))
 def test_simulation_seeds_violate_no_guarantee(
     first: int, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ):
-    arguments = ["--first", str(first), "--seeds", "10", "--traces", str(tmp_path)]
+    arguments = ["--first", str(first), "--seeds", "10", "--jobs", "1", "--traces", str(tmp_path)]
     code = main(arguments)
     assert code == 0, capfd.readouterr().out
     assert capfd.readouterr().out.endswith("seeds: 10 violations: 0\n")
 
 
 def test_same_seed_gives_the_same_trace_within_one_process():
-    first, again, other = simulate(plan(9)), simulate(plan(9)), simulate(plan(11))
-    assert first.trace == again.trace
-    assert first.trace_hash != other.trace_hash
+    assert simulated(3).trace == simulate(plan(3)).trace
+    assert simulated(3).trace_hash != simulated(7).trace_hash
 
 
 def test_simulation_runs_include_jobs_with_options_and_jobs_that_expire():
@@ -44,7 +49,7 @@ def test_simulation_runs_include_jobs_with_options_and_jobs_that_expire():
 
 
 def test_simulation_runs_include_workflow_retries_added_steps_and_stale_follow_ups():
-    seen = Counter(simulate(plan(3)).workflows) + Counter(simulate(plan(7)).workflows)
+    seen = Counter(simulated(3).workflows) + Counter(simulated(7).workflows)
     kinds = ("steps", "retries", "added steps", "follow-ups", "stale follow-ups", "scheduled runs")
     assert all(seen[kind] for kind in kinds), seen
 

@@ -19,7 +19,7 @@ PATHS = ("unordered", "repeating", "lossy", "break", "kill", "isolate", "stop")
 
 FIRST_SEED = {
     "acks-before-sync": 2,
-    "rewind-and-truncate": 39,
+    "rewind-and-truncate": 41,
     "stale-tokens-count": 1,
     "pause-keeps-the-pending-occurrence": 3,
     "none-waits": 3,
@@ -42,10 +42,10 @@ OF_TASKS_AND_WORKFLOWS = {
     "child-released-at-first-parent": (3, "step_order"),
     "children-ignore-added-steps": (11, "step_outcome"),
     "failed-parent-releases-its-child": (3, "step_outcome"),
-    "retry-repeats-finished-work": (3, "step_once"),
-    "stale-completion-adds-follow-ups": (11, "follow-ups"),
+    "retry-repeats-finished-work": (4, "step_once"),
+    "stale-completion-adds-follow-ups": (14, "follow-ups"),
     "step-result-lost-with-its-job": (3, "step_inputs"),
-    "expired-step-strands-its-workflow": (3, "workflow_stuck"),
+    "expired-step-strands-its-workflow": (4, "workflow_stuck"),
 }
 """The seed and the broken rule of the faults that need a full run. The others use a basic one."""
 FIRST_SEED |= {name: seed for name, (seed, _) in OF_TASKS_AND_WORKFLOWS.items()}

@@ -10,6 +10,7 @@ import importlib.util
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, PathFinder
+from pathlib import Path
 from types import ModuleType
 
 
@@ -31,7 +32,7 @@ class SourceFinder(PathFinder):
             or not isinstance(spec.loader, ExtensionFileLoader)
         ):
             return None
-        source = f"{spec.origin.partition('.')[0]}.py"
+        source = Path(spec.origin).with_name(f"{fullname.rpartition('.')[2]}.py")
         return importlib.util.spec_from_file_location(fullname, source)
 
 

@@ -1,6 +1,6 @@
 """Installs the Debian packages that slow tests need, if their commands are missing.
 
-Unlike those of `programs.py`, these depend on many libraries. So they are installed system-wide,
+Unlike those of `support/programs.py`, these need many libraries. So they are installed system-wide,
 with `sudo` unless this runs as root.
 """
 
