@@ -80,3 +80,27 @@ def test_the_list_of_decisions_is_complete() -> None:
         re.findall(r"\((\d{4}-[\w-]+\.md)\)", (directory / "README.md").read_text("utf-8"))
     )
     assert listed == {page.name for page in directory.glob("0*.md")}
+
+
+def test_every_page_is_in_the_navigation() -> None:
+    """The site lists the pages in the index's first columns, and the directories below them."""
+    cells = re.findall(r"^\|([^|]*)\|", (DOCS / "README.md").read_text("utf-8"), re.MULTILINE)
+    listed = {DOCS / path for path in re.findall(r"\]\(([^)#]+)", "".join(cells))}
+    missing = [
+        page.relative_to(DOCS).as_posix()
+        for page in DOCS.rglob("*.md")
+        if page != DOCS / "README.md"
+        and not listed & {page, page.parent.with_suffix(".md"), page.parent / "README.md"}
+    ]
+    assert missing == [], "add them to docs/README.md"
+
+
+def test_nothing_advises_installing_timeball_from_a_package_index() -> None:
+    directories = ("docs", "examples", "configs", "client", "cluster", "bench")
+    files = [path for name in directories for path in (ROOT / name).rglob("*")]
+    advice = re.compile(r"""pip install ['"]?timeball(?![-\w])""")
+    assert [
+        path
+        for path in (ROOT / "README.md", *files)
+        if path.suffix in (".md", ".py") and advice.search(path.read_text("utf-8"))
+    ] == []
