@@ -71,7 +71,7 @@ class Worker:
             "all" or "none". The output of a command is always stored.
         hold_timeouts: Keep the lease of an attempt that has timed out until its handler has
             stopped. If False, it is retried at once, even if a thread still runs it.
-        isolate_crashes: Run jobs whose workers have died repeatedly apart from each other.
+        isolate_crashes: Run jobs that may have crashed their workers apart from each other.
         wall_clock_ms: For tests: the wall clock, in epoch milliseconds.
         urls, api_key, api_key_file, ca_file: As for `Client`, if `client` is omitted.
 

@@ -78,7 +78,7 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
     help="IANA time zone of the jobs without a CRON_TZ. [default: this machine's]",
 )
 @click.option(
-    "--name", help="Tells this crontab from the others in the queue. [default: the file's name]"
+    "--name", help="Name of this crontab, unique in the queue. [default: the file's name]"
 )
 @click.option(
     "--overlap",

@@ -82,7 +82,7 @@ _OPTIONS = {
         "--no-isolate-crashes",
         is_flag=True,
         default=None,
-        help="With modules: do not run jobs whose workers have died apart from each other.",
+        help="With modules: do not isolate jobs that may have crashed their workers.",
     ),
     "reload": click.option(
         "--reload",
