@@ -76,8 +76,8 @@ class LogTime:
         can_repair = self._state.level >= feature_levels.TIME_REPAIR
         first = "" if can_repair else "upgrade every node, then "
         return (
-            f"log time is {_duration(ahead_ms)} ahead of the clock, so recurring and delayed jobs"
-            f" do not come due; if the clocks are right now, {first}run"
+            f"log time is {format_duration(ahead_ms)} ahead of the clock, so recurring and"
+            f" delayed jobs do not come due; if the clocks are right now, {first}run"
             " `timeball cluster repair-time`"
         )
 
@@ -86,7 +86,8 @@ class LogTime:
         skews = {peer.name: peer.clock_skew_ms or 0 for peer in self._replica.peers()}
         skews[me] = self.clock_skew_ms
         wrong = [
-            f"the clock of node {name} is {_duration(abs(ms))} {'ahead' if ms > 0 else 'behind'}"
+            f"the clock of node {name} is {format_duration(abs(ms))}"
+            f" {'ahead' if ms > 0 else 'behind'}"
             for name, ms in sorted(skews.items())
             if abs(ms) > MAX_SKEW_MS
         ]
@@ -129,7 +130,7 @@ class LogTime:
         finally:
             if self._repairing_term == term:
                 self._repairing_term = None
-        _log.warning("log time was set back by %s", _duration(rewound_ms))
+        _log.warning("log time was set back by %s", format_duration(rewound_ms))
         if self._replica.leading_term == term:
             self._commit.forget_log_time()
             self._resume(term)
@@ -151,7 +152,8 @@ class LogTime:
         raise failure
 
 
-def _duration(ms: int) -> str:
+def format_duration(ms: int) -> str:
+    """Return a rough duration for a message, such as "3 hours"."""
     for unit, size_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
         if ms >= 2 * size_ms:
             return f"{ms / size_ms:.0f} {unit}"

@@ -69,6 +69,10 @@ class ClusterCalls(BaseClient):
         """Return every node's own status, including its version and free disk space."""
         return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
 
+    async def findings(self) -> messages.FindingList:
+        """Return what needs attention. Raises `NotFound` if the leader runs 0.5.0 or earlier."""
+        return await self._get("/v1/attention", messages.FindingList)
+
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""
         return await self._get(f"/v1/cluster/nodes/{segment(node)}", messages.Replacement)

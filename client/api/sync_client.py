@@ -247,6 +247,7 @@ class SyncClient:
 
     cluster = blocking(Client.cluster)
     node_statuses = blocking(Client.node_statuses)
+    findings = blocking(Client.findings)
     replacement = blocking(Client.replacement)
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)

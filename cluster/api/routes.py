@@ -7,6 +7,7 @@ line in `ENDPOINTS`.
 from __future__ import annotations
 
 from timeball.cluster.api.archive import dead_groups, search, statistics
+from timeball.cluster.api.attention import endpoint as attention
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
@@ -57,6 +58,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *events.endpoints,
     *api_keys.endpoints,
     *cluster.endpoints,
+    *attention.endpoints,
     *backup.endpoints,
     *health.endpoints,
 )

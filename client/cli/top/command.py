@@ -23,7 +23,8 @@ from timeball.client.worker.signals import on_stop_signal
 
 _PIPE_WIDTH = 200
 _DRAW_S = 0.25
-_SLOW_S = 2.0
+_SLOW_S = 3.0
+"""Longer than the 2 s for which a node waits for the status of another."""
 _ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
 """Switch to the alternate screen, without a cursor or line wrapping, and back."""
 

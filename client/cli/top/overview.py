@@ -12,7 +12,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
-from timeball.client.errors import TimeballError
+from timeball.client.errors import NotFound, TimeballError
 
 T = TypeVar("T")
 
@@ -28,11 +28,13 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 
     time_ms: int
     cluster: messages.ClusterView
+    attention: messages.FindingList | None
     statistics: messages.Statistics | None
     queues: list[messages.QueueDetails] | None
     workers: list[messages.WorkerView] | None
     schedules: list[messages.ScheduleView] | None
     dead_last_hour: messages.DeadGroups | None
+    """Shown only by `--json`."""
     errors: dict[str, str]
 
 
@@ -45,11 +47,14 @@ async def read_overview(client: Client) -> Overview:
     async def part(name: str, reading: Awaitable[T]) -> T | None:
         try:
             return await reading
+        except NotFound:
+            errors[name] = "a node runs an older release; upgrade all nodes"
         except TimeballError as error:
             errors[name] = format_error(error)
-            return None
+        return None
 
-    statistics, queues, workers, schedules, dead = await asyncio.gather(
+    attention, statistics, queues, workers, schedules, dead = await asyncio.gather(
+        part("what needs attention", client.findings()),
         part(
             "statistics", client.statistics(after=end_ms - RANGE_MS, before=end_ms, step_ms=STEP_MS)
         ),
@@ -61,6 +66,7 @@ async def read_overview(client: Client) -> Overview:
     return Overview(
         time_ms=now_ms,
         cluster=cluster,
+        attention=attention,
         statistics=statistics,
         queues=queues,
         workers=workers,

@@ -6,14 +6,14 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from timeball.client.cli import output
-from timeball.client.cli.top.findings import findings, waited_ms
+from timeball.client.cli import health, output
 from timeball.client.cli.top.overview import RANGE_MS, STEP_MS, Overview
 from timeball.client.logs import printable
 from timeball.client.messages import StatisticsBucket
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CHART_LEFT = 24
+_COLOURS = {"critical": "red", "warning": "yellow", "info": None}
 
 
 class Line(NamedTuple):
@@ -30,9 +30,8 @@ def render(overview: Overview, width: int, height: int | None, notice: str = "")
     up = f"{sum(node.connected for node in view.nodes)}/{len(view.nodes)} nodes"
     title = f"{time:%H:%M:%S}  {view.cluster}  leader {view.leader or 'none'}  {up}"
     head = [Line(title, bold=True), *([Line(notice, "red", True)] if notice else [])]
-    attention = [Line(f"! {text}", colour) for colour, text in findings(overview)]
     sections = [
-        attention or ([] if notice else [Line("Nothing needs attention.", "green")]),
+        _attention(overview) or ([] if notice else [Line("Nothing needs attention.", "green")]),
         _charts(overview, width),
         _queues(overview, width),
         _workers(overview, width),
@@ -71,9 +70,26 @@ def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
     return lines
 
 
+def _attention(overview: Overview) -> list[Line]:
+    lines = [Line(f"! Cannot read {k}: {v}", "yellow") for k, v in overview.errors.items()]
+    if overview.attention is None:
+        return [Line(f"! {text}", "red") for text in health.problems(overview.cluster)] + lines
+    findings, total = overview.attention.findings, overview.attention.total
+    if total > len(findings):
+        lines.append(Line(f"! {total - len(findings):,} less urgent findings are left out"))
+    return [
+        Line(f"! {each.title}{each.detail and '. '}{each.detail}", _COLOURS[each.severity])
+        for each in findings
+    ] + lines
+
+
 def _charts(overview: Overview, width: int) -> list[Line]:
-    if overview.statistics is None or not overview.statistics.series:
+    if overview.statistics is None:
         return []
+    history = overview.statistics.history
+    lines = [Line(history.detail, "yellow")] if history.state in ("incomplete", "degraded") else []
+    if not overview.statistics.series:
+        return lines
     buckets = overview.statistics.series[0].buckets[-RANGE_MS // STEP_MS :]
     step_s = overview.statistics.step_ms / 1_000
     measures: dict[str, tuple[Callable[[StatisticsBucket], float], Callable[[float], str]]] = {
@@ -82,7 +98,6 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
         "pending": (lambda b: b.scheduled or 0, "{:,.0f}".format),
     }
-    lines = []
     for name, (measure, show) in measures.items():
         values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]
         top = max(values) or 1
@@ -97,8 +112,8 @@ def _queues(overview: Overview, width: int) -> list[Line]:
         return [Line("No job is waiting or running. Submit one: timeball job create")]
     rows = []
     for queue in sorted(overview.queues or (), key=lambda q: (-(q.ready or 0), -q.leased)):
-        waited = waited_ms(queue, overview.time_ms)
-        oldest = None if waited is None else _length(waited)
+        due_ms = queue.oldest_due_ms
+        oldest = None if due_ms is None else _length(max(overview.time_ms - due_ms, 0))
         counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled)
         rows.append((queue.name, *counts, queue.state))
     return _table(("queue", "due", "running", "dead", "oldest", "pending", "state"), rows, width)

@@ -213,9 +213,15 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     replies={200: Reply(messages.NodeStatusList, "Every node, whether it responded or not.")},
 )
 async def list_nodes(call: Call) -> HandlerResult:
+    return HandlerResult(await node_statuses(call))
+
+
+async def node_statuses(call: Call) -> messages.NodeStatusList:
+    """Return every node's status, or only this node's if the key is limited to some queues."""
     services = call.services
-    statuses = await asyncio.gather(*(_status_of(node, call) for node in services.settings.nodes))
-    return HandlerResult(messages.NodeStatusList(services.me.name, statuses))
+    nodes = services.settings.nodes if _may(call, permissions.READ_CLUSTER) else [services.me]
+    statuses = await asyncio.gather(*(_status_of(node, call) for node in nodes))
+    return messages.NodeStatusList(services.me.name, statuses)
 
 
 async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:

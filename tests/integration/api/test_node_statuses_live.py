@@ -1,4 +1,4 @@
-"""GET /v1/cluster/nodes on three real nodes with TLS and API keys."""
+"""GET /v1/cluster/nodes and /v1/attention on three real nodes with TLS and API keys."""
 
 import pytest
 
@@ -29,3 +29,5 @@ async def test_one_node_reports_all_nodes_even_without_a_quorum(tmp_path, monkey
             assert [(status.view, status.problem) for status in others] == [
                 (None, f"{cluster.url(name)}: no response") for name in "bc"
             ]
+            titles = {finding.title for finding in (await client.findings()).findings}
+            assert titles >= {"Node b is unreachable", "Node c is unreachable"}

@@ -49,7 +49,7 @@ async def test_top_follows_a_leader_change_and_restores_the_terminal(tmp_path):
             await cluster.kill(leader)
             await client.create(queue="afterwards")
             await until("afterwards")
-            await until(f"node {leader} is unreachable")
+            await until(f"Node {leader} is unreachable")
             await cluster.close()
             await until("No update for")
             os.write(ours, b"q")

@@ -162,6 +162,16 @@ async def test_user_can_pause_and_resume_a_queue_with_the_keyboard(admin, client
         assert (await client.queue("mail", consistency="strong")).state == state
 
 
+async def test_the_overview_links_to_a_queue_that_needs_attention(admin, client):
+    await client.pause_queue("attention")
+    await admin.go("queues")
+    await admin.go("")
+    if await (more := admin.page.get_by_role("button", name=re.compile("^Show .* more"))).count():
+        await more.click()
+    await admin.page.get_by_role("link", name="Queue attention is paused").click()
+    await expect(admin.button("Resume queue attention")).to_be_visible()
+
+
 async def test_user_can_cancel_and_retry_a_workflow(admin, cluster):
     steps = {"first": {"queue": "flows"}, "second": {"queue": "flows", "after": ["first"]}}
     created = await call(cluster, "POST", "/v1/workflows", {"name": "publish", "steps": steps})

@@ -8,7 +8,9 @@ from timeball.client.cli.output import display_width
 from timeball.client.cli.top.overview import read_overview
 from timeball.client.cli.top.screen import render
 from timeball.client.errors import PermissionDenied
+from timeball.client.messages import FindingList
 from timeball.client.testing import VirtualCluster
+from timeball.cluster.api import routes
 
 HOSTILE = "日本語\x1b]0;title\x07\n\u202e"
 
@@ -38,10 +40,10 @@ def test_problems_come_first_and_the_busiest_queue_leads(overview):
     text = text_of(overview, 120, 30)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert lines[2:4] == [
-        "! queue abandoned has no worker; 12 due",
-        "! schedule mail.send failed in its last run",
+        "! Queue abandoned is stuck. No worker is claiming. 12 due, the oldest for 45.0 s.",
+        "! Schedule mail.send failed in its last run. Due 5.0 s ago.",
     ]
-    assert lines[5].startswith(r"! dead letters in the last hour: 4; send: 日本語\x1b]0;title")
+    assert lines[5].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")
     heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST PENDING STATE")
     assert lines[heading + 1] == "abandoned 12 0 0 45s 12 active"
     assert any(line.startswith("failures") and line.count("█") == 4 for line in lines)
@@ -63,15 +65,10 @@ def test_a_narrow_terminal_drops_columns_rather_than_digits(overview):
 
 
 def test_the_first_line_says_whether_the_cluster_is_healthy(overview):
-    secure = replace(overview.cluster, security_warning=None)
-    calm = replace(overview, cluster=secure, queues=[], schedules=[], dead_last_hour=None)
+    calm = replace(overview, attention=FindingList([], 0))
     assert render(calm, 80, 24)[2].text == "Nothing needs attention."
-    leaderless = replace(overview, cluster=replace(overview.cluster, leader=None))
+    leaderless = replace(overview, attention=None, cluster=replace(overview.cluster, leader=None))
     assert render(leaderless, 80, 24)[2].text.startswith("! there is no leader")
-    low = replace(
-        calm, cluster=replace(secure, memory_warning="the state takes 61 % of its budget")
-    )
-    assert "the state takes 61 %" in render(low, 80, 24)[2].text
 
 
 async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
@@ -82,5 +79,16 @@ async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
         client = cluster.client()
         monkeypatch.setattr(client, "dead_groups", denied)
         text = text_of(await read_overview(client), 80, 24)
-    assert "cannot read dead letters: this key lacks the role read" in text
+    assert "Cannot read dead letters: this key lacks the role read" in text
     assert "No job is waiting or running" in text
+
+
+async def test_an_older_server_is_named_as_the_reason_for_the_missing_list(monkeypatch):
+    older = [each for each in routes.ENDPOINTS if each.path != "/v1/attention"]
+    monkeypatch.setattr(routes, "ENDPOINTS", older)
+    async with VirtualCluster() as cluster:
+        await cluster.client().create(queue="mail")
+        text = text_of(await read_overview(cluster.client()), 100, 24)
+    assert "Cannot read what needs attention: a node runs an older release" in text
+    assert "Nothing needs attention" not in text
+    assert "mail" in text

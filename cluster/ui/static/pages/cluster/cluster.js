@@ -1,20 +1,21 @@
 /** The cluster: its leader, each node's replication, disk, clock and version, and API keys. */
 
-import { Card, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { Attention } from "../../components/attention.js";
+import { Card, facts, loaded, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { badge } from "../../components/values.js";
 import { get } from "../../lib/api.js";
 import { bytes, count, duration, NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
-import { canOnCluster } from "../../lib/session.js";
+import { can, canOnCluster } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { ApiKeys } from "./api-keys.js";
-import { lagOf, leaderView, nodeFindings } from "./findings.js";
 
 export function ClusterPage() {
   return html`
     <${PageHeader} title="Cluster" />
+    ${can("read") && html`<${Attention} subject="cluster" />`}
     ${canOnCluster("read") ? html`<${Nodes} />` : html`<${Members} />`}
     ${canOnCluster("admin") && html`<${ApiKeys} />`}`;
 }
@@ -36,12 +37,12 @@ function Nodes() {
   /** @type {import("../../lib/polling.js").Polled<Api.NodeStatusList>} */
   const polled = usePoll(() => get("v1/cluster/nodes"), []);
   return loaded(polled, (list) => {
-    const leader = leaderView(list.nodes);
+    const leaders = list.nodes.flatMap(({ view }) => (view?.role === "leader" ? [view] : []));
+    const leader = leaders.sort((a, b) => b.term - a.term)[0];
     const best = leader ?? list.nodes.find(({ name }) => name === list.node)?.view;
     const seen = (/** @type {Api.NodeStatus} */ { name }) =>
       best?.nodes.find((node) => node.name === name);
     return html`
-      ${nodeFindings(list).map(({ tone, title, detail }) => notice(tone, html`<strong>${title}.</strong> ${detail}`))}
       ${best && summary(best)}
       <${Card} title="Nodes">
         ${table("Nodes", list.nodes, (node) => node.name, [
@@ -71,6 +72,16 @@ function Nodes() {
         ])}
       <//>`;
   });
+}
+
+/**
+ * How many committed entries a node lacks, according to the leader.
+ * @param {string} name
+ * @param {Api.ClusterView | undefined} leader
+ */
+function lagOf(name, leader) {
+  const match = leader?.nodes.find((node) => node.name === name)?.match_index;
+  return leader && match != null ? Math.max(leader.commit_index - match, 0) : null;
 }
 
 /**

@@ -1,7 +1,7 @@
 /** The first page: what needs attention, the charts, and the busiest queues and tasks. */
 
-import { icon } from "../../components/icons.js";
-import { Card, empty, loaded, notice, PageHeader } from "../../components/layout.js";
+import { Attention } from "../../components/attention.js";
+import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
 import {
   chosenRange,
   rangePicker,
@@ -10,51 +10,23 @@ import {
 } from "../../components/statistics.js";
 import { table } from "../../components/table.js";
 import { codeBlock, tally } from "../../components/values.js";
-import { BASE_URL, get, messageOf } from "../../lib/api.js";
+import { BASE_URL } from "../../lib/api.js";
 import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
-import { canOnCluster, session } from "../../lib/session.js";
-import { HOUR, now } from "../../lib/time.js";
-import { useState } from "../../vendor/preact-hooks.js";
-import { nodeFindings } from "../cluster/findings.js";
+import { session } from "../../lib/session.js";
 import { queueTable } from "../queues/queues.js";
 import { getQueues } from "../queues/waiting.js";
-import { bySeverity, deadLetterFindings, queueFindings, scheduleFindings } from "./findings.js";
 
-/** @import {Finding} from "./findings.js" */
-
-const SHOWN_FINDINGS = 5;
 const SHOWN_ROWS = 8;
-const CHECKED_QUEUES = 1_000;
-const CHECKED_SCHEDULES = 200;
-
-async function checkNodes() {
-  return canOnCluster("read") ? nodeFindings(await get("v1/cluster/nodes")) : [];
-}
-
-async function checkDeadLetters() {
-  const query = { died_after: Math.round(now() - HOUR), limit: 2 };
-  return deadLetterFindings(await get("v1/dead/groups", query));
-}
-
-async function checkSchedules() {
-  const query = { fires: 0, outcomes: 3, limit: CHECKED_SCHEDULES };
-  return scheduleFindings(await get("v1/schedules", query));
-}
+const LOADED_QUEUES = 1_000;
 
 export function OverviewPage() {
-  const queues = usePoll(() => getQueues({ limit: CHECKED_QUEUES }), []);
-  const checks = {
-    nodes: usePoll(checkNodes, [], 5_000),
-    queues: { ...queues, data: queues.data && queueFindings(queues.data) },
-    schedules: usePoll(checkSchedules, [], 15_000),
-    "dead letters": usePoll(checkDeadLetters, [], 5_000),
-  };
+  const queues = usePoll(() => getQueues({ limit: LOADED_QUEUES }), []);
   return html`
     <${PageHeader} title="Overview">${rangePicker()}<//>
-    <${Attention} checks=${checks} />
+    <${Attention} />
     ${queues.data?.queues.length === 0 && firstJob()}
     <${StatisticsCharts} />
     <div class="columns">
@@ -63,41 +35,6 @@ export function OverviewPage() {
       <//>
       <${Tasks} />
     </div>`;
-}
-
-/** @param {{checks: Record<string, import("../../lib/polling.js").Polled<Finding[]>>}} props */
-function Attention({ checks }) {
-  const [all, setAll] = useState(false);
-  const results = Object.entries(checks);
-  const findings = results.flatMap(([, { data }]) => data ?? []);
-  // A check that failed must not pass for one that found nothing.
-  const failed = results.filter(([, { error }]) => error);
-  if (failed.length) {
-    const title = `Cannot check the ${failed.map(([name]) => name).join(", ")}`;
-    findings.push({ tone: "bad", title, detail: messageOf(failed[0][1].error) });
-  }
-  findings.sort(bySeverity);
-  const waiting = results.some(([, { data, error }]) => !data && !error);
-  if (!findings.length) {
-    return html`<div aria-busy=${waiting}>
-      ${waiting ? notice("info", "Checking…") : notice("good", html`<strong>Nothing needs attention.</strong>`)}
-    </div>`;
-  }
-  const hidden = all ? 0 : findings.length - SHOWN_FINDINGS;
-  return html`<${Card} title="Needs attention">
-    <ul class="findings" aria-busy=${waiting}>
-      ${findings.slice(0, hidden > 0 ? SHOWN_FINDINGS : undefined).map(
-        ({ tone, title, detail, target }) => html`<li class=${tone}>
-          ${icon(tone)}
-          <div>
-            ${target ? html`<a href=${target}>${title}</a>` : html`<strong>${title}</strong>`}
-            <span class="muted">${detail}</span>
-          </div>
-        </li>`,
-      )}
-    </ul>
-    ${hidden > 0 && html`<button type="button" onClick=${() => setAll(true)}>Show ${hidden} more</button>`}
-  <//>`;
 }
 
 function firstJob() {

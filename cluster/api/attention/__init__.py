@@ -1,0 +1,1 @@
+"""What needs an operator's attention, for the web UI and `timeball top`."""

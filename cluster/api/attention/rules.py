@@ -1,0 +1,160 @@
+"""The rules that decide what needs attention. Each is a pure function of API responses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from functools import partial
+from itertools import islice
+
+from timeball.client import messages
+from timeball.client.messages import ClusterView, Finding, QueueDetails, Severity
+from timeball.cluster.log_time import format_duration
+from timeball.cluster.raft.core.election import quorum
+
+LONG_WAIT_MS = 30_000
+"""A shorter wait is ordinary queueing."""
+LAGGING_ENTRIES = 5_000
+"""A follower is always slightly behind, so a smaller lag means nothing."""
+_UNFINISHED = ("scheduled", "retry", "leased", "running")
+
+
+def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
+    """Check the cluster and its nodes. `statuses` has at least that of the responding node."""
+    views = {each.name: each.view for each in statuses.nodes if each.view is not None}
+    leaders = [view for view in views.values() if view.role == "leader"]
+    best = max(leaders, key=lambda view: view.term, default=views[statuses.node])
+    if not any(view.leader for view in views.values()):
+        reached = f"{sum(node.connected for node in best.nodes)} of {len(best.nodes)} nodes"
+        detail = (
+            f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
+            f" and an election needs {quorum(len(best.nodes))}."
+        )
+        yield _of_cluster("critical", "The cluster has no leader", detail)
+    problems = {each.name: each.problem or "" for each in statuses.nodes if each.view is None}
+    for node in best.nodes:
+        if node.name in problems:
+            yield _of_cluster("critical", f"Node {node.name} is unreachable", problems[node.name])
+        else:
+            yield from _check_replication(node, best)
+    # Several nodes may give the same warning about the whole cluster.
+    yield from {each.title: each for view in views.values() for each in _check_node(view)}.values()
+    if len(versions := sorted({view.version for view in views.values()})) > 1:
+        yield _of_cluster("info", "The nodes run different versions", ", ".join(versions))
+
+
+def _check_replication(node: messages.NodeView, seen_by: ClusterView) -> Iterator[Finding]:
+    name = f"Node {node.name}"
+    lag = 0 if node.match_index is None else seen_by.commit_index - node.match_index
+    if not node.connected:
+        title = f"{name} is cut off from node {seen_by.node}"
+        yield _of_cluster("critical", title, "Check that it runs, and the network between them.")
+    elif node.standing in ("blank", "joining"):
+        yield _of_cluster("warning", f"{name} is not a voter yet", "It has to catch up first.")
+    elif seen_by.role == "leader" and lag > LAGGING_ENTRIES:
+        yield _of_cluster("warning", f"{name} is behind", f"It lacks {lag:,} log entries.")
+
+
+def _check_node(view: ClusterView) -> Iterator[Finding]:
+    name, archive = view.node, view.archive
+    if view.obstacle:
+        yield _of_cluster("critical", f"Node {name} has a problem", view.obstacle)
+    free = f"{(view.disk_free_bytes or 0) >> 20:,} MiB free."
+    if view.disk_state == "full":
+        yield _of_cluster("critical", f"The disk of node {name} is full", free)
+    elif view.disk_state == "low":
+        yield _of_cluster("warning", f"Node {name} is low on disk space", free)
+    if archive is not None and archive.state in ("incomplete", "degraded"):
+        title = f"The archive of node {name} is {archive.state}"
+        yield _of_cluster("warning", title, archive.detail)
+    if view.memory_warning:
+        yield _of_cluster("warning", "The cluster is low on memory", view.memory_warning)
+    if view.clock_warning:
+        yield _of_cluster("warning", "The clocks disagree", view.clock_warning)
+    if view.security_warning:
+        yield _of_cluster("warning", "No API key is required", view.security_warning)
+
+
+def _of_cluster(severity: Severity, title: str, detail: str) -> Finding:
+    if detail.partition(" ")[0].isalpha():  # a sentence, rather than a URL
+        detail = detail[0].upper() + detail[1:]
+    return Finding(severity, title, detail, "cluster")
+
+
+def unchecked(what: str, why: str) -> Finding:
+    """Report a check that could not be made, which must not pass for one that found nothing."""
+    return _of_cluster("critical", f"Cannot check the {what}", why)
+
+
+def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
+    """Find queues that are paused, or whose due executions have waited for long."""
+    if any(queue.ready is None for queue in page.queues):
+        yield unchecked("backlog of the queues", "Only the leader knows it.")
+    for queue in page.queues:
+        found = partial(Finding, subject="queues", id=queue.name)
+        waited_ms = 0 if queue.oldest_due_ms is None else now_ms - queue.oldest_due_ms
+        backlog = ""
+        if queue.ready:
+            backlog = f"{queue.ready:,} due, the oldest for {format_duration(max(waited_ms, 0))}."
+        if queue.state == "paused":
+            yield found("warning", f"Queue {queue.name} is paused", backlog)
+        elif backlog and waited_ms >= LONG_WAIT_MS:
+            severity, reason = _why_waiting(queue)
+            state = "stuck" if severity == "critical" else "behind"
+            yield found(severity, f"Queue {queue.name} is {state}", f"{reason}. {backlog}")
+    if page.cursor is not None:
+        yield _partly_checked(len(page.queues), "queues")
+
+
+def _why_waiting(queue: QueueDetails) -> tuple[Severity, str]:
+    """The severity is critical if waiting longer will not help."""
+    if queue.held_back_by:
+        return "warning", f"Held back by {' and '.join(queue.held_back_by)}"
+    if queue.waiting_for_worker:
+        tasks = ", ".join(islice(queue.waiting_for_worker, 3))
+        return "critical", f"No worker has the task {tasks}"
+    if queue.waiting_claims:
+        return "warning", "The idle workers do not match, or an earlier run must end first"
+    if queue.leased:
+        return "warning", "All workers are busy"
+    return "critical", "No worker is claiming"
+
+
+def check_schedules(page: messages.ScheduleList, now_ms: int) -> Iterator[Finding]:
+    """Find schedules that have stopped, or whose last run failed or was missed."""
+
+    def ago(timestamp: str) -> str:
+        then_ms = round(datetime.fromisoformat(timestamp).timestamp() * 1_000)
+        return f"{format_duration(max(now_ms - then_ms, 0))} ago"
+
+    for schedule in page.schedules:
+        found = partial(Finding, subject="schedules", id=schedule.job_id)
+        name, status = f"Schedule {schedule.name or schedule.job_id}", schedule.job.timetable
+        last = next((each for each in schedule.recent if each.state not in _UNFINISHED), None)
+        if status and status.parked:
+            yield found("critical", f"{name} has stopped", status.parked)
+        elif status and status.paused:
+            if status.paused.reason == "failure":
+                since = f"Paused {ago(status.paused.since_at)}."
+                yield found("critical", f"{name} was paused by a failure", since)
+        elif last and last.state == "dead":
+            yield found("critical", f"{name} failed in its last run", f"Due {ago(last.last_at)}.")
+        elif last and last.fate == "missed":
+            yield found("warning", f"{name} missed its last run", f"Due {ago(last.last_at)}.")
+    if page.cursor is not None:
+        yield _partly_checked(len(page.schedules), "schedules")
+
+
+def _partly_checked(count: int, subject: str) -> Finding:
+    return Finding("info", f"Only the first {count:,} {subject} were checked", "", subject)
+
+
+def check_dead_letters(last_hour: messages.DeadGroups) -> Iterator[Finding]:
+    """Report recent dead letters, with their most common causes."""
+    if total := last_hour.total:
+        causes = ", ".join(
+            f"{group.task or group.queue}: {group.error_type or 'no error type'} ({group.count:,})"
+            for group in last_hour.groups
+        )
+        title = f"{total:,} dead letter{'' if total == 1 else 's'} in the last hour"
+        yield Finding("warning", title, causes, "dead")

@@ -1,0 +1,55 @@
+/** Shows what needs attention. The server decides what that is. */
+
+import { ApiError, get, messageOf } from "../lib/api.js";
+import { count } from "../lib/format.js";
+import { html } from "../lib/html.js";
+import { usePoll } from "../lib/polling.js";
+import { href } from "../lib/router.js";
+import { useState } from "../vendor/preact-hooks.js";
+import { icon } from "./icons.js";
+import { Card, notice } from "./layout.js";
+
+const SHOWN = 5;
+const TONES = /** @type {const} */ ({ critical: "bad", warning: "warning", info: "info" });
+
+/** @param {{subject?: "cluster"}} props With a subject, it shows only problems. */
+export function Attention({ subject }) {
+  const [all, setAll] = useState(false);
+  /** @type {import("../lib/polling.js").Polled<Api.FindingList>} */
+  const { data, error } = usePoll(() => get("v1/attention", { subject }), [subject], 5_000);
+  const findings = [...(error ? [failure(error)] : []), ...(data?.findings ?? [])];
+  if (!findings.length) {
+    return html`<div aria-busy=${!data}>
+      ${!subject && (data ? notice("good", html`<strong>Nothing needs attention.</strong>`) : notice("info", "Checking…"))}
+    </div>`;
+  }
+  const shown = all ? findings : findings.slice(0, SHOWN);
+  const hidden = findings.length - shown.length;
+  const omitted = data ? data.total - data.findings.length : 0;
+  const aside = omitted > 0 && html`<span class="muted">${count(omitted)} more are left out</span>`;
+  return html`<${Card} title="Needs attention" aside=${aside}>
+    <ul class="findings">
+      ${shown.map(
+        (each) => html`<li class=${TONES[each.severity]}>
+          ${icon(TONES[each.severity])}
+          <div>
+            <a href=${href(each.subject, each.id ?? "")}>${each.title}</a>
+            <span class="muted">${each.detail}</span>
+          </div>
+        </li>`,
+      )}
+    </ul>
+    ${hidden > 0 && html`<button type="button" onClick=${() => setAll(true)}>Show ${hidden} more</button>`}
+  <//>`;
+}
+
+/**
+ * A check that failed must not pass for one that found nothing.
+ * @param {unknown} error
+ * @returns {Api.Finding}
+ */
+function failure(error) {
+  const older = error instanceof ApiError && error.status === 404;
+  const detail = older ? "The leader runs an older release. Upgrade all nodes." : messageOf(error);
+  return { severity: "critical", title: "Cannot check the cluster", detail, subject: "cluster" };
+}
