@@ -1,9 +1,14 @@
-"""The public Python API: clients, the worker, tasks, message types and exceptions."""
+"""The public Python API: clients, the worker, tasks, message types and exceptions.
+
+Only messages and exceptions are imported with the package. Every other name is imported when it is
+first used, so a program that only submits jobs never loads the worker.
+"""
+
+from importlib import import_module
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
 from timeball.client import aliases
-from timeball.client.api.client import Client
-from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
-from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import (
     Conflict,
     DuplicateJob,
@@ -26,16 +31,6 @@ from timeball.client.errors import (
     Unauthenticated,
     Unavailable,
 )
-from timeball.client.handlers import Handler, RunIn
-from timeball.client.handlers.context import (
-    ExecutionCancelled,
-    ExecutionContext,
-    NonRetryable,
-    RetryLater,
-    Signal,
-    current_execution,
-)
-from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.messages import (
     After,
     ApiKeyCreated,
@@ -98,24 +93,42 @@ from timeball.client.messages import (
     WorkflowSummary,
     WorkflowView,
 )
-from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
-from timeball.client.tasks import (
-    Envelope,
-    InvalidArguments,
-    SyncTaskJob,
-    Task,
-    TaskFailed,
-    TaskJob,
-    UnknownTask,
-    task,
-)
-from timeball.client.times import ScheduleWarning
-from timeball.client.transport.failover import Backoff
-from timeball.client.worker import Worker, WorkerStartError, on_shutdown, on_startup, run_worker
-from timeball.client.workflows import Step, SyncWorkflowRun, Workflow, WorkflowFailed, WorkflowRun
 
-aliases.install(__name__)
-aliases.install(f"{__name__}.messages")
+if TYPE_CHECKING:
+    from timeball.client.api.client import Client
+    from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
+    from timeball.client.api.sync_client import SyncClient
+    from timeball.client.handlers import Handler, RunIn
+    from timeball.client.handlers.context import (
+        ExecutionCancelled,
+        ExecutionContext,
+        NonRetryable,
+        RetryLater,
+        Signal,
+        current_execution,
+    )
+    from timeball.client.handlers.process_pool import ProcessDied
+    from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
+    from timeball.client.tasks import (
+        Envelope,
+        InvalidArguments,
+        SyncTaskJob,
+        Task,
+        TaskFailed,
+        TaskJob,
+        UnknownTask,
+        task,
+    )
+    from timeball.client.times import ScheduleWarning
+    from timeball.client.transport.failover import Backoff
+    from timeball.client.worker import Worker, WorkerStartError, on_shutdown, on_startup, run_worker
+    from timeball.client.workflows import (
+        Step,
+        SyncWorkflowRun,
+        Workflow,
+        WorkflowFailed,
+        WorkflowRun,
+    )
 
 __all__ = [
     "DEFAULT_URLS",
@@ -234,3 +247,36 @@ __all__ = [
     "run_worker",
     "task",
 ]
+
+_LAZY = {
+    "api.client": "Client",
+    "api.connection": "DEFAULT_URLS InsecureKeyWarning",
+    "api.sync_client": "SyncClient",
+    "handlers": "Handler RunIn",
+    "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
+    " current_execution",
+    "handlers.process_pool": "ProcessDied",
+    "middleware": "CreateMiddleware HandlerMiddleware",
+    "tasks": "Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
+    "times": "ScheduleWarning",
+    "transport.failover": "Backoff",
+    "worker": "Worker WorkerStartError on_shutdown on_startup run_worker",
+    "workflows": "Step SyncWorkflowRun Workflow WorkflowFailed WorkflowRun",
+}
+"""The names that are imported above only for type checkers, by module."""
+
+aliases.import_all(f"{__name__}.messages")
+
+if not TYPE_CHECKING:  # or type checkers would accept any name
+
+    def __getattr__(name: str) -> object:
+        for module, names in _LAZY.items():
+            if name in names.split():
+                value = globals()[name] = getattr(import_module(f"{__name__}.{module}"), name)
+                return value
+        if name.isidentifier() and name[0] != "_" and find_spec(f"{__name__}.{name}"):
+            return import_module(f"{__name__}.{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

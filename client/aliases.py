@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
 
 MOVED = {
     "timeball.client": {
@@ -25,9 +27,25 @@ MOVED = {
 """For each package, the old and current name of each moved module that defined a public class."""
 
 
-def install(package: str) -> None:
-    """Make each old module name in `package` import the module that replaced it."""
-    for old, current in MOVED[package].items():
-        module = import_module(f"{package}.{current}")
-        sys.modules[f"{package}.{old}"] = module
-        setattr(sys.modules[package], old, module)
+class _OldNames:
+    """Finds and loads an old module name: it imports the module that replaced it."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        package, _dot, old = name.rpartition(".")
+        return ModuleSpec(name, self) if old in MOVED.get(package, ()) else None  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        package, _, old = placeholder.__name__.rpartition(".")
+        sys.modules[placeholder.__name__] = import_module(f"{package}.{MOVED[package][old]}")
+
+
+sys.meta_path.append(_OldNames())
+
+
+def import_all(package: str) -> None:
+    """Import the old module names of `package`, so that they are also its attributes."""
+    for old in MOVED[package]:
+        import_module(f"{package}.{old}")

@@ -34,7 +34,6 @@ from timeball.cluster.monitoring.archive_metrics import ArchiveMetrics
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
-from timeball.cluster.monitoring.tls_metrics import TlsMetrics
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
@@ -44,7 +43,6 @@ from timeball.cluster.runtime.memory import configure_gc
 from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.tls import NodeTls
 from timeball.cluster.ui.routes import ui_routes
 
 _log = logging.getLogger(__name__)
@@ -96,8 +94,12 @@ class Node:
         self._stop_requested = asyncio.Event()
         self.stalls = LoopLagMonitor()
         self.metrics = Metrics(self)
-        self.tls = None if settings.tls is None else NodeTls(settings, name)
-        if self.tls is not None:
+        self.tls = None
+        if settings.tls is not None:  # `cryptography` is slow to import, and large
+            from timeball.cluster.monitoring.tls_metrics import TlsMetrics
+            from timeball.cluster.tls import NodeTls
+
+            self.tls = NodeTls(settings, name)
             self.metrics.registry.register(TlsMetrics(self.tls))
         self._exposure = settings.exposure_warning([self.me])
         Gauge(

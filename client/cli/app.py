@@ -1,31 +1,34 @@
 """The `timeball` command group: built-in commands, and those registered as entry points.
 
-Commands that need the server packages (`server`, `demo`) are entry points in the group
-"timeball.commands". They are imported on demand, so the client stays light. If their dependencies
-are missing, the command prints what to install.
+Each command is imported only when it is called or listed. Those that need the server packages
+(`server`, `demo`) are entry points in the group "timeball.commands". If their dependencies are
+missing, the command prints what to install.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
 
 import click
 
-from timeball.client.cli.commands.api_keys import apikey
-from timeball.client.cli.commands.cluster import cluster
-from timeball.client.cli.commands.dead_letters import dead
-from timeball.client.cli.commands.events import events
-from timeball.client.cli.commands.executions import execution
-from timeball.client.cli.commands.history import stats
-from timeball.client.cli.commands.jobs import job
-from timeball.client.cli.commands.queues import queue
-from timeball.client.cli.commands.run_worker import worker
-from timeball.client.cli.commands.schedules import schedule
-from timeball.client.cli.commands.workers import workers
-from timeball.client.cli.commands.workflows import workflow
-from timeball.client.cli.top.command import top
-
 COMMANDS = "timeball.commands"
+_BUILT_IN = {
+    "apikey": "commands.api_keys",
+    "cluster": "commands.cluster",
+    "dead": "commands.dead_letters",
+    "events": "commands.events",
+    "execution": "commands.executions",
+    "job": "commands.jobs",
+    "queue": "commands.queues",
+    "schedule": "commands.schedules",
+    "stats": "commands.history",
+    "top": "top.command",
+    "worker": "commands.run_worker",
+    "workers": "commands.workers",
+    "workflow": "commands.workflows",
+}
+"""The module that defines each command, under the command's name."""
 
 
 class NotInstalled(click.ClickException):
@@ -35,20 +38,28 @@ class NotInstalled(click.ClickException):
 
 
 class LazyGroup(click.Group):
-    """A group that also offers the commands registered as entry points."""
+    """A group that imports its commands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """List built-in and entry-point commands."""
-        return sorted({*super().list_commands(ctx), *entry_points(group=COMMANDS).names})
+        return sorted(
+            {*super().list_commands(ctx), *_BUILT_IN, *entry_points(group=COMMANDS).names}
+        )
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a built-in command, or import one from its entry point."""
-        own = super().get_command(ctx, cmd_name)
-        if own is not None:
-            return own
+        if cmd_name in _BUILT_IN:
+            return _built_in(cmd_name)
         for entry in entry_points(group=COMMANDS, name=cmd_name):
             return _load(entry)
-        return None
+        for name in _BUILT_IN:  # click suggests similar names only from among the added commands
+            self.add_command(_built_in(name))
+        return super().get_command(ctx, cmd_name)
+
+
+def _built_in(name: str) -> click.Command:
+    command: click.Command = getattr(import_module(f"{__package__}.{_BUILT_IN[name]}"), name)
+    return command
 
 
 def _load(entry: EntryPoint) -> click.Command:
@@ -79,10 +90,3 @@ def _missing(name: str, why: str) -> click.Command:
 @click.version_option(package_name="timeball", prog_name="timeball")
 def main() -> None:
     """Timeball, a replicated job scheduler: never early, milliseconds late, nothing lost."""
-
-
-for _command in (job, execution, dead, queue, events, schedule, cluster, worker, workers, apikey):
-    main.add_command(_command)
-main.add_command(stats)
-main.add_command(workflow)
-main.add_command(top)

@@ -12,9 +12,8 @@ import logging
 import re
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
-import aiohttp
 from yarl import URL
 
 from timeball.client.handlers.context import ExecutionContext
@@ -31,6 +30,9 @@ from timeball.client.runners.throttle import Throttle
 from timeball.client.runners.timeouts import attempt_timeouts
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.tls import verifying_context
+
+if TYPE_CHECKING:
+    import aiohttp  # slow to import, so only a runner that is used imports it
 
 log = logging.getLogger("timeball.runners")
 
@@ -109,6 +111,8 @@ class WebhookRunner:
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
+        import aiohttp
+
         self._session = aiohttp.ClientSession(
             # A server may close an idle connection just as the next request leaves.
             connector=aiohttp.TCPConnector(
@@ -126,6 +130,8 @@ class WebhookRunner:
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Post one execution and return the response body as the result."""
+        import aiohttp
+
         delivery = context.delivery
         body = payload_json(delivery.payload)
         request_headers = {
@@ -151,6 +157,8 @@ class WebhookRunner:
                 self._freed.notify_all()
 
     async def _send(self, body: bytes, request_headers: Mapping[str, str]) -> object:
+        import aiohttp
+
         assert self._session is not None, "use the runner in an `async with` block"
         async with self._session.post(
             self._url,

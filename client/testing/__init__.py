@@ -28,4 +28,4 @@ except ModuleNotFoundError as error:
 
 __all__ = ["Instant", "NotIdle", "SyncVirtualCluster", "TimeStood", "VirtualCluster"]
 
-aliases.install(__name__)
+aliases.import_all(__name__)

@@ -27,7 +27,6 @@ from timeball.client.messages import ClusterView
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.tls import create_certificates
 
 LOOPBACK = "127.0.0.1"
 START_S = 20.0
@@ -112,6 +111,8 @@ def write_config(
         lines.append(f'sha256 = "{hashlib.sha256(key.encode()).hexdigest()}"')
     _write_private(path, lines)
     if tls is not None:
+        from timeball.cluster.tls import create_certificates  # slow to import
+
         create_certificates(load_settings(path))
 
 

@@ -16,7 +16,6 @@ from timeball.client.cli.context import CliContext, consistency_options, limit_o
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.groups import combined
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
-from timeball.client.cli.workbook import writing_workbook
 from timeball.client.messages import (
     MAX_BATCH,
     ExecutionView,
@@ -134,6 +133,8 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
     async def write_all(client: Client) -> None:
         found = client.search_executions(page_size=MAX_BATCH, **filters)
         if form == "excel":
+            from timeball.client.cli.workbook import writing_workbook  # slow to import
+
             with writing_workbook(stream, formats.CSV_COLUMNS) as workbook:
                 async for execution in found:
                     workbook.add_row(formats.cells(execution))

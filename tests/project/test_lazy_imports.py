@@ -1,0 +1,45 @@
+"""Programs import only what they use, and every public name is still there."""
+
+import subprocess
+import sys
+
+import pytest
+
+import timeball.client
+
+WORKER = ["timeball.client.worker", "timeball.client.runners", "multiprocessing"]
+SERVER = ["timeball.cluster", "aiohttp", "cryptography"]
+OLD_NAMES = """
+import timeball.client as client
+from timeball.client.context import ExecutionContext
+assert ExecutionContext is client.ExecutionContext
+assert client.blocking.SyncClient is client.SyncClient
+assert client.messages.dead is client.messages.dead_letters
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "forbidden"),
+    [
+        (
+            "from timeball.client import Client, SyncClient, Workflow, task" + OLD_NAMES,
+            [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
+        ),
+        ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
+        ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
+        ("import timeball.cluster.cli", [*WORKER, "timeball.client.api", "cryptography.x509"]),
+    ],
+    ids=["submitter", "job command", "worker command", "node"],
+)
+def test_a_program_does_not_import_what_it_does_not_use(program, forbidden):
+    command = [sys.executable, "-P", "-c", f"{program}\nimport sys; print(*sys.modules)"]
+    loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
+    assert "timeball.client.messages" in loaded
+    assert [name for name in forbidden if name in loaded] == []
+
+
+def test_every_exported_name_is_listed_and_can_be_imported():
+    assert set(timeball.client.__all__) <= set(dir(timeball.client))
+    assert [name for name in timeball.client.__all__ if not hasattr(timeball.client, name)] == []
+    assert not hasattr(timeball.client, "Wroker")
