@@ -241,7 +241,7 @@ def test_applying_an_exported_file_changes_nothing(schedule, cluster):
     assert applied == "0 created, 0 changed, 0 removed, 2 unchanged\n"
 
 
-def test_the_list_shows_description_next_run_and_last_outcome(schedule, cluster):
+def test_schedule_list_shows_description_next_run_and_last_outcome(schedule, cluster):
     @task(name="report", queue="reports")
     async def report(kind: str) -> None:
         assert kind == "größe"
@@ -280,7 +280,7 @@ retry = { initial = "1m" }
 """
 
 
-def test_a_file_can_schedule_a_workflow(schedule, cluster):
+def test_schedule_file_can_schedule_a_workflow(schedule, cluster):
     schedule("apply s.toml", WORKFLOW)
     job = cluster.client().job_by_name("etl")
     extract, load = (msgspec.convert(step, messages.NewStep) for step in job.steps.values())

@@ -36,7 +36,7 @@ def text_of(*arguments):
     return "\n".join(line.text for line in render(*arguments))
 
 
-def test_problems_come_first_and_the_busiest_queue_leads(overview):
+def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
     text = text_of(overview, 120, 30)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert lines[2:4] == [
@@ -53,25 +53,25 @@ def test_problems_come_first_and_the_busiest_queue_leads(overview):
 
 @pytest.mark.parametrize("width", [1, 12, 30, 45, 80, 250])
 @pytest.mark.parametrize("height", [1, 3, 8, 24, 200])
-def test_it_fits_and_has_no_control_characters(overview, width, height):
+def test_top_fits_the_terminal_and_has_no_control_characters(overview, width, height):
     lines = render(overview, width, height, HOSTILE)
     assert 0 < len(lines) <= height
     assert all(line.text.isprintable() and display_width(line.text) <= width for line in lines)
 
 
-def test_a_narrow_terminal_drops_columns_rather_than_digits(overview):
+def test_top_drops_columns_rather_than_digits_in_a_narrow_terminal(overview):
     lines = [" ".join(line.split()) for line in text_of(overview, 30, None).splitlines()]
     assert lines[lines.index("QUEUE DUE RUNNING DEAD") + 1] == "abandoned 12 0 0"
 
 
-def test_the_first_line_says_whether_the_cluster_is_healthy(overview):
+def test_first_line_of_top_says_whether_the_cluster_is_healthy(overview):
     calm = replace(overview, attention=FindingList([], 0))
     assert render(calm, 80, 24)[2].text == "Nothing needs attention."
     leaderless = replace(overview, attention=None, cluster=replace(overview.cluster, leader=None))
     assert render(leaderless, 80, 24)[2].text.startswith("! there is no leader")
 
 
-async def test_a_part_that_cannot_be_read_is_named(monkeypatch):
+async def test_top_names_a_section_that_it_cannot_load(monkeypatch):
     async def denied(**_):
         raise PermissionDenied("this key lacks the role read")
 
