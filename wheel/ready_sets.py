@@ -117,7 +117,9 @@ class ReadySets(Generic[T]):
 
     def has(self, offered: frozenset[str], tasks: Tasks = None) -> bool:
         """Return whether a claim with these tags and tasks can take any item."""
-        return self._plain.has(tasks) or (bool(self._sets) and bool(self._fit(offered, tasks, 1)))
+        return self._plain.has(tasks) or (
+            bool(self._sets) and bool(self._matching_sets(offered, tasks, 1))
+        )
 
     def count(self, offered: frozenset[str], tasks: Tasks = None) -> int:
         """Count the items that a claim with these tags and tasks can take."""
@@ -206,12 +208,12 @@ class ReadySets(Generic[T]):
     def _merge_for(self, offered: frozenset[str], tasks: Tasks) -> _Merge[T]:
         merge = self._merge
         if merge is None or merge.offered != offered or merge.tasks != tasks:
-            queues = self._fit(offered, tasks, len(self._sets))
+            queues = self._matching_sets(offered, tasks, len(self._sets))
             queues.append(((), self._plain))
             merge = self._merge = _Merge(offered, tasks, queues)
         return merge
 
-    def _fit(
+    def _matching_sets(
         self, offered: frozenset[str], tasks: Tasks, limit: int
     ) -> list[tuple[_Tags, TaskQueues[T]]]:
         """Return up to `limit` sets that have an item for a claim with these tags and tasks."""

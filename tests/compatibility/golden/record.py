@@ -206,7 +206,7 @@ class DeadLetterArchive:
 
 
 class Recorder:
-    """Makes operations that fit the state, and some that do not."""
+    """Generates operations that are valid for the state, and some that are not."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -215,7 +215,7 @@ class Recorder:
         self.now_ms = EPOCH_MS
         self.entries: list[tuple[int, bytes]] = []
         self.tokens: list[tuple[int, int, int]] = [(4096, EPOCH_MS, 8192)]
-        """Holds that were granted some time, ended or not."""
+        """Leases that were granted at some time, whether or not they have ended."""
 
     def record(self, count: int) -> None:
         self.apply(1, [Lead("a", SETTINGS)])
@@ -324,12 +324,14 @@ class Recorder:
                 return ReportProgress([(*hold, blob(rng, 1, 9, 900)) for hold in self.holds()])
             case _:
                 if rng.random() < 0.2:
-                    return RaiseLevel(7, FIRST_LEVEL)  # does nothing: it is at no such level
+                    return RaiseLevel(
+                        7, FIRST_LEVEL
+                    )  # does nothing: the state is not at that level
                 if rng.random() < 0.2:
                     return Lead(rng.choice("abc"), SETTINGS)
                 if rng.random() < 0.2:
-                    told = rng.choice(["", *INSTRUCTIONS])
-                    return InstructWorker(f"w{rng.randrange(3)}", told)
+                    instruction = rng.choice(["", *INSTRUCTIONS])
+                    return InstructWorker(f"w{rng.randrange(3)}", instruction)
                 if rng.random() < 0.5:
                     return self.configure()
                 jobs = self.machine.list_jobs(limit=50).items
@@ -406,7 +408,7 @@ class Recorder:
         return CreateApiKey(ApiKey(name, digest, tuple(rng.sample(ROLES, 2)), queues, expires_ms))
 
     def configure(self) -> ConfigureQueue:
-        """New settings of a queue that is there, or of one that has no jobs."""
+        """New settings for an existing queue, or for one that has no jobs."""
         rng = self.rng
         change = QueueChange(
             rng.choice(["active", "active", "active", "paused", "draining"]),
@@ -426,7 +428,7 @@ class Recorder:
         return ConfigureQueue(rng.choice(["é", "é", "mail", "none yet"]), version, change)
 
     def change(self) -> AnyOperation:
-        """Something done to a job, mostly to a recurring one."""
+        """A random change to a job, usually a recurring one."""
         rng = self.rng
         jobs = self.machine.list_jobs(limit=200).items
         recurring = [job for job in jobs if job.recurrence is not None]
@@ -435,8 +437,8 @@ class Recorder:
         job = rng.choice(recurring if rng.random() < 0.9 else jobs)
         match rng.randrange(9):
             case 0:
-                to_come = [one for one in recurring if one.next_advance_ms > self.now_ms]
-                job = rng.choice(to_come or [job])
+                upcoming = [one for one in recurring if one.next_advance_ms > self.now_ms]
+                job = rng.choice(upcoming or [job])
                 return PauseJob(job.id, rng.choice(["", "maintenance"]))
             case 1 | 2:
                 return ResumeJob(job.id, rng.random() < 0.3)
@@ -490,7 +492,7 @@ class Recorder:
         )
 
     def holds(self) -> list[tuple[int, int, int]]:
-        """Mostly what is held now, and something that was held once."""
+        """Mostly active leases, and some that have ended."""
         held = [(one.job.id, one.nominal_ms, token) for token, one in self.machine.leased.items()]
         chosen = list(self.some(held, 3))
         if self.rng.random() < 0.3:
@@ -526,43 +528,45 @@ class Recorder:
             after_ms = job.planned_ms
             nominals = [after_ms + 1_000 * (1 + step) for step in range(self.rng.randrange(3))]
             planned_ms = nominals[-1] if nominals else after_ms + 2_000
-            fate = OccurrenceOutcome(after_ms, after_ms, 1, self.rng.randrange(3), "late")
+            occurrence_outcome = OccurrenceOutcome(
+                after_ms, after_ms, 1, self.rng.randrange(3), "late"
+            )
             yield Advance(
                 job.id,
                 job.version,
                 after_ms,
                 nominals,
                 planned_ms,
-                self.rng.choice([(), (fate,)]),
-                self.rng.choice([None, None, fate]),
+                self.rng.choice([(), (occurrence_outcome,)]),
+                self.rng.choice([None, None, occurrence_outcome]),
                 self.rng.choice([0, 0, len(nominals)]),
                 ended=self.rng.random() < 0.1,
             )
 
     def letters(self) -> list[tuple[int, int, int]]:
-        """Dead letters by their last token, by any, and by one that they did not die of."""
+        """Dead letters with their last token, with no token, or with a wrong one."""
         return [
             (one.job.id, one.nominal_ms, self.rng.choice([one.token, 0, one.token - 1]))
             for one in self.some(self.machine.list_dead(limit=5).items, 2)
         ]
 
-    def some(self, items: Any, most: int) -> list[Any]:
+    def some(self, items: Any, max_count: int) -> list[Any]:
         found = list(items)
-        return self.rng.sample(found, min(len(found), self.rng.randint(0, most)))
+        return self.rng.sample(found, min(len(found), self.rng.randint(0, max_count)))
 
 
 def blob(rng: random.Random, *sizes: int) -> bytes:
-    """One byte over and over: large in the state, small in the file."""
+    """One repeated byte: large in the state, small in the compressed file."""
     return rng.randbytes(1) * rng.choice(sizes)
 
 
 def upto(buckets: TimeBuckets[Any], end_ms: int) -> list[Any]:
-    """What stands in buckets up to an instant."""
+    """The items in the buckets up to a timestamp."""
     return [item for _, items in buckets.upto(end_ms) for item in items]
 
 
 def outcome(machine: StateMachine) -> dict[str, Any]:
-    """What a replay must come to: the digest, and the totals in words, to compare by eye."""
+    """The expected result of a replay: the digest, and readable totals for debugging."""
     return {
         "digest": machine.digest(),
         "level": machine.level,
@@ -572,7 +576,7 @@ def outcome(machine: StateMachine) -> dict[str, Any]:
 
 
 def replay(entries: list[tuple[int, bytes]], machine: StateMachine) -> dict[str, Any]:
-    """Apply all of a journal; its outcome."""
+    """Apply a whole journal and return its outcome."""
     for index, entry in entries:
         applied = machine.apply(index, entry)
         assert applied.halt is None, applied.halt

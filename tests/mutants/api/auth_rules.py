@@ -9,8 +9,8 @@ TASK = "cluster/api/app.py::RequestTask"
 CALL = "cluster/api/call.py::Call"
 ENDPOINTS = "cluster/api/endpoints"
 
-ROLES = ["test_only_a_valid_key_with_the_right_role_gets_through"]
-HIDDEN = ["test_a_key_for_another_queue_learns_and_changes_nothing"]
+ROLES = ["test_every_endpoint_requires_a_valid_api_key_with_the_right_role"]
+HIDDEN = ["test_api_key_for_another_queue_cannot_read_or_change_anything"]
 COLLISIONS = ["test_request_ids_and_idempotency_keys_do_not_collide_across_queue_scopes"]
 CUT_OFF = ["test_partitioned_node_stops_accepting_replicated_api_keys"]
 OPEN = ["test_open_long_polls_and_streams_end_when_their_api_key_does"]

@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 CLAIMS = "cluster/dispatch/claims"
 QUEUES = "wheel/task_queues.py"
-MODEL = "test_tasks_and_tags_are_matched_as_two_plain_lists_would"
+MODEL = "test_task_and_tag_matching_agrees_with_a_list_model"
 
 RULES = (
     Mutant(
@@ -13,7 +13,7 @@ RULES = (
         f"{QUEUES}::TaskQueues._select",
         "if tasks is None or task in tasks:",
         "if True:",
-        ["test_a_claim_gets_only_its_tasks_and_jobs_without_one"],
+        ["test_claim_gets_only_its_named_tasks_and_jobs_without_a_task"],
     ),
     Mutant(
         "task-order-ignores-partitions",
@@ -21,7 +21,7 @@ RULES = (
         f"{QUEUES}::_Selection.take",
         "self._turns[priority] = partition + 1",
         "self._turns[priority] = 0",
-        ["test_tasks_are_taken_in_the_order_of_one_queue"],
+        ["test_per_task_queues_deliver_in_the_same_order_as_a_single_queue"],
     ),
     Mutant(
         "task-turns-are-shared",
@@ -37,7 +37,7 @@ RULES = (
         "wheel/ready_sets.py::ReadySets.take",
         "if not queue.has(None):",
         "if True:",
-        ["test_a_set_of_tags_keeps_the_tasks_that_a_claim_left"],
+        ["test_taking_one_task_from_a_tag_set_leaves_its_other_tasks"],
     ),
     Mutant(
         "task-arrives-unnoticed",
@@ -69,7 +69,7 @@ RULES = (
         f"{CLAIMS}/lease_ahead.py::assign_to_claims",
         "if known < len(taken):",
         "if False:",
-        ["test_only_known_tasks_are_leased_ahead"],
+        ["test_only_tasks_named_by_a_claim_are_leased_ahead"],
     ),
     Mutant(
         "task-changes-in-flight",
@@ -77,7 +77,7 @@ RULES = (
         "cluster/state/apply/leases.py::_can_run",
         "return tasks is None or not task or task in tasks",
         "return True",
-        ["test_a_task_that_changes_before_the_claim_commits_is_not_leased"],
+        ["test_job_is_not_leased_if_its_task_changes_before_the_claim_commits"],
     ),
     Mutant(
         "task-named-below-level-4",
@@ -101,7 +101,7 @@ RULES = (
         "cluster/api/endpoints/workers.py::_entries",
         " if visible is None or visible(one.queue)",
         "",
-        ["test_a_limited_key_sees_and_changes_only_its_queues_of_a_worker"],
+        ["test_limited_api_key_sees_and_changes_only_its_own_queues_of_a_worker"],
     ),
     Mutant(
         "worker-registry-grows-for-ever",
@@ -109,7 +109,7 @@ RULES = (
         "cluster/dispatch/worker_registry.py::WorkerRegistry._make_room",
         "self._weight > CAPACITY",
         "False",
-        ["test_the_registry_is_bounded_and_keeps_the_latest_workers"],
+        ["test_worker_registry_is_bounded_and_keeps_the_most_recent_workers"],
     ),
     Mutant(
         "output-of-every-attempt-is-kept",

@@ -56,7 +56,7 @@ RULES = (
         f"{SERVICE}.read",
         "await self.caught_up()",
         "pass",
-        ["test_records_that_never_stay_in_memory_are_archived"],
+        ["test_records_that_are_evicted_from_memory_at_once_are_still_archived"],
     ),
     Mutant(
         "gap-fill-undoes-a-purge",
@@ -72,7 +72,7 @@ RULES = (
         f"{WRITER}._remove",
         "self.progress.scrub = True",
         "pass",
-        ["test_a_purge_leaves_no_bytes_in_the_files"],
+        ["test_purged_record_leaves_no_bytes_in_the_archive_files"],
     ),
     Mutant(
         "peer-statistics-are-not-copied",

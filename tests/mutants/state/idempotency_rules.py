@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 RECEIPTS = "cluster/state/apply/receipts.py"
 WRITE = "cluster/api/idempotency.py::Write"
-REPEATED = "test_a_repeated_write_has_no_effect_and_gets_the_first_response"
+REPEATED = "test_repeated_admin_write_has_no_effect_and_gets_the_first_response"
 
 RULES = (
     Mutant(
@@ -13,7 +13,7 @@ RULES = (
         f"{RECEIPTS}::apply_once",
         "if recorded is None:",
         "if True:",
-        [REPEATED, "test_a_delayed_attempt_does_not_undo_a_later_write"],
+        [REPEATED, "test_delayed_duplicate_request_does_not_undo_a_later_write"],
     ),
     Mutant(
         "receipt-for-a-full-cluster",
@@ -21,7 +21,7 @@ RULES = (
         f"{RECEIPTS}::_is_final",
         " not in _RETRYABLE",
         " is not None",
-        ["test_a_write_that_found_no_room_can_be_tried_again"],
+        ["test_write_rejected_for_capacity_can_be_retried_with_the_same_request_id"],
     ),
     Mutant(
         "receipt-for-an-outdated-backfill",
@@ -29,7 +29,7 @@ RULES = (
         f"{RECEIPTS}::_is_final",
         "return False",
         "return True",
-        ["test_a_backfill_is_planned_again_under_its_id_after_an_edit"],
+        ["test_backfill_is_replanned_under_the_same_request_id_after_a_job_edit"],
     ),
     Mutant(
         "receipts-are-kept-for-ever",
@@ -37,7 +37,7 @@ RULES = (
         "cluster/state/apply/retention.py::trim",
         "store.receipts.trim(",
         "store.requests.trim(",
-        ["test_receipts_are_forgotten_by_number_and_by_age"],
+        ["test_request_receipts_are_evicted_by_count_and_by_age"],
     ),
     Mutant(
         "receipt-of-another-request",
@@ -45,7 +45,7 @@ RULES = (
         f"{WRITE}._read",
         "recorded.fingerprint != _fingerprint(self._request)",
         "False",
-        ["test_an_id_that_belongs_to_another_request_is_refused"],
+        ["test_request_id_reused_for_a_different_admin_write_gets_422"],
     ),
     Mutant(
         "stale-leader-refuses-a-repeat",
@@ -53,7 +53,7 @@ RULES = (
         f"{WRITE}.run",
         "await self._services.confirm_current()",
         "pass",
-        ["test_a_leader_that_is_behind_looks_for_a_receipt_before_it_refuses"],
+        ["test_lagging_leader_checks_for_a_receipt_before_rejecting_a_repeated_write"],
     ),
     Mutant(
         "receipts-below-their-level",
@@ -61,7 +61,7 @@ RULES = (
         "cluster/api/idempotency.py::_request_id",
         " and services.state.level >= feature_levels.RECEIPTS",
         "",
-        ["test_below_level_two_a_write_is_proposed_as_before_and_not_marked"],
+        ["test_below_feature_level_2_admin_writes_are_not_deduplicated"],
     ),
     Mutant(
         "forwarded-write-is-resent",

@@ -140,7 +140,7 @@ RULES = (
     Mutant(
         "claim-bound-without-required-tags",
         "A claim is bound only to executions whose required tags it offers.",
-        f"{SETS}::ReadySets._fit",
+        f"{SETS}::ReadySets._matching_sets",
         "tags = sorted(offered)",
         "tags = sorted({tag for prefix in self._prefixes for tag in prefix})",
         ["test_empty_ready_sets_are_evicted_and_nonempty_ones_are_kept"],

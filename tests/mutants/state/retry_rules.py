@@ -1,4 +1,4 @@
-"""How often and how soon what failed is tried again, and what is done with the dead."""
+"""Retries and dead letters: attempt limits, backoff, replay and purge."""
 
 from mutants.mutant import Mutant
 
@@ -12,12 +12,12 @@ SIZES = "cluster/state/model/sizes.py"
 
 RETRIES = (
     Mutant(
-        "attempts-without-end",
-        "An execution is started as often as its policy says, and no more.",
+        "attempts-are-unbounded",
+        "An execution is started at most max_attempts times.",
         f"{LEASES}::_dead_reason",
         "if execution.attempts_used >= policy.max_attempts:",
         "if False:",
-        ["test_retr_03_an_execution_that_kills_its_workers_dies_by_expiry_alone"],
+        ["test_execution_whose_leases_always_expire_becomes_a_dead_letter"],
     ),
     Mutant(
         "one-attempt-too-many",
@@ -28,16 +28,16 @@ RETRIES = (
         ["test_job_starts_exactly_max_attempts_times_however_its_attempts_end"],
     ),
     Mutant(
-        "no-use-is-tried-again",
-        "What its worker calls not retryable is dead at once.",
+        "non-retryable-failure-is-retried",
+        "A failure that its worker marks as non-retryable makes a dead letter at once.",
         f"{LEASES}::_dead_reason",
         "if non_retryable:",
         "if False:",
         ["test_non_retryable_failure_makes_a_dead_letter_at_once"],
     ),
     Mutant(
-        "named-errors-are-tried-again",
-        "An error type that the policy names is not tried again.",
+        "non-retryable-error-type-is-retried",
+        "An error type that the policy lists as non-retryable is not retried.",
         f"{LEASES}::_dead_reason",
         "error is not None and error.error_type in policy.non_retryable_errors",
         "False",
@@ -55,7 +55,7 @@ RETRIES = (
         ],
     ),
     Mutant(
-        "delays-beyond-all-time",
+        "delays-beyond-the-maximum-duration",
         "No delay is longer than a hundred years, at any attempt.",
         f"{BACKOFF}::backoff_ms",
         "policy.max_ms, MAX_DURATION_MS)",
@@ -63,8 +63,8 @@ RETRIES = (
         ["test_no_backoff_policy_overflows_at_any_attempt"],
     ),
     Mutant(
-        "all-return-at-once",
-        "What failed together returns spread over the delay.",
+        "retries-have-no-jitter",
+        "Retries of executions that failed together are spread over the delay.",
         f"{BACKOFF}::backoff_ms",
         "if span == 0:",
         "if True:",
@@ -74,8 +74,8 @@ RETRIES = (
         ],
     ),
     Mutant(
-        "list-ends-with-an-error",
-        "The last delay of a list stands for all that follow.",
+        "delay-list-is-overrun",
+        "The last delay of a list applies to all later attempts.",
         f"{BACKOFF}::_plain_ms",
         "min(attempt, len(delays_ms))",
         "min(attempt, len(delays_ms) + 1)",
@@ -83,15 +83,15 @@ RETRIES = (
     ),
     Mutant(
         "list-without-delays",
-        "The state holds no list of delays that is empty.",
+        "The state machine rejects an empty list of delays.",
         "cluster/state/schema/validation.py::is_valid_policy",
         "and (retry.backoff == LIST) is (retry.delays_ms != ())",
         "",
         ["test_invalid_job_in_a_batch_is_rejected_and_the_others_are_created"],
     ),
     Mutant(
-        "contradictions-are-let-through",
-        "A policy with a delay above its own cap is refused by name.",
+        "contradictory-policy-is-accepted",
+        "A policy with a delay above its own cap is rejected, and the error names the field.",
         f"{DEFINITIONS}::_policy",
         "if max_ms > retry.max_ms:",
         "if False:",
@@ -110,7 +110,7 @@ ERRORS = (
     ),
     Mutant(
         "backtraces-do-not-count-in-retention",
-        "What retention counts of a dead letter includes its backtraces.",
+        "A dead letter's size for retention includes its backtraces.",
         f"{SIZES}::kept_bytes",
         "size += _text_bytes(error.backtrace)",
         "pass",
@@ -118,7 +118,7 @@ ERRORS = (
     ),
     Mutant(
         "backtraces-do-not-count-in-the-queue",
-        "Operations that wait are counted with their backtraces.",
+        "The size of a pending operation includes its backtraces.",
         "cluster/api/proposals.py::Proposals.propose",
         "len(encoded) + ",
         "",
@@ -136,8 +136,8 @@ ERRORS = (
 
 DEAD = (
     Mutant(
-        "any-death-is-moved",
-        "What is chosen by its death is not taken for what it died of later.",
+        "dead-letter-token-is-ignored",
+        "A replay or purge with a token does not apply to a later failure.",
         f"{DEADLETTERS}::_dead",
         " or token not in (0, execution.token)",
         "",
@@ -147,8 +147,8 @@ DEAD = (
         ],
     ),
     Mutant(
-        "the-living-are-purged",
-        "Only the dead are purged.",
+        "live-execution-is-purged",
+        "Only dead letters can be purged.",
         f"{DEADLETTERS}::_dead",
         "execution.state is not ExecutionState.DEAD or ",
         "",
@@ -156,23 +156,23 @@ DEAD = (
     ),
     Mutant(
         "filters-do-not-filter",
-        "A dead letter is chosen only if all that is asked for applies.",
+        "A dead letter is selected only if it matches every filter.",
         f"{LISTING}::DeadFilter.admits",
         "and (self.reason is None or matches_reason(execution.reason, self.reason))",
         "",
         ["test_dead_letters_are_filtered_by_reason_and_error"],
     ),
     Mutant(
-        "unbounded-look-at-the-dead",
-        "One look at the dead goes through a bounded number of them.",
+        "dead-letter-scan-is-unbounded",
+        "One page scans a bounded number of dead letters.",
         f"{LISTING}::_page",
         " or looked_at == MAX_SCANNED",
         "",
         ["test_filtered_dead_letter_page_scans_a_bounded_number_of_records"],
     ),
     Mutant(
-        "repeats-meet-what-died-since",
-        "The client moves what is dead when it begins, and nothing that dies meanwhile.",
+        "bulk-move-includes-new-dead-letters",
+        "The client moves only the dead letters that existed when it began.",
         "client/api/dead_letters.py::DeadLetterCalls._move",
         '{**filters, "died_before": newest}',
         "dict(filters)",

@@ -109,7 +109,7 @@ GRANTS = (
         f"{LEASES}::_lease",
         "execution.attempts_used += 1",
         "pass",
-        ["test_retr_03_an_execution_that_kills_its_workers_dies_by_expiry_alone"],
+        ["test_execution_whose_leases_always_expire_becomes_a_dead_letter"],
     ),
     Mutant(
         "leased-execution-is-leased-again",

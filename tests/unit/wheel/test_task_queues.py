@@ -11,7 +11,7 @@ from timeball.wheel import NOTHING, ReadyQueue, ReadySets, TaskQueues
 
 @pytest.mark.parametrize("tasks", [None, frozenset("abc"), frozenset("ab")])
 @pytest.mark.parametrize("seed", range(8))
-def test_tasks_are_taken_in_the_order_of_one_queue(seed, tasks):
+def test_per_task_queues_deliver_in_the_same_order_as_a_single_queue(seed, tasks):
     rng = Random(seed)
     queues, single = TaskQueues(4), ReadyQueue(4)
     for task in "cd":  # so that the order always comes from the merge
@@ -44,7 +44,7 @@ def test_claims_for_one_task_do_not_starve_a_partition_of_another():
     assert [name for name, _ in taken] == ["first", "second", "first", "second"]
 
 
-def test_a_set_of_tags_keeps_the_tasks_that_a_claim_left():
+def test_taking_one_task_from_a_tag_set_leaves_its_other_tasks():
     sets = ReadySets(4)
     sets.of(("gpu",), "a").push("a", 0, 5, 0, 1)
     sets.of(("gpu",), "b").push("b", 0, 9, 0, 2)

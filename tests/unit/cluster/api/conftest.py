@@ -72,7 +72,7 @@ class Dispatch(Dispatcher):
         return WorkerRegistry(lambda: 0)
 
 
-class Desk:
+class ApiHarness:
     """A leader's HTTP handlers. `before` is called before each proposal."""
 
     def __init__(self, log: Any) -> None:
@@ -126,7 +126,7 @@ class Desk:
         self.completion_waiters.on_applied(self.log.index, 1, b"", self.log.applied)
         return verdict
 
-    async def ask(
+    async def request(
         self, method: str, target: str, body: Any = None, *, form: str = "json", **headers: str
     ) -> Reply:
         """Send one request. Underscores in header names stand for dashes."""
@@ -142,14 +142,14 @@ class Desk:
         return Reply(response.status, coder.decode(response.body), response.headers)
 
     async def create(self, schedule: Any = None, **rest: Any) -> str:
-        reply = await self.ask("POST", "/v1/jobs", {"schedule": schedule, **rest})
+        reply = await self.request("POST", "/v1/jobs", {"schedule": schedule, **rest})
         assert reply.status == 201, reply
         return reply.body["job_id"]
 
     async def put(self, name: str, schedule: Any, **rest: Any) -> Reply:
         headers = {key: rest.pop(key) for key in ("if_match", "if_none_match") if key in rest}
         body = {"schedule": schedule, **rest}
-        return await self.ask("PUT", f"/v1/jobs/by-name/{name}", body, **headers)
+        return await self.request("PUT", f"/v1/jobs/by-name/{name}", body, **headers)
 
     def pass_ms(self, ms: int) -> None:
         """Let time pass, and advance the schedules that have come due."""
@@ -166,5 +166,5 @@ class Desk:
 
 
 @pytest.fixture
-def desk(log) -> Desk:
-    return Desk(log)
+def api(log) -> ApiHarness:
+    return ApiHarness(log)

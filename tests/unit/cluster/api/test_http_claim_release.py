@@ -171,43 +171,43 @@ async def test_stopped_node_sends_no_more_withdrawals(leader: Leader) -> None:
     assert leader.batches == [["first"]]
 
 
-async def leased(desk: Any, *request_ids: str) -> list[str]:
+async def leased(api: Any, *request_ids: str) -> list[str]:
     """Lease three executions to each of these claims, and return their ids."""
     held: list[str] = []
     for request_id in request_ids:
-        jobs = [int(await desk.create(), 10) for _ in range(3)]
-        due_ms = desk.log.now_ms
-        desk.log.apply(operations.Claim("w", request_id, 10_000, [(job, due_ms) for job in jobs]))
+        jobs = [int(await api.create(), 10) for _ in range(3)]
+        due_ms = api.log.now_ms
+        api.log.apply(operations.Claim("w", request_id, 10_000, [(job, due_ms) for job in jobs]))
         held += [encode_execution_id(str(job), due_ms) for job in jobs]
-    desk.proposed.clear()
+    api.proposed.clear()
     return held
 
 
 async def test_leader_releases_withdrawn_claims_in_bounded_operations(
-    desk: Any, monkeypatch: pytest.MonkeyPatch
+    api: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There may be a thousand claims with a thousand executions each."""
     monkeypatch.setattr(messages, "MAX_BATCH", 5)
     names = ["a", "b", "c", "d", "e"]
-    held = await leased(desk, *names)
-    reply = await desk.ask("POST", PATH, {"request_ids": [*names, "a", "unknown"]})
+    held = await leased(api, *names)
+    reply = await api.request("POST", PATH, {"request_ids": [*names, "a", "unknown"]})
     assert reply.status == 200
     assert [result["execution_id"] for result in reply.body["results"]] == held
     assert {result["verdict"] for result in reply.body["results"]} == {"accepted"}
-    assert [len(operation.holds) for operation in desk.proposed] == [6, 6, 3]
+    assert [len(operation.holds) for operation in api.proposed] == [6, 6, 3]
 
 
 @pytest.mark.parametrize(("failing", "problem"), [(1, "overloaded"), (2, "outcome-unknown")])
 async def test_withdrawal_that_fails_after_a_partial_release_has_an_unknown_outcome(
-    desk: Any, monkeypatch: pytest.MonkeyPatch, failing: int, problem: str
+    api: Any, monkeypatch: pytest.MonkeyPatch, failing: int, problem: str
 ) -> None:
     monkeypatch.setattr(messages, "MAX_BATCH", 3)
-    await leased(desk, "a", "b")
+    await leased(api, "a", "b")
 
     def fail(_operation: object) -> None:
-        if len(desk.proposed) == failing - 1:
+        if len(api.proposed) == failing - 1:
             raise Overloaded
 
-    desk.before = fail
-    reply = await desk.ask("POST", PATH, {"request_ids": ["a", "b"]})
+    api.before = fail
+    reply = await api.request("POST", PATH, {"request_ids": ["a", "b"]})
     assert reply.body["type"] == f"urn:timeball:problem:{problem}"

@@ -19,9 +19,9 @@ MARK = "Timeball-Idempotent"
 
 
 @pytest.fixture
-def desk(desk):
-    desk.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
-    return desk
+def api(api):
+    api.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
+    return api
 
 
 def dead_letters(log, count):
@@ -33,16 +33,16 @@ def dead_letters(log, count):
     return holds
 
 
-async def writes(desk):
+async def writes(api):
     """One request for each route, by name: method, path, body and headers."""
-    log = desk.log
-    job = f"/v1/jobs/{(await desk.put('report', MINUTELY)).body['job_id']}"
-    paused = f"/v1/jobs/{await desk.create(HOURLY)}"
-    await desk.ask("POST", f"{paused}/pause")
-    await desk.ask("POST", "/v1/queues/held/pause")
-    await desk.ask("POST", "/v1/workers/quiet/quiet")
+    log = api.log
+    job = f"/v1/jobs/{(await api.put('report', MINUTELY)).body['job_id']}"
+    paused = f"/v1/jobs/{await api.create(HOURLY)}"
+    await api.request("POST", f"{paused}/pause")
+    await api.request("POST", "/v1/queues/held/pause")
+    await api.request("POST", "/v1/workers/quiet/quiet")
     dead_letters(log, 30)
-    listed = (await desk.ask("GET", "/v1/dead?limit=2")).body["executions"]
+    listed = (await api.request("GET", "/v1/dead?limit=2")).body["executions"]
     named = {"execution_ids": [one["execution_id"] for one in listed]}
     page = {"queue": "mail", "limit": 10}
     past = {"start": log.now_ms - 180_000, "until": log.now_ms}
@@ -80,31 +80,31 @@ WRITES = (
 )
 
 
-async def send(desk, write, request_id="r1"):
+async def send(api, write, request_id="r1"):
     method, path, body, headers = write
-    return await desk.ask(method, path, body, timeball_request_id=request_id, **headers)
+    return await api.request(method, path, body, timeball_request_id=request_id, **headers)
 
 
-def effects(desk):
-    machine = desk.log.machine
+def effects(api):
+    machine = api.log.machine
     return repr(machine.counters), dict(machine.instructions), len(machine.pending)
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_a_repeated_write_has_no_effect_and_gets_the_first_response(desk, name):
-    write = (await writes(desk))[name]
-    first = await send(desk, write)
+async def test_repeated_admin_write_has_no_effect_and_gets_the_first_response(api, name):
+    write = (await writes(api))[name]
+    first = await send(api, write)
     assert first.status in (200, 201), first
     assert first.headers[MARK] == "true"
-    before = effects(desk)
-    desk.log.machine.load(list(desk.log.machine.dump()))  # as a later leader has it
-    assert await send(desk, write) == first
-    assert effects(desk) == before
+    before = effects(api)
+    api.log.machine.load(list(api.log.machine.dump()))  # as a later leader would
+    assert await send(api, write) == first
+    assert effects(api) == before
 
 
-async def test_every_write_route_is_idempotent_in_one_way_or_another(desk):
-    router = desk.application._router
-    tested = {router.find(method, path)[0] for method, path, _, _ in (await writes(desk)).values()}
+async def test_every_write_route_has_an_idempotency_mechanism(api):
+    router = api.application._router
+    tested = {router.find(method, path)[0] for method, path, _, _ in (await writes(api)).values()}
     routes = [route for methods in router._literal.values() for route in methods.values()]
     for shapes in router._shapes.values():
         for _, methods in (found for shape in shapes for found in shape._patterns.values()):
@@ -122,58 +122,58 @@ async def test_every_write_route_is_idempotent_in_one_way_or_another(desk):
     }
 
 
-async def test_a_repeated_replay_by_filter_moves_one_page(desk):
-    write = (await writes(desk))["replay matching"]
+async def test_repeated_dead_letter_replay_by_filter_moves_only_one_page(api):
+    write = (await writes(api))["replay matching"]
     for _ in range(2):
-        assert (await send(desk, write)).body["moved"] == 10
-    assert desk.log.machine.queues["mail"].dead == 20
+        assert (await send(api, write)).body["moved"] == 10
+    assert api.log.machine.queues["mail"].dead == 20
 
 
-async def test_two_attempts_in_flight_together_take_effect_once(desk):
-    write = (await writes(desk))["replay matching"]
+async def test_concurrent_writes_with_one_request_id_take_effect_once(api):
+    write = (await writes(api))["replay matching"]
 
     def first_attempt_commits(operation):
-        desk.before = lambda _: None
-        desk.log.apply(operation)
+        api.before = lambda _: None
+        api.log.apply(operation)
 
-    desk.before = first_attempt_commits
-    reply = await send(desk, write)
-    assert (reply.body["moved"], desk.log.machine.queues["mail"].dead) == (10, 20)
-
-
-async def test_a_delayed_attempt_does_not_undo_a_later_write(desk):
-    pause = (await writes(desk))["pause queue"]
-    await send(desk, pause)
-    await desk.ask("POST", "/v1/queues/q/resume")
-    await send(desk, pause)
-    assert (await desk.ask("GET", "/v1/queues/q")).body["state"] == "active"
+    api.before = first_attempt_commits
+    reply = await send(api, write)
+    assert (reply.body["moved"], api.log.machine.queues["mail"].dead) == (10, 20)
 
 
-async def test_a_delayed_attempt_of_an_empty_page_moves_nothing(desk):
+async def test_delayed_duplicate_request_does_not_undo_a_later_write(api):
+    pause = (await writes(api))["pause queue"]
+    await send(api, pause)
+    await api.request("POST", "/v1/queues/q/resume")
+    await send(api, pause)
+    assert (await api.request("GET", "/v1/queues/q")).body["state"] == "active"
+
+
+async def test_delayed_duplicate_of_an_empty_purge_deletes_nothing(api):
     write = ("POST", "/v1/dead/purge-matching", {"limit": 10}, {})
-    assert (await send(desk, write)).body["moved"] == 0
-    dead_letters(desk.log, 1)
-    assert (await send(desk, write)).body["moved"] == 0
+    assert (await send(api, write)).body["moved"] == 0
+    dead_letters(api.log, 1)
+    assert (await send(api, write)).body["moved"] == 0
 
 
-async def test_the_outcome_is_repeated_when_the_checks_would_now_refuse(desk):
-    all_writes = await writes(desk)
-    first = await send(desk, all_writes["put at version"])
-    await send(desk, all_writes["cancel"], "r2")
-    again = await send(desk, all_writes["put at version"])
+async def test_repeated_write_gets_its_first_result_although_it_would_now_be_rejected(api):
+    all_writes = await writes(api)
+    first = await send(api, all_writes["put at version"])
+    await send(api, all_writes["cancel"], "r2")
+    again = await send(api, all_writes["put at version"])
     assert (again.status, again.body["status"], again.body["version"]) == (200, "changed", 2)
     assert again.headers == first.headers
-    assert (await send(desk, all_writes["put at version"], "r3")).status == 412
+    assert (await send(api, all_writes["put at version"], "r3")).status == 412
 
 
-async def test_a_leader_that_is_behind_looks_for_a_receipt_before_it_refuses(desk):
-    all_writes = await writes(desk)
-    machine, write = desk.log.machine, all_writes["put at version"]
-    await send(desk, write)
-    await send(desk, all_writes["cancel"], "r2")
+async def test_lagging_leader_checks_for_a_receipt_before_rejecting_a_repeated_write(api):
+    all_writes = await writes(api)
+    machine, write = api.log.machine, all_writes["put at version"]
+    await send(api, write)
+    await send(api, all_writes["cancel"], "r2")
     current = list(machine.dump())
     machine.load(list(StateMachine().dump()))
-    desk.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
+    api.log.apply(RaiseLevel(1, feature_levels.RECEIPTS))
     reads = []
 
     async def read(_index, *, strong):
@@ -181,73 +181,73 @@ async def test_a_leader_that_is_behind_looks_for_a_receipt_before_it_refuses(des
         if len(reads) == 2:  # the first is the handler's own, before it says that there is no job
             machine.load(current)
 
-    desk.replica.read = read
-    assert (await send(desk, write)).body["version"] == 2
+    api.replica.read = read
+    assert (await send(api, write)).body["version"] == 2
 
 
-async def test_a_refusal_is_repeated_and_marked(desk):
-    _, path, body, _ = (await writes(desk))["patch"]
+async def test_rejected_write_gets_the_same_rejection_when_repeated(api):
+    _, path, body, _ = (await writes(api))["patch"]
     too_early = ("PATCH", path, body, {"if_match": '"2"'})
-    assert (await send(desk, too_early)).status == 412
-    await desk.ask("PATCH", path, {"priority": 1})
-    again = await send(desk, too_early)
+    assert (await send(api, too_early)).status == 412
+    await api.request("PATCH", path, {"priority": 1})
+    again = await send(api, too_early)
     assert (again.status, again.headers[MARK]) == (412, "true")
 
 
-async def test_a_write_that_found_no_room_can_be_tried_again(desk):
-    write = (await writes(desk))["put"]
-    desk.log.settings(max_pending=1)
-    assert (await send(desk, write)).status == 429
-    desk.log.settings()
-    assert (await send(desk, write)).status == 201
+async def test_write_rejected_for_capacity_can_be_retried_with_the_same_request_id(api):
+    write = (await writes(api))["put"]
+    api.log.settings(max_pending=1)
+    assert (await send(api, write)).status == 429
+    api.log.settings()
+    assert (await send(api, write)).status == 201
 
 
-async def test_a_backfill_is_planned_again_under_its_id_after_an_edit(desk):
-    write = (await writes(desk))["backfill"]
+async def test_backfill_is_replanned_under_the_same_request_id_after_a_job_edit(api):
+    write = (await writes(api))["backfill"]
 
     def edit(operation):
         assert isinstance(operation.operation, BackfillJob)
-        desk.before = lambda _: None
-        desk.log.apply(UpdateJob(operation.operation.job, 0, Change(priority=1)))
+        api.before = lambda _: None
+        api.log.apply(UpdateJob(operation.operation.job, 0, Change(priority=1)))
 
-    desk.before = edit
-    assert (await send(desk, write)).body["created"]
+    api.before = edit
+    assert (await send(api, write)).body["created"]
 
 
 @pytest.mark.parametrize("other", ["put", "patch queue", "another body", "another condition"])
-async def test_an_id_that_belongs_to_another_request_is_refused(desk, other):
-    all_writes = await writes(desk)
+async def test_request_id_reused_for_a_different_admin_write_gets_422(api, other):
+    all_writes = await writes(api)
     method, path, body, headers = all_writes["put queue"]
     all_writes["another body"] = (method, path, {"max_concurrency": 3}, headers)
     all_writes["another condition"] = (method, path, body, {})
-    await send(desk, all_writes["put queue"])
-    before = effects(desk)
-    reply = await send(desk, all_writes[other])
+    await send(api, all_writes["put queue"])
+    before = effects(api)
+    reply = await send(api, all_writes[other])
     assert (reply.status, reply.field) == (422, "request_id")
-    assert effects(desk) == before
+    assert effects(api) == before
 
 
-async def test_receipts_are_forgotten_by_number_and_by_age(desk):
-    log = desk.log
+async def test_request_receipts_are_evicted_by_count_and_by_age(api):
+    log = api.log
     log.settings(request_memory=3, request_memory_ms=1_000)
     for number in range(10):
-        await send(desk, ("POST", "/v1/queues/q/pause", None, {}), f"r{number}")
+        await send(api, ("POST", "/v1/queues/q/pause", None, {}), f"r{number}")
     assert [n for n in range(10) if log.machine.receipt(f"r{n}")] == [7, 8, 9]
     log.pass_ms(1_000)
     log.apply()
     assert len(log.machine._store.receipts) == 0
 
 
-async def test_below_level_two_a_write_is_proposed_as_before_and_not_marked(desk):
-    desk.log.machine.load(list(StateMachine().dump()))
-    reply = await send(desk, ("POST", "/v1/queues/q/pause", None, {}))
+async def test_below_feature_level_2_admin_writes_are_not_deduplicated(api):
+    api.log.machine.load(list(StateMachine().dump()))
+    reply = await send(api, ("POST", "/v1/queues/q/pause", None, {}))
     assert (reply.status, MARK in reply.headers) == (200, False)
-    assert not isinstance(desk.proposed[-1], Idempotent)
+    assert not isinstance(api.proposed[-1], Idempotent)
 
 
-async def test_a_repeated_trigger_says_that_its_run_was_skipped(desk):
-    job_id = await desk.create({**HOURLY, "overlap": "skip"})
+async def test_repeated_trigger_reports_that_its_run_was_skipped(api):
+    job_id = await api.create({**HOURLY, "overlap": "skip"})
     trigger = ("POST", f"/v1/jobs/{job_id}/trigger", None, {})
     ids = ["first", "first", "second", "second"]
-    statuses = [(await send(desk, trigger, one)).body["status"] for one in ids]
+    statuses = [(await send(api, trigger, one)).body["status"] for one in ids]
     assert statuses == ["created", "duplicate", "skipped", "skipped"]

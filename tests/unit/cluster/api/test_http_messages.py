@@ -32,9 +32,9 @@ def fields_of(operation):
         if re.match("/v1/(jobs|sched|queues|exec|claims|dead|workers)", path)
     ],
 )
-async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
+async def test_no_route_leaks_a_raw_decoder_error_message(api, method, path):
     operation = DOCUMENT["paths"][path][method]
-    job = await desk.create({"type": "cron", "expression": "@daily"})
+    job = await api.create({"type": "cron", "expression": "@daily"})
     target = re.sub(r"\{\w+\}", job, path)
     requests = [(re.sub(r"\{\w+\}", name, path), {"x": 1}) for name in ("a%20b", 300 * "x", "%ff")]
     for parameter in operation.get("parameters", []):
@@ -47,7 +47,7 @@ async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
     refused = 0
     for url, body in requests:
         for form in ("json", "msgpack"):
-            reply = await desk.ask(
+            reply = await api.request(
                 method.upper(), url, body, form=form, accept=f"application/{form}"
             )
             if reply.status >= 400:
@@ -72,18 +72,18 @@ async def test_no_route_leaks_a_raw_decoder_error_message(desk, method, path):
         (b'{"priority": 1,}', "remove the trailing comma"),
     ],
 )
-async def test_validation_error_states_the_allowed_values(desk, body, message):
-    assert message in (await desk.ask("POST", "/v1/jobs", body)).body["detail"]
+async def test_validation_error_states_the_allowed_values(api, body, message):
+    assert message in (await api.request("POST", "/v1/jobs", body)).body["detail"]
 
 
-async def test_conflict_error_names_the_job_or_queue(desk):
-    once = await desk.create()
-    ended = await desk.create({"type": "cron", "expression": "@daily"})
-    await desk.ask("DELETE", f"/v1/jobs/{ended}")
+async def test_conflict_error_names_the_job_or_queue(api):
+    once = await api.create()
+    ended = await api.create({"type": "cron", "expression": "@daily"})
+    await api.request("DELETE", f"/v1/jobs/{ended}")
     for name, reply in [
-        (f"job {once}", await desk.ask("POST", f"/v1/jobs/{once}/pause")),
-        (f"job {once}", await desk.ask("PATCH", f"/v1/jobs/{once}", {}, if_match='"9"')),
-        (f"job {ended}", await desk.ask("POST", f"/v1/jobs/{ended}/trigger")),
-        ("queue 'mail'", await desk.ask("PATCH", "/v1/queues/mail", {}, if_match='"9"')),
+        (f"job {once}", await api.request("POST", f"/v1/jobs/{once}/pause")),
+        (f"job {once}", await api.request("PATCH", f"/v1/jobs/{once}", {}, if_match='"9"')),
+        (f"job {ended}", await api.request("POST", f"/v1/jobs/{ended}/trigger")),
+        ("queue 'mail'", await api.request("PATCH", "/v1/queues/mail", {}, if_match='"9"')),
     ]:
         assert name in reply.body["detail"]

@@ -22,35 +22,35 @@ MISSING = [
 ]
 
 
-async def get(desk, target: str):
+async def get(api, target: str):
     path, _, query = target.partition("?")
-    route, parameters = Router(all_routes(desk.services)).find("GET", path)
+    route, parameters = Router(all_routes(api.services)).find("GET", path)
     return await route.handler(Request(method="GET", path=path, query=query, parameters=parameters))
 
 
 @pytest.mark.parametrize("target", MISSING)
-async def test_node_that_cannot_catch_up_does_not_respond_404(desk, target) -> None:
+async def test_node_that_cannot_catch_up_does_not_respond_404(api, target) -> None:
     async def cut_off(index: int, *, strong: bool) -> None:
         assert strong
         raise NotConfirmed("no leader is known")
 
     with pytest.raises(NotFound):
-        await get(desk, target)
-    desk.replica.read = cut_off
+        await get(api, target)
+    api.replica.read = cut_off
     with pytest.raises(NotConfirmed):
-        await get(desk, target)
+        await get(api, target)
 
 
-async def test_read_finds_an_object_that_arrives_while_the_node_catches_up(desk) -> None:
+async def test_read_finds_an_object_that_arrives_while_the_node_catches_up(api) -> None:
     reads = []
 
     async def catch_up(index: int, *, strong: bool) -> None:
         reads.append(strong)
-        await desk.ask("POST", "/v1/jobs", {"queue": "late"})
+        await api.request("POST", "/v1/jobs", {"queue": "late"})
 
-    desk.replica.read = catch_up
+    api.replica.read = catch_up
     for _ in range(2):
-        assert len((await get(desk, "/v1/jobs?queue=late")).message.jobs) == 1
+        assert len((await get(api, "/v1/jobs?queue=late")).message.jobs) == 1
     with pytest.raises(NotFound):
-        await get(desk, "/v1/jobs/77?consistency=strong")
+        await get(api, "/v1/jobs/77?consistency=strong")
     assert reads == [True, True], "a successful or strong read needs no second check"

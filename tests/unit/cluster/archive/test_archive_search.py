@@ -54,7 +54,7 @@ async def test_an_archived_execution_equals_the_one_in_memory(tmp_path):
 
 
 @virtual
-async def test_records_that_never_stay_in_memory_are_archived(tmp_path):
+async def test_records_that_are_evicted_from_memory_at_once_are_still_archived(tmp_path):
     async with ArchiveNodes(tmp_path, limits="keep_finished = 0\nkeep_dead = 0") as cluster:
         holds = await cluster.run(3) + await cluster.run(2, "Boom")
         assert await cluster.found() == holds
@@ -190,7 +190,7 @@ async def test_dead_letter_replayed_or_purged_in_the_same_entry_is_not_archived(
 
 
 @virtual
-async def test_a_purge_leaves_no_bytes_in_the_files(tmp_path):
+async def test_purged_record_leaves_no_bytes_in_the_archive_files(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         holds = await cluster.run(1, "Boom", noise=20_000)
         secret = cluster.nodes["a"].group.state.job(holds[0][0]).payload
@@ -265,7 +265,9 @@ def test_archive_percentiles_are_accurate_within_four_percent(value):
 
 
 @virtual
-async def test_statistics_track_a_bounded_number_of_series_and_still_add_up(tmp_path, monkeypatch):
+async def test_archive_statistics_track_a_bounded_number_of_series_and_still_add_up(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(statistics, "MAX_SERIES", 2)
     async with ArchiveNodes(tmp_path) as cluster:
         for queue in "abcdef":

@@ -39,7 +39,7 @@ def leased(world):
     return [hold for claim in claims for hold in claim.executions]
 
 
-async def test_a_claim_gets_only_its_tasks_and_jobs_without_one(world):
+async def test_claim_gets_only_its_named_tasks_and_jobs_without_a_task(world):
     new, old, plain = await world.create(job("new", priority=9), job("old"), NewJob("q", b"\xc0"))
     assert sorted(holds(await world.claim(n=9, tasks=["old"]))) == [old, plain]
     waiting = world.start_claim(tasks=["old"])
@@ -84,7 +84,7 @@ async def test_an_unknown_task_does_not_hold_a_concurrency_key(world):
     assert holds(await world.claim(n=9, tasks=["old"])) == [last]
 
 
-async def test_only_known_tasks_are_leased_ahead(world):
+async def test_only_tasks_named_by_a_claim_are_leased_ahead(world):
     claims = [world.start_claim(n=5, tasks=["old"]) for _ in range(4)]
     at_ms = world.now_ms + 500
     first, new, last = await world.create(
@@ -97,7 +97,7 @@ async def test_only_known_tasks_are_leased_ahead(world):
     assert world.execution(new).attempts == ()
 
 
-async def test_a_task_that_changes_before_the_claim_commits_is_not_leased(world):
+async def test_job_is_not_leased_if_its_task_changes_before_the_claim_commits(world):
     (hold,) = await world.create(job("old"))
     world.commit.stalled = True
     world.commit.propose(UpdateJob(hold[0], 0, Change(task="new")))
@@ -122,7 +122,7 @@ async def test_prefetched_execution_is_wanted_only_by_a_worker_that_has_its_task
 
 @pytest.mark.parametrize("offers_scanned", [0, 100])
 @pytest.mark.parametrize("seed", range(8))
-async def test_tasks_and_tags_are_matched_as_two_plain_lists_would(
+async def test_task_and_tag_matching_agrees_with_a_list_model(
     world, seed, offers_scanned, monkeypatch
 ):
     monkeypatch.setattr(
@@ -160,7 +160,7 @@ async def test_task_is_reported_as_waiting_for_a_worker_while_no_worker_has_it(w
     assert world.dispatcher.waiting_for_worker("q") == {"a": 1, "b": 1}
 
 
-def test_the_registry_is_bounded_and_keeps_the_latest_workers(monkeypatch):
+def test_worker_registry_is_bounded_and_keeps_the_most_recent_workers(monkeypatch):
     monkeypatch.setattr(worker_registry, "CAPACITY", 1_000)
     now_ms = [0]
     registry = WorkerRegistry(lambda: now_ms[0])

@@ -42,7 +42,7 @@ def parse(*pieces: bytes) -> RequestParser:
     return parser
 
 
-def refusal(parser: RequestParser) -> HttpError:
+def parse_error(parser: RequestParser) -> HttpError:
     error = parser.parsed[-1].error
     assert error is not None
     assert parser.closed
@@ -50,7 +50,7 @@ def refusal(parser: RequestParser) -> HttpError:
     return error
 
 
-def told(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
+def summary(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
     request = arrival.request
     assert arrival.error is None
     return request.method, request.path, request.query, request.body, arrival.keep_alive
@@ -60,7 +60,7 @@ def told(arrival: ParsedRequest) -> tuple[str, str, str, bytes, bool]:
 def test_request_stream_parses_the_same_however_it_is_split(cuts: list[int]) -> None:
     edges = [0, *cuts, len(STREAM)]
     parser = parse(*(STREAM[a:b] for a, b in pairwise(edges)))
-    assert [told(arrival) for arrival in parser.parsed] == [
+    assert [summary(arrival) for arrival in parser.parsed] == [
         ("GET", "/a%20b", "x=1&y", b"", True),
         ("POST", "/c", "", b"abc", True),
         ("GET", "/u", "", b"", True),
@@ -81,7 +81,7 @@ def test_request_with_an_upgrade_header_keeps_its_body_and_connection(
     sent = (head.encode() + body) * 2
     for cut in range(len(sent)):
         parser = parse(sent[:cut], sent[cut:])
-        assert [told(one) for one in parser.parsed] == [("POST", "/", "", b"abc", True)] * 2
+        assert [summary(one) for one in parser.parsed] == [("POST", "/", "", b"abc", True)] * 2
         assert not parser.closed
 
 
@@ -107,7 +107,7 @@ def test_absolute_form_request_target_is_parsed_into_path_and_query(
 )
 def test_duplicate_single_value_header_is_rejected_by_name(name: str) -> None:
     parser = parse(f"GET / HTTP/1.1\r\n{name}: 1\r\n{name}: 2\r\n\r\n".encode())
-    assert refusal(parser).field == name
+    assert parse_error(parser).field == name
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_malformed_http_request_is_rejected_once_with_400(
     caplog.set_level(logging.DEBUG)
     for pieces in ([raw], [raw[i : i + 1] for i in range(len(raw))]):
         parser = parse(*pieces)
-        error = refusal(parser)
+        error = parse_error(parser)
         assert (error.status, error.field) == (400, "request")
         assert len(parser.parsed) == 1
     assert not caplog.records
@@ -147,7 +147,7 @@ def test_endless_header_is_rejected_at_the_head_size_limit(start: bytes) -> None
     while not parser.closed and fed < 10 * MAX_HEAD_BYTES:
         parser.feed(b"x" * 1000)
         fed += 1000
-    refusal(parser)
+    parse_error(parser)
     assert fed <= MAX_HEAD_BYTES + 1000
 
 
@@ -155,20 +155,20 @@ def test_body_over_the_size_limit_gets_413() -> None:
     exact = b"x" * MAX_BODY_BYTES
     head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n"
     assert parse(head % MAX_BODY_BYTES, exact).parsed[0].request.body == exact
-    assert refusal(parse(head % (MAX_BODY_BYTES + 1))).status == 413
+    assert parse_error(parse(head % (MAX_BODY_BYTES + 1))).status == 413
     chunk = b"%x\r\n" % MAX_BODY_BYTES + exact + b"\r\n"
     assert parse(CHUNKED, chunk, b"0\r\n\r\n").parsed[0].request.body == exact
     parser = parse(CHUNKED, chunk)
     assert parser.in_body
     parser.feed(b"1\r\nx")
-    assert refusal(parser).status == 413
+    assert parse_error(parser).status == 413
     parser.feed(b"x" * 100)
     assert len(parser.parsed) == 1
 
 
 def test_connect_request_with_a_body_is_rejected() -> None:
     parser = parse(b"CONNECT node:1 HTTP/1.1\r\nContent-Length: 1\r\n\r\nx")
-    assert "CONNECT is not supported" in refusal(parser).detail
+    assert "CONNECT is not supported" in parse_error(parser).detail
 
 
 def test_response_head_contains_the_status_line_and_given_headers() -> None:

@@ -441,7 +441,7 @@ def test_job_starts_exactly_max_attempts_times_however_its_attempts_end(log, max
     assert log.machine.counters.died == 1
 
 
-def test_retr_03_an_execution_that_kills_its_workers_dies_by_expiry_alone(log):
+def test_execution_whose_leases_always_expire_becomes_a_dead_letter(log):
     hold = log.create(retry=RetryPolicy(max_attempts=5, initial_ms=100, jitter_pct=0))
     for used in range(1, 6):
         token = log.claim_when_due(hold)

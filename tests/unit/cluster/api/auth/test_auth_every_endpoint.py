@@ -114,7 +114,7 @@ def sample(endpoint, ids):
 
 @each_endpoint
 @virtual
-async def test_only_a_valid_key_with_the_right_role_gets_through(endpoint):
+async def test_every_endpoint_requires_a_valid_api_key_with_the_right_role(endpoint):
     nodes = await AuthNodes().start()
     request = sample(endpoint, await populate(nodes))
     keys = {role: await nodes.create_key(role, role) for role in ROLES}
@@ -150,7 +150,7 @@ async def foreign_state(nodes):
 
 @each_endpoint
 @virtual
-async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
+async def test_api_key_for_another_queue_cannot_read_or_change_anything(endpoint):
     nodes = await AuthNodes().start()
     ids = await populate(nodes)
     key = await nodes.create_key("tenant", *ROLES, queues=["mine", "class", "classified-*"])
@@ -179,7 +179,7 @@ async def test_a_key_for_another_queue_learns_and_changes_nothing(endpoint):
 
 @each_endpoint
 @virtual
-async def test_a_limited_key_has_full_use_of_its_own_queue(endpoint):
+async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
     """This also shows that the samples above are valid, and would have had an effect."""
     nodes = await AuthNodes().start()
     ids = await populate(nodes)

@@ -8,7 +8,7 @@ from timeball.cluster.monitoring.task_activity import LABELLED_TASKS
 
 
 @virtual
-async def test_a_limited_key_sees_and_changes_only_its_queues_of_a_worker():
+async def test_limited_api_key_sees_and_changes_only_its_own_queues_of_a_worker():
     nodes = await AuthNodes().start()
     key = await nodes.create_key("tenant", "read", "work", queues=["mine"])
     theirs = {"queue": "theirs", "tasks": ["secret"], "concurrency": 3}

@@ -10,21 +10,21 @@ MINIMAL = "return=minimal"
 
 @pytest.mark.parametrize("queues", [["", "q"], ["q", ""], ["q", "q", "-"], [""]])
 async def test_invalid_queue_name_at_any_position_rejects_the_whole_batch(
-    desk, queues: list[str]
+    api, queues: list[str]
 ) -> None:
-    reply = await desk.ask("POST", BATCH, {"jobs": [{"queue": queue} for queue in queues]})
+    reply = await api.request("POST", BATCH, {"jobs": [{"queue": queue} for queue in queues]})
     wrong = next(place for place, queue in enumerate(queues) if queue != "q")
     assert reply.status == 400
     assert [error["field"] for error in reply.body["errors"]] == [f"jobs[{wrong}].queue"]
-    assert desk.proposed == []
+    assert api.proposed == []
 
 
-async def test_invalid_queue_name_is_rejected_on_create_and_put(desk) -> None:
+async def test_invalid_queue_name_is_rejected_on_create_and_put(api) -> None:
     every = {"type": "every", "interval_ms": 1_000}
-    assert (await desk.put("known", every)).status == 201
+    assert (await api.put("known", every)).status == 201
     for reply in (
-        await desk.ask("POST", "/v1/jobs", {"queue": ""}),
-        await desk.put("known", every, queue=""),
+        await api.request("POST", "/v1/jobs", {"queue": ""}),
+        await api.put("known", every, queue=""),
     ):
         assert (reply.status, reply.body["errors"][0]["field"]) == (400, "queue")
 
@@ -38,19 +38,19 @@ async def test_invalid_queue_name_is_rejected_on_create_and_put(desk) -> None:
     ],
 )
 async def test_prefer_minimal_omits_created_jobs_from_the_batch_response(
-    desk, prefer, minimal
+    api, prefer, minimal
 ) -> None:
     jobs = [{"idempotency_key": "k"}, {}, {"idempotency_key": "k"}]
-    reply = await desk.ask("POST", BATCH, {"jobs": jobs}, prefer=prefer)
+    reply = await api.request("POST", BATCH, {"jobs": jobs}, prefer=prefer)
     assert reply.headers.get("Preference-Applied") == (MINIMAL if minimal else None)
     statuses = [(result["status"], result.get("place")) for result in reply.body["results"]]
     whole = [("created", None), ("created", None), ("duplicate", None)]
     assert statuses == ([("duplicate", 2)] if minimal else whole)
 
 
-async def test_heartbeat_response_ignores_prefer_minimal(desk) -> None:
+async def test_heartbeat_response_ignores_prefer_minimal(api) -> None:
     body = {"items": [{"execution_id": "nothing", "token": 1}] * 2}
     for verb in ("heartbeat", "start"):
-        reply = await desk.ask("POST", f"/v1/executions/{verb}", body, prefer=MINIMAL)
+        reply = await api.request("POST", f"/v1/executions/{verb}", body, prefer=MINIMAL)
         assert [result["verdict"] for result in reply.body["results"]] == ["unknown"] * 2
         assert ("Preference-Applied" in reply.headers) == (verb == "start")

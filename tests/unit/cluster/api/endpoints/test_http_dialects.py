@@ -12,9 +12,9 @@ SECONDS = 1_900_000_000
 QUARTZ = {"type": "cron", "expression": "0 0 12 ? * 2-6"}
 
 
-async def preview(desk, expression="@daily", zone="UTC"):
+async def preview(api, expression="@daily", zone="UTC"):
     schedule = {"type": "cron", "expression": expression, "time_zone": zone}
-    return await desk.ask("POST", "/v1/schedules/preview", {"schedule": schedule, "count": 30})
+    return await api.request("POST", "/v1/schedules/preview", {"schedule": schedule, "count": 30})
 
 
 @pytest.mark.parametrize(
@@ -42,19 +42,19 @@ async def preview(desk, expression="@daily", zone="UTC"):
     ],
 )
 async def test_common_cron_spellings_give_the_same_times_as_their_standard_form(
-    desk, written, meant
+    api, written, meant
 ):
-    reply = await preview(desk, written)
+    reply = await preview(api, written)
     assert reply.status == 200, reply.body
-    assert reply.body["fires"] == (await preview(desk, meant)).body["fires"]
+    assert reply.body["fires"] == (await preview(api, meant)).body["fires"]
     assert "warnings" not in reply.body
 
 
-async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(desk):
+async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(api):
     window = {"type": "window", "expression": "* 22-5 * * *\n"}
     schedule = {"expression": "0 9 * * saturday-sunday", "time_zone": "europe/berlin"}
-    await desk.create({"type": "cron", **schedule, "exclude": [window]})
-    timetable = desk.proposed[0].jobs[0].timetable
+    await api.create({"type": "cron", **schedule, "exclude": [window]})
+    timetable = api.proposed[0].jobs[0].timetable
     for part in (*timetable.rules, *timetable.exclusions):
         CronExpression(part.expression)
         assert part.time_zone in zones.zone_names()
@@ -80,9 +80,9 @@ async def test_cron_spellings_are_normalised_before_they_are_written_to_the_log(
     ],
 )
 async def test_foreign_cron_dialect_is_rejected_with_its_name_and_an_equivalent(
-    desk, written, message
+    api, written, message
 ):
-    reply = await preview(desk, written)
+    reply = await preview(api, written)
     assert reply.field == "schedule.expression"
     assert re.search(message, reply.body["detail"]), reply.body["detail"]
 
@@ -97,8 +97,8 @@ async def test_foreign_cron_dialect_is_rejected_with_its_name_and_an_equivalent(
         ("+00:00", "UTC"),
     ],
 )
-async def test_time_zone_names_are_case_insensitive(desk, written, name):
-    assert (await preview(desk, zone=written)).body["schedule"]["time_zone"] == name
+async def test_time_zone_names_are_case_insensitive(api, written, name):
+    assert (await preview(api, zone=written)).body["schedule"]["time_zone"] == name
 
 
 @pytest.mark.parametrize(
@@ -112,23 +112,25 @@ async def test_time_zone_names_are_case_insensitive(desk, written, name):
     ],
 )
 async def test_utc_offset_or_misspelled_time_zone_is_rejected_with_a_suggestion(
-    desk, written, message
+    api, written, message
 ):
-    reply = await preview(desk, zone=written)
+    reply = await preview(api, zone=written)
     assert reply.field == "schedule.time_zone"
     assert message in reply.body["detail"]
 
 
-async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_warns(desk):
+async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_warns(api):
     body = {"schedule": QUARTZ}
-    previewed = (await desk.ask("POST", "/v1/schedules/preview", body)).body
+    previewed = (await api.request("POST", "/v1/schedules/preview", body)).body
     days = {datetime.fromisoformat(fire["nominal_at"]).isoweekday() for fire in previewed["fires"]}
     assert days == {2, 3, 4, 5, 6}
-    created = (await desk.ask("POST", "/v1/jobs", body)).body
-    changed = (await desk.ask("PATCH", f"/v1/jobs/{created['job_id']}", body)).body
-    batch = await desk.ask("POST", "/v1/jobs/batch", {"jobs": [{}, body]}, prefer="return=minimal")
+    created = (await api.request("POST", "/v1/jobs", body)).body
+    changed = (await api.request("PATCH", f"/v1/jobs/{created['job_id']}", body)).body
+    batch = await api.request(
+        "POST", "/v1/jobs/batch", {"jobs": [{}, body]}, prefer="return=minimal"
+    )
     [second] = batch.body["results"]
-    for answer in (previewed, created, changed, (await desk.put("noon", QUARTZ)).body, second):
+    for answer in (previewed, created, changed, (await api.put("noon", QUARTZ)).body, second):
         [warning] = answer["warnings"]
         assert re.search("schedule.expression: .*Quartz.*means mon-fri.*means tue-sat", warning)
 
@@ -147,13 +149,13 @@ async def test_quartz_expression_uses_unix_weekday_numbers_and_every_response_wa
     ],
 )
 async def test_quartz_warning_appears_only_if_quartz_would_read_the_expression_differently(
-    desk, expression, warns
+    api, expression, warns
 ):
-    assert ("warnings" in (await preview(desk, expression)).body) is warns
+    assert ("warnings" in (await preview(api, expression)).body) is warns
 
 
-async def test_timestamp_in_epoch_seconds_causes_a_warning_in_every_time_field(desk):
-    job = await desk.create({"type": "cron", "expression": "@yearly"})
+async def test_timestamp_in_epoch_seconds_causes_a_warning_in_every_time_field(api):
+    job = await api.create({"type": "cron", "expression": "@yearly"})
     union = {"type": "union", "schedules": [{"type": "at", "times": [SECONDS * 1000, SECONDS]}]}
     every = {"type": "every", "interval_ms": 1_000, "start": SECONDS}
     for method, target, body, field in [
@@ -167,27 +169,27 @@ async def test_timestamp_in_epoch_seconds_causes_a_warning_in_every_time_field(d
         ("GET", f"/v1/executions?due_before={SECONDS}", None, "due_before"),
         ("GET", f"/v1/dead?died_after={SECONDS}", None, "died_after"),
     ]:
-        [warning] = (await desk.ask(method, target, body)).body["warnings"]
+        [warning] = (await api.request(method, target, body)).body["warnings"]
         assert warning.startswith(f"{field}: {SECONDS} looks like epoch seconds")
         assert warning.endswith(f"use {SECONDS}000")
 
 
-async def test_timestamp_formats_of_other_languages_are_accepted(desk):
+async def test_timestamp_formats_of_other_languages_are_accepted(api):
     noon = datetime(2030, 1, 1, 12, tzinfo=UTC)
     for time, form in [(noon, "msgpack"), ("2030-01-01T13:00+01:00[Europe/Berlin]", "json")]:
         body = {"schedule": {"type": "at", "time": time}}
-        reply = await desk.ask("POST", "/v1/jobs", body, form=form)
+        reply = await api.request("POST", "/v1/jobs", body, form=form)
         assert reply.body["next_fires"] == ["2030-01-01T12:00:00.000Z"]
-    unescaped = await desk.ask("GET", "/v1/jobs?created_before=2099-01-01T13:00:00+01:00")
+    unescaped = await api.request("GET", "/v1/jobs?created_before=2099-01-01T13:00:00+01:00")
     assert len(unescaped.body["jobs"]) == 2
 
 
-async def test_msgpack_timestamp_in_a_payload_is_returned_as_text_in_json(desk):
+async def test_msgpack_timestamp_in_a_payload_is_returned_as_text_in_json(api):
     body = {"payload": {"at": datetime(2030, 1, 1, 12, tzinfo=UTC)}}
-    job = (await desk.ask("POST", "/v1/jobs", body, form="msgpack")).body["job_id"]
-    view = (await desk.ask("GET", f"/v1/jobs/{job}")).body
+    job = (await api.request("POST", "/v1/jobs", body, form="msgpack")).body["job_id"]
+    view = (await api.request("GET", f"/v1/jobs/{job}")).body
     assert view["payload"] == {"at": "2030-01-01T12:00:00Z"}
 
 
-async def test_a_json_body_may_have_a_byte_order_mark(desk):
-    assert (await desk.ask("POST", "/v1/jobs", b'\xef\xbb\xbf{"priority": 1}')).status == 201
+async def test_a_json_body_may_have_a_byte_order_mark(api):
+    assert (await api.request("POST", "/v1/jobs", b'\xef\xbb\xbf{"priority": 1}')).status == 201

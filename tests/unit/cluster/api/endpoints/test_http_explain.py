@@ -14,8 +14,8 @@ DAY_MS = 86_400_000
 EVERY_MINUTE = {"type": "every", "interval_ms": MINUTE_MS}
 
 
-async def explain(desk, job: str, query: str = "") -> dict[str, Any]:
-    reply = await desk.ask("GET", f"/v1/jobs/{job}/explain{query}")
+async def explain(api, job: str, query: str = "") -> dict[str, Any]:
+    reply = await api.request("GET", f"/v1/jobs/{job}/explain{query}")
     assert reply.status == 200, reply
     return reply.body
 
@@ -27,16 +27,16 @@ def outcomes(explained: dict[str, Any]) -> list[tuple[str, str, int, str]]:
     ]
 
 
-async def preview(desk, schedule: Any, after: Any = None, count: int = 5) -> list[dict[str, Any]]:
+async def preview(api, schedule: Any, after: Any = None, count: int = 5) -> list[dict[str, Any]]:
     body = {"schedule": schedule, "count": count, **({} if after is None else {"after": after})}
-    reply = await desk.ask("POST", "/v1/schedules/preview", body)
+    reply = await api.request("POST", "/v1/schedules/preview", body)
     assert reply.status == 200, reply
     return reply.body["fires"]
 
 
-async def test_explain_shows_one_planned_occurrence_for_a_new_recurring_job(desk) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    explained = await explain(desk, job)
+async def test_explain_shows_one_planned_occurrence_for_a_new_recurring_job(api) -> None:
+    job = await api.create(EVERY_MINUTE)
+    explained = await explain(api, job)
     assert outcomes(explained) == [("05:21", "planned", 1, "")]
     assert explained["past"][0]["state"] == "scheduled"
     assert [fire["nominal_at"][11:16] for fire in explained["next"]] == [
@@ -47,18 +47,18 @@ async def test_explain_shows_one_planned_occurrence_for_a_new_recurring_job(desk
 
 
 async def test_explain_lists_fired_coalesced_and_triggered_occurrences_newest_first(
-    desk, log
+    api, log
 ) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    desk.pass_ms(MINUTE_MS)
+    job = await api.create(EVERY_MINUTE)
+    api.pass_ms(MINUTE_MS)
     hold = (int(job), log.now_ms)
     (token,) = log.claim(hold)
     log.succeed(hold, token)
-    desk.pass_ms(10 * MINUTE_MS + 30_000)
-    await desk.ask("POST", f"/v1/jobs/{job}/trigger")
+    api.pass_ms(10 * MINUTE_MS + 30_000)
+    await api.request("POST", f"/v1/jobs/{job}/trigger")
     body = {"start": "2025-11-30T05:19:00Z", "until": "2025-11-30T05:20:00Z"}
-    await desk.ask("POST", f"/v1/jobs/{job}/backfill", body)
-    explained = await explain(desk, job)
+    await api.request("POST", f"/v1/jobs/{job}/backfill", body)
+    explained = await explain(api, job)
     assert outcomes(explained) == [
         ("05:32", "planned", 1, ""),
         ("05:31", "triggered", 1, ""),
@@ -73,14 +73,14 @@ async def test_explain_lists_fired_coalesced_and_triggered_occurrences_newest_fi
         "scheduled", "scheduled", "scheduled", None, "skipped", "succeeded", "scheduled",
     ]  # fmt: skip
     assert explained["timetable"]["coalesced"] == 9
-    assert outcomes(await explain(desk, job, "?limit=2")) == outcomes(explained)[:2]
+    assert outcomes(await explain(api, job, "?limit=2")) == outcomes(explained)[:2]
 
 
-async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reason(desk) -> None:
-    job = await desk.create({**EVERY_MINUTE, "overlap": "skip"})
-    desk.pass_ms(MINUTE_MS)
-    desk.pass_ms(MINUTE_MS)
-    explained = await explain(desk, job)
+async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reason(api) -> None:
+    job = await api.create({**EVERY_MINUTE, "overlap": "skip"})
+    api.pass_ms(MINUTE_MS)
+    api.pass_ms(MINUTE_MS)
+    explained = await explain(api, job)
     assert outcomes(explained) == [
         ("05:23", "planned", 1, ""),
         ("05:22", "skipped", 1, "overlap"),
@@ -90,61 +90,61 @@ async def test_explain_shows_an_overlapping_occurrence_as_skipped_with_its_reaso
     assert explained["timetable"]["skipped"] == 1
 
 
-async def test_explain_shows_occurrences_during_a_pause_as_skipped(desk) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    await desk.ask("POST", f"/v1/jobs/{job}/pause", {"reason": "why not"})
-    explained = await explain(desk, job)
+async def test_explain_shows_occurrences_during_a_pause_as_skipped(api) -> None:
+    job = await api.create(EVERY_MINUTE)
+    await api.request("POST", f"/v1/jobs/{job}/pause", {"reason": "why not"})
+    explained = await explain(api, job)
     assert (explained["past"], explained["next"]) == ([], [])
     assert explained["timetable"]["paused"]["reason"] == "why not"
-    desk.pass_ms(3 * MINUTE_MS + 30_000)
-    await desk.ask("POST", f"/v1/jobs/{job}/resume")
-    desk.pass_ms(0)
-    assert outcomes(await explain(desk, job)) == [
+    api.pass_ms(3 * MINUTE_MS + 30_000)
+    await api.request("POST", f"/v1/jobs/{job}/resume")
+    api.pass_ms(0)
+    assert outcomes(await explain(api, job)) == [
         ("05:24", "planned", 1, ""),
         ("05:21", "skipped", 3, "paused"),
     ]
 
 
 async def test_explain_shows_a_parked_schedule_with_its_reason_and_no_upcoming_runs(
-    desk, log
+    api, log
 ) -> None:
-    job = await desk.create(EVERY_MINUTE)
+    job = await api.create(EVERY_MINUTE)
     log.apply(ParkTimetables([(int(job), 1, "it fails")]))
-    explained = await explain(desk, job)
+    explained = await explain(api, job)
     assert (explained["timetable"]["parked"], explained["next"]) == ("it fails", [])
-    assert (await desk.ask("GET", f"/v1/jobs/{job}")).body["next_fires"] == []
+    assert (await api.request("GET", f"/v1/jobs/{job}")).body["next_fires"] == []
 
 
-async def test_explain_lists_no_more_upcoming_runs_than_max_runs_allows(desk) -> None:
-    job = await desk.create({**EVERY_MINUTE, "max_runs": 3})
+async def test_explain_lists_no_more_upcoming_runs_than_max_runs_allows(api) -> None:
+    job = await api.create({**EVERY_MINUTE, "max_runs": 3})
     for left in (3, 2, 1, 0):
-        explained = await explain(desk, job)
-        shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body
+        explained = await explain(api, job)
+        shown = (await api.request("GET", f"/v1/jobs/{job}")).body
         assert len(explained["next"]) == len(shown["next_fires"]) == left
-        desk.pass_ms(MINUTE_MS)
+        api.pass_ms(MINUTE_MS)
 
 
-async def test_explain_includes_jitter_in_the_due_times(desk) -> None:
-    job = await desk.create({**EVERY_MINUTE, "jitter_ms": 50_000})
+async def test_explain_includes_jitter_in_the_due_times(api) -> None:
+    job = await api.create({**EVERY_MINUTE, "jitter_ms": 50_000})
     offset_ms = jitter_offset(int(job), 50_000)
-    explained = await explain(desk, job, "?fires=2")
-    (execution,) = (await desk.ask("GET", f"/v1/executions?job={job}")).body["executions"]
+    explained = await explain(api, job, "?fires=2")
+    (execution,) = (await api.request("GET", f"/v1/executions?job={job}")).body["executions"]
     assert explained["next"][0]["due_at"] == execution["due_at"]
     assert offset_ms > 0
-    desk.log.pass_ms(MINUTE_MS)  # the nominal time has come, but the due time has not
-    again = await explain(desk, job, "?fires=2")
+    api.log.pass_ms(MINUTE_MS)  # the nominal time has come, but the due time has not
+    again = await explain(api, job, "?fires=2")
     assert (again["past"][0]["fate"], again["next"]) == ("planned", explained["next"])
 
 
-async def test_explain_lists_excluded_times_without_counting_them_as_runs(desk) -> None:
+async def test_explain_lists_excluded_times_without_counting_them_as_runs(api) -> None:
     schedule = {
         "type": "cron",
         "expression": "0 12 * * *",
         "max_runs": 2,
         "exclude": [{"type": "dates", "dates": ["2025-12-01"]}],
     }
-    job = await desk.create(schedule)
-    fires = (await explain(desk, job))["next"]
+    job = await api.create(schedule)
+    fires = (await explain(api, job))["next"]
     days = [(fire["nominal_at"][8:10], fire["excluded"]) for fire in fires]
     assert days[:3] == [("30", False), ("01", True), ("02", False)]
     (why,) = fires[1]["why"]
@@ -160,23 +160,23 @@ async def test_explain_lists_excluded_times_without_counting_them_as_runs(desk) 
         ("?consistency=some", "consistency"), ("?count=1", "count"),
     ],
 )  # fmt: skip
-async def test_explain_rejects_an_invalid_query_parameter(desk, query: str, field: str) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    reply = await desk.ask("GET", f"/v1/jobs/{job}/explain{query}")
+async def test_explain_rejects_an_invalid_query_parameter(api, query: str, field: str) -> None:
+    job = await api.create(EVERY_MINUTE)
+    reply = await api.request("GET", f"/v1/jobs/{job}/explain{query}")
     assert (reply.status, reply.field) == (400, field)
 
 
-async def test_explain_supports_strong_consistency(desk) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    await explain(desk, job, "?consistency=strong&limit=1&fires=0")
-    assert desk.replica.strong_reads == 1
+async def test_explain_supports_strong_consistency(api) -> None:
+    job = await api.create(EVERY_MINUTE)
+    await explain(api, job, "?consistency=strong&limit=1&fires=0")
+    assert api.replica.strong_reads == 1
 
 
-async def test_follower_serves_explain_and_preview_but_not_job_changes(desk) -> None:
-    job = await desk.create(EVERY_MINUTE)
-    desk.leads = False
-    await explain(desk, job)
-    await preview(desk, EVERY_MINUTE)
+async def test_follower_serves_explain_and_preview_but_not_job_changes(api) -> None:
+    job = await api.create(EVERY_MINUTE)
+    api.leads = False
+    await explain(api, job)
+    await preview(api, EVERY_MINUTE)
     for method, path, body in (
         ("PATCH", f"{job}", {"payload": 1}),
         ("PUT", "by-name/nightly", {"schedule": EVERY_MINUTE}),
@@ -185,7 +185,7 @@ async def test_follower_serves_explain_and_preview_but_not_job_changes(desk) -> 
         ("POST", f"{job}/trigger", None),
         ("POST", f"{job}/backfill", {"start": 0, "until": 1}),
     ):
-        reply = await desk.ask(method, f"/v1/jobs/{path}", body)
+        reply = await api.request(method, f"/v1/jobs/{path}", body)
         assert (reply.status, reply.body["type"]) == (503, "urn:timeball:problem:no-leader")
         assert reply.body["outcome"] == "not_applied"
 
@@ -193,15 +193,15 @@ async def test_follower_serves_explain_and_preview_but_not_job_changes(desk) -> 
 # --- preview -------------------------------------------------------------------------------------
 
 
-async def test_schedule_preview_creates_no_job(desk) -> None:
-    await preview(desk, EVERY_MINUTE)
-    assert not desk.proposed
-    assert (await desk.ask("GET", "/v1/jobs")).body["jobs"] == []
+async def test_schedule_preview_creates_no_job(api) -> None:
+    await preview(api, EVERY_MINUTE)
+    assert not api.proposed
+    assert (await api.request("GET", "/v1/jobs")).body["jobs"] == []
 
 
-async def test_schedule_preview_explains_a_run_moved_by_daylight_saving_time(desk) -> None:
+async def test_schedule_preview_explains_a_run_moved_by_daylight_saving_time(api) -> None:
     schedule = {"type": "cron", "expression": "30 2 * * *", "time_zone": "America/New_York"}
-    fires = await preview(desk, schedule, "2026-03-07T12:00:00Z", 3)
+    fires = await preview(api, schedule, "2026-03-07T12:00:00Z", 3)
     assert [fire["nominal_at"] for fire in fires] == [
         "2026-03-08T07:00:00.000Z", "2026-03-09T06:30:00.000Z", "2026-03-10T06:30:00.000Z",
     ]  # fmt: skip
@@ -210,31 +210,31 @@ async def test_schedule_preview_explains_a_run_moved_by_daylight_saving_time(des
     assert fires[2]["why"] == []
 
 
-async def test_preview_of_a_union_names_the_rule_that_produced_each_time(desk) -> None:
+async def test_preview_of_a_union_names_the_rule_that_produced_each_time(api) -> None:
     union = {
         "type": "union",
         "schedules": [{"type": "at", "times": [1_900_000_000_000]}, {**EVERY_MINUTE, "anchor": 0}],
     }
-    (fire,) = await preview(desk, union, count=1)
+    (fire,) = await preview(api, union, count=1)
     assert fire["why"] == ["named by schedules[1]"]
 
 
-async def test_preview_of_a_one_time_schedule_shows_its_single_due_time(desk) -> None:
-    (fire,) = await preview(desk, {"type": "after", "delay_ms": MINUTE_MS})
+async def test_preview_of_a_one_time_schedule_shows_its_single_due_time(api) -> None:
+    (fire,) = await preview(api, {"type": "after", "delay_ms": MINUTE_MS})
     assert (fire["nominal_at"], fire["due_at"]) == ("2025-11-30T05:21:00.000Z",) * 2
-    (fire,) = await preview(desk, {"type": "at", "time": 0})
+    (fire,) = await preview(api, {"type": "at", "time": 0})
     assert fire["nominal_at"] == "1970-01-01T00:00:00.001Z"
     assert fire["due_at"] == "2025-11-30T05:20:00.000Z"
     assert fire["why"] == ["the time is in the past: due immediately"]
 
 
-async def test_schedule_preview_states_the_maximum_jitter_delay(desk) -> None:
-    (fire,) = await preview(desk, {**EVERY_MINUTE, "jitter_ms": 5_000}, count=1)
+async def test_schedule_preview_states_the_maximum_jitter_delay(api) -> None:
+    (fire,) = await preview(api, {**EVERY_MINUTE, "jitter_ms": 5_000}, count=1)
     assert "up to 5000 ms later" in fire["why"][0]
 
 
-async def test_schedule_preview_stops_at_max_runs(desk) -> None:
-    assert len(await preview(desk, {**EVERY_MINUTE, "max_runs": 2})) == 2
+async def test_schedule_preview_stops_at_max_runs(api) -> None:
+    assert len(await preview(api, {**EVERY_MINUTE, "max_runs": 2})) == 2
 
 
 @pytest.mark.parametrize(
@@ -251,7 +251,7 @@ async def test_schedule_preview_stops_at_max_runs(desk) -> None:
     ],
 )  # fmt: skip
 async def test_invalid_preview_request_is_rejected_with_its_field(
-    desk, body: Any, field: str
+    api, body: Any, field: str
 ) -> None:
-    reply = await desk.ask("POST", "/v1/schedules/preview", body)
+    reply = await api.request("POST", "/v1/schedules/preview", body)
     assert (reply.status, reply.field) == (400, field), reply

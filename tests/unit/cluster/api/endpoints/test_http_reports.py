@@ -15,12 +15,12 @@ def items(*execution_ids):
     return {"items": [{"execution_id": text, "token": 4096} for text in execution_ids]}
 
 
-async def test_report_batch_results_are_in_the_order_of_the_items(desk, log) -> None:
+async def test_report_batch_results_are_in_the_order_of_the_items(api, log) -> None:
     hold, token = log.claimed()
     real = f"{hold[0]}-{hold[1]}"
     batch = items(INVALID_ID, real, "7-7", INVALID_ID)
     batch["items"][1]["token"] = token
-    reply = await desk.ask("POST", "/v1/executions/start", batch)
+    reply = await api.request("POST", "/v1/executions/start", batch)
     verdicts = [(one["execution_id"], one["verdict"]) for one in reply.body["results"]]
     assert verdicts == [
         (INVALID_ID, "unknown"),

@@ -30,15 +30,15 @@ def cron(expression: str, time_zone: str | None = None, **rest: Any) -> dict[str
     return {"type": "cron", "expression": expression, **zone, **rest}
 
 
-async def test_job_view_shows_all_schedule_defaults(desk) -> None:
-    job = await desk.create(cron("@daily"))
-    shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
+async def test_job_view_shows_all_schedule_defaults(api) -> None:
+    job = await api.create(cron("@daily"))
+    shown = (await api.request("GET", f"/v1/jobs/{job}")).body["schedule"]
     assert shown == {"type": "cron", "expression": "@daily", "time_zone": "UTC", **DEFAULTS}
 
 
-async def test_interval_job_view_shows_its_creation_time_as_the_anchor(desk) -> None:
-    job = await desk.create({"type": "every", "interval_ms": 60_000})
-    shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
+async def test_interval_job_view_shows_its_creation_time_as_the_anchor(api) -> None:
+    job = await api.create({"type": "every", "interval_ms": 60_000})
+    shown = (await api.request("GET", f"/v1/jobs/{job}")).body["schedule"]
     assert shown == {
         "type": "every",
         "interval_ms": 60_000,
@@ -47,8 +47,8 @@ async def test_interval_job_view_shows_its_creation_time_as_the_anchor(desk) -> 
     }
 
 
-async def test_job_view_shows_every_schedule_field_in_normalised_form(desk) -> None:
-    job = await desk.create(
+async def test_job_view_shows_every_schedule_field_in_normalised_form(api) -> None:
+    job = await api.create(
         {
             "type": "union",
             "schedules": [
@@ -74,7 +74,7 @@ async def test_job_view_shows_every_schedule_field_in_normalised_form(desk) -> N
             "pause_on_failure": True,
         }
     )
-    shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
+    shown = (await api.request("GET", f"/v1/jobs/{job}")).body["schedule"]
     assert shown == {
         "type": "union",
         "schedules": [
@@ -102,15 +102,15 @@ async def test_job_view_shows_every_schedule_field_in_normalised_form(desk) -> N
     }
 
 
-async def test_patching_a_job_with_its_displayed_schedule_changes_nothing(desk) -> None:
+async def test_patching_a_job_with_its_displayed_schedule_changes_nothing(api) -> None:
     for schedule in (
         cron("0 9 * * *", "Europe/Berlin", exclude=[{"type": "dates", "dates": ["2026-12-24"]}]),
         {"type": "every", "interval_ms": 1_000, "max_runs": 3},
         {"type": "union", "schedules": [{"type": "at", "times": [1_900_000_000_000, 1]}]},
     ):
-        job = await desk.create(schedule)
-        shown = (await desk.ask("GET", f"/v1/jobs/{job}")).body["schedule"]
-        reply = await desk.ask("PATCH", f"/v1/jobs/{job}", {"schedule": shown})
+        job = await api.create(schedule)
+        shown = (await api.request("GET", f"/v1/jobs/{job}")).body["schedule"]
+        reply = await api.request("PATCH", f"/v1/jobs/{job}", {"schedule": shown})
         assert (reply.status, reply.body["status"]) == (200, "unchanged")
 
 
@@ -154,15 +154,15 @@ def test_every_schedule_field_affects_the_fingerprint(rest: dict[str, Any]) -> N
     assert fingerprint_of(messages.Cron("* * * * *", **rest), 1) != fingerprint_of(plain, 1)
 
 
-async def test_idempotency_key_recognises_a_recurring_job_resent_later(desk) -> None:
+async def test_idempotency_key_recognises_a_recurring_job_resent_later(api) -> None:
     body = {"schedule": {"type": "every", "interval_ms": 60_000}, "idempotency_key": "k"}
-    first = await desk.ask("POST", "/v1/jobs", body)
-    desk.pass_ms(150_000)
-    again = await desk.ask("POST", "/v1/jobs", body)
+    first = await api.request("POST", "/v1/jobs", body)
+    api.pass_ms(150_000)
+    again = await api.request("POST", "/v1/jobs", body)
     assert (again.status, again.body["status"]) == (200, "duplicate")
     assert again.body["job_id"] == first.body["job_id"]
     other = {**body, "schedule": {"type": "every", "interval_ms": 60_000, "overlap": "skip"}}
-    assert (await desk.ask("POST", "/v1/jobs", other)).status == 422
+    assert (await api.request("POST", "/v1/jobs", other)).status == 422
 
 
 def test_union_of_one_interval_is_shown_as_a_plain_interval() -> None:
@@ -184,7 +184,7 @@ ZONES = (
 
 
 @pytest.mark.parametrize("zone", ZONES, ids=ascii)
-async def test_unknown_time_zone_is_rejected_with_its_field(desk, zone: str) -> None:
+async def test_unknown_time_zone_is_rejected_with_its_field(api, zone: str) -> None:
     union = {"type": "union", "schedules": [{"type": "at", "times": [1]}, cron("@daily", zone)]}
     dates = {"type": "dates", "dates": ["2026-01-01"], "time_zone": zone}
     window = {"type": "window", "expression": "0 0 * * *", "time_zone": zone}
@@ -195,14 +195,14 @@ async def test_unknown_time_zone_is_rejected_with_its_field(desk, zone: str) -> 
         (cron("@daily", "UTC", exclude=[dates]), "schedule.exclude[0].time_zone"),
     ):
         for method, path in (("POST", "/v1/jobs"), ("POST", "/v1/schedules/preview")):
-            reply = await desk.ask(method, path, {"schedule": schedule})
+            reply = await api.request(method, path, {"schedule": schedule})
             assert (reply.status, reply.field) == (400, field)
-    assert not desk.proposed
+    assert not api.proposed
 
 
-async def test_preview_of_an_etc_gmt_zone_explains_its_inverted_offset(desk) -> None:
+async def test_preview_of_an_etc_gmt_zone_explains_its_inverted_offset(api) -> None:
     body = {"schedule": cron("@daily", "Etc/GMT+5")}
-    reply = await desk.ask("POST", "/v1/schedules/preview", body)
+    reply = await api.request("POST", "/v1/schedules/preview", body)
     fire = reply.body["fires"][0]
     assert fire["local"].endswith("-05:00")
     assert "UTC-05:00" in " ".join(fire["why"])
@@ -220,11 +220,11 @@ EXPRESSIONS = (
 
 
 @pytest.mark.parametrize("expression", EXPRESSIONS, ids=ascii)
-async def test_invalid_cron_expression_is_rejected_by_every_endpoint(desk, expression: str) -> None:
-    job = await desk.create({"type": "every", "interval_ms": 60_000})
+async def test_invalid_cron_expression_is_rejected_by_every_endpoint(api, expression: str) -> None:
+    job = await api.create({"type": "every", "interval_ms": 60_000})
     window = {"type": "window", "expression": expression}
     union = {"type": "union", "schedules": [{"type": "at", "times": [1]}, cron(expression)]}
-    proposed = len(desk.proposed)
+    proposed = len(api.proposed)
     for schedule, field in (
         (cron(expression), "schedule.expression"),
         (union, "schedule.schedules[1].expression"),
@@ -238,13 +238,13 @@ async def test_invalid_cron_expression_is_rejected_by_every_endpoint(desk, expre
             ("PUT", "/v1/jobs/by-name/nightly"),
             ("POST", "/v1/schedules/preview"),
         ):
-            reply = await desk.ask(method, path, {"schedule": schedule})
+            reply = await api.request(method, path, {"schedule": schedule})
             assert (reply.status, reply.field) == (400, field), (reply, expression)
-    assert len(desk.proposed) == proposed
+    assert len(api.proposed) == proposed
 
 
-async def test_cron_with_an_impossible_day_of_month_still_fires_on_its_weekday(desk) -> None:
-    reply = await desk.ask(
+async def test_cron_with_an_impossible_day_of_month_still_fires_on_its_weekday(api) -> None:
+    reply = await api.request(
         "POST",
         "/v1/schedules/preview",
         {"schedule": cron("0 0 31 2 1"), "after": "2026-01-01T00:00:00Z", "count": 2},
@@ -253,8 +253,8 @@ async def test_cron_with_an_impossible_day_of_month_still_fires_on_its_weekday(d
     assert fires == ["2026-02-02T00:00:00.000Z", "2026-02-09T00:00:00.000Z"]
 
 
-async def test_create_response_shows_the_next_runs_of_a_six_field_cron(desk) -> None:
-    reply = await desk.ask("POST", "/v1/jobs", {"schedule": cron("0 0 9 * * *")})
+async def test_create_response_shows_the_next_runs_of_a_six_field_cron(api) -> None:
+    reply = await api.request("POST", "/v1/jobs", {"schedule": cron("0 0 9 * * *")})
     assert reply.body["next_fires"][:2] == ["2025-11-30T09:00:00.000Z", "2025-12-01T09:00:00.000Z"]
 
 
@@ -333,48 +333,48 @@ WRONG: list[tuple[Any, str]] = [
 
 
 @pytest.mark.parametrize(("schedule", "field"), WRONG)
-async def test_invalid_schedule_is_rejected_with_its_field(desk, schedule: Any, field: str) -> None:
+async def test_invalid_schedule_is_rejected_with_its_field(api, schedule: Any, field: str) -> None:
     for form in ("json", "msgpack"):
-        reply = await desk.ask("POST", "/v1/jobs", {"schedule": schedule}, form=form)
+        reply = await api.request("POST", "/v1/jobs", {"schedule": schedule}, form=form)
         assert (reply.status, reply.field) == (400, field), reply
         batch = {"jobs": [{}, {"schedule": schedule}]}
-        reply = await desk.ask("POST", "/v1/jobs/batch", batch, form=form)
+        reply = await api.request("POST", "/v1/jobs/batch", batch, form=form)
         assert (reply.status, reply.field) == (400, f"jobs[1].{field}"), reply
-    assert not desk.proposed
+    assert not api.proposed
 
 
-async def test_delay_beyond_64_bits_is_rejected(desk) -> None:
+async def test_delay_beyond_64_bits_is_rejected(api) -> None:
     raw = b'{"schedule": {"type": "after", "delay_ms": 1' + b"0" * 30 + b"}}"
-    reply = await desk.ask("POST", "/v1/jobs", raw)
+    reply = await api.request("POST", "/v1/jobs", raw)
     assert (reply.status, reply.field) == (400, "schedule.delay_ms")
 
 
-async def test_job_can_be_scheduled_for_the_last_millisecond_of_year_9999(desk) -> None:
-    job = await desk.create({"type": "at", "time": "9999-12-31T23:59:59.999Z"})
-    view = (await desk.ask("GET", f"/v1/jobs/{job}")).body
+async def test_job_can_be_scheduled_for_the_last_millisecond_of_year_9999(api) -> None:
+    job = await api.create({"type": "at", "time": "9999-12-31T23:59:59.999Z"})
+    view = (await api.request("GET", f"/v1/jobs/{job}")).body
     assert view["next_fires"] == ["9999-12-31T23:59:59.999Z"]
 
 
 @pytest.mark.parametrize("past", [0, 1, 1_764_479_999_999, "1999-01-01T00:00:00Z"])
-async def test_job_scheduled_in_the_past_is_due_immediately(desk, past: Any) -> None:
-    job = await desk.create({"type": "at", "time": past})
-    (execution,) = (await desk.ask("GET", f"/v1/executions?job={job}")).body["executions"]
+async def test_job_scheduled_in_the_past_is_due_immediately(api, past: Any) -> None:
+    job = await api.create({"type": "at", "time": past})
+    (execution,) = (await api.request("GET", f"/v1/executions?job={job}")).body["executions"]
     assert (execution["state"], execution["due"]) == ("scheduled", True)
 
 
-async def test_schedule_with_too_many_explicit_times_is_rejected(desk) -> None:
+async def test_schedule_with_too_many_explicit_times_is_rejected(api) -> None:
     times = list(range(1, 200_000))
     schedule = {"type": "union", "schedules": [{"type": "at", "times": times}]}
-    reply = await desk.ask("POST", "/v1/jobs", {"schedule": schedule})
+    reply = await api.request("POST", "/v1/jobs", {"schedule": schedule})
     assert (reply.status, reply.field) == (400, "schedule.schedules[0].times")
 
 
 @pytest.mark.parametrize("batch", [False, True])
 @pytest.mark.parametrize("known_by", ["request", "key"])
 async def test_repeated_create_gets_the_first_response_after_its_schedule_has_ended(
-    desk, batch: bool, known_by: str
+    api, batch: bool, known_by: str
 ) -> None:
-    until_ms = desk.log.now_ms + 60_000
+    until_ms = api.log.now_ms + 60_000
     job = {"schedule": {"type": "every", "interval_ms": 1_000, "until": until_ms}}
     headers = {}
     if known_by == "key":
@@ -384,11 +384,11 @@ async def test_repeated_create_gets_the_first_response_after_its_schedule_has_en
     path, body = ("/v1/jobs/batch", {"jobs": [job]}) if batch else ("/v1/jobs", job)
 
     async def ask(body: Any, headers: dict[str, str]) -> Any:
-        reply = await desk.ask("POST", path, body, **headers)
+        reply = await api.request("POST", path, body, **headers)
         return reply, reply.body["results"][0] if batch and "results" in reply.body else reply.body
 
     _, first = await ask(body, headers)
-    desk.log.pass_ms(120_000)
+    api.log.pass_ms(120_000)
     reply, again = await ask(body, headers)
     assert reply.status == 200
     assert again["job_id"] == first["job_id"]
@@ -400,4 +400,4 @@ async def test_repeated_create_gets_the_first_response_after_its_schedule_has_en
     assert problem["status"] == 400
     (error,) = problem["errors"]
     assert error["field"] == ("jobs[0].schedule.until" if batch else "schedule.until")
-    assert len(desk.log.machine.list_jobs().items) == 1
+    assert len(api.log.machine.list_jobs().items) == 1
