@@ -14,8 +14,8 @@ import pytest
 from playwright.async_api import expect
 
 from support.building import ROOT, clean_variables, copy_sources, run
+from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium, until_loaded
-from timeball.cluster.dev.local_cluster import free_ports
 
 pytestmark = pytest.mark.timeout(420)
 
@@ -125,7 +125,7 @@ def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -
     assert len([line for line in (tasks + example).splitlines() if line.strip()]) <= 16
     (tmp_path / "tasks.py").write_text(tasks, "utf-8")
     (tmp_path / "example.py").write_text(example, "utf-8")
-    (port,) = free_ports(1)
+    port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
     with subprocess.Popen(
         command, cwd=tmp_path, env=clean_variables(), stdout=subprocess.PIPE, text=True
@@ -162,7 +162,7 @@ def test_the_web_ui_shows_the_sample_workload(installed: Path, tmp_path: Path) -
                 await until_loaded(page)
         return errors
 
-    (port,) = free_ports(1)
+    port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "--sample", "--base-port", str(port)]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, cwd=tmp_path, env=clean_variables(), **pipes) as dev:

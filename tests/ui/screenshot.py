@@ -8,8 +8,8 @@ from pathlib import Path
 
 from PIL import Image
 
+from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium, until_loaded
-from timeball.cluster.dev.local_cluster import free_ports
 
 TARGET = Path(__file__).resolve().parents[2] / "docs/images/overview.png"
 RUN_S = 120
@@ -25,7 +25,7 @@ async def capture(url: str) -> bytes:
 
 
 async def main() -> None:
-    (port,) = free_ports(1)
+    port = free_dev_port()
     with tempfile.TemporaryDirectory() as folder:
         command = ["dev", "--sample", "--base-port", str(port)]
         program = Path(sys.executable).with_name("timeball")

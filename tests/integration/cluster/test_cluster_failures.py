@@ -16,6 +16,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from support.tasks.worker_programs import free_dev_port
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports, write_config
 
@@ -429,7 +430,7 @@ async def test_data_dir_that_is_a_file_gives_a_clear_error(tmp_path: Path, data_
 async def test_dev_runs_a_cluster_until_it_is_interrupted(
     tmp_path: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (base,) = free_ports(1)
+    base = free_dev_port()
     # Its nodes must not import from the working directory.
     (tmp_path / "queue.py").write_text('raise SystemExit("mine")')
     monkeypatch.chdir(tmp_path)
