@@ -60,8 +60,8 @@ REQUESTS += [
 ]  # fmt: skip
 
 
-def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
-    """All that a connection makes of these bytes, which has had the request `before`, if any."""
+def parsed(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[object, ...]]:
+    """Parse `data` on a connection that has already received `before`."""
     parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(before)
     parser.parsed.clear()
@@ -82,23 +82,23 @@ def told(heads: HeadCache, data: bytes, before: bytes = b"") -> list[tuple[objec
 
 
 @given(st.lists(st.sampled_from(REQUESTS), max_size=30))
-def test_what_is_known_means_what_a_parser_makes_of_it(sent: list[bytes]) -> None:
+def test_head_cache_never_changes_how_random_requests_are_parsed(sent: list[bytes]) -> None:
     heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in sent:
-        assert told(heads, data) == told(HeadCache(REQUEST_RULES.varying_headers), data)
+        assert parsed(heads, data) == parsed(HeadCache(REQUEST_RULES.varying_headers), data)
 
 
-def test_each_sort_of_request_after_each_other() -> None:
+def test_request_parses_the_same_after_other_requests_have_filled_the_head_cache() -> None:
     heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in REQUESTS + REQUESTS[::-1]:
-        assert told(heads, data) == told(HeadCache(REQUEST_RULES.varying_headers), data)
+        assert parsed(heads, data) == parsed(HeadCache(REQUEST_RULES.varying_headers), data)
 
 
-def test_each_sort_of_request_behind_each_other_on_one_connection() -> None:
-    known = [data for data in REQUESTS if read(learned(data), data) is not None]
+def test_head_cache_parses_any_two_consecutive_requests_on_a_connection_correctly() -> None:
+    known = [data for data in REQUESTS if read(cache_with(data), data) is not None]
     assert len(known) > 10
     for before, data in product(known, REQUESTS):
-        assert told(learned(before), data, before) == told(
+        assert parsed(cache_with(before), data, before) == parsed(
             HeadCache(REQUEST_RULES.varying_headers), data
         )
 
@@ -108,15 +108,15 @@ def read(heads: HeadCache, data: bytes) -> Request | None:
     return None if head is None else head.read(data)
 
 
-def learned(*sent: bytes) -> HeadCache:
+def cache_with(*sent: bytes) -> HeadCache:
     heads = HeadCache(REQUEST_RULES.varying_headers)
     for data in sent:
         RequestParser(REQUEST_RULES, heads).feed(data)
     return heads
 
 
-def test_the_same_head_with_another_body_and_id_is_known() -> None:
-    heads = learned(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc"))
+def test_cached_head_matches_a_request_with_another_body_and_request_id() -> None:
+    heads = cache_with(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc"))
     request = read(heads, CREATE % (b"Timeball-Request-Id: two\r\n", b"xyz"))
     assert request is not None
     assert (request.method, request.path, request.query) == ("POST", "/v1/jobs", "a=1")
@@ -136,8 +136,8 @@ def test_the_same_head_with_another_body_and_id_is_known() -> None:
         CREATE % (b"", b"abc"),
     ],
 )
-def test_nothing_else_is(other: bytes) -> None:
-    assert read(learned(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc")), other) is None
+def test_request_that_differs_in_any_other_way_misses_the_head_cache(other: bytes) -> None:
+    assert read(cache_with(CREATE % (b"Timeball-Request-Id: one\r\n", b"abc")), other) is None
 
 
 @pytest.mark.parametrize(
@@ -151,21 +151,21 @@ def test_nothing_else_is(other: bytes) -> None:
         b"GET / HTTP/1.1\r\n\r\nGET / HTTP/1.1\r\n\r\n",
     ],
 )
-def test_what_is_more_than_a_plain_request_is_never_known(data: bytes) -> None:
-    assert read(learned(data, data), data) is None
+def test_only_plain_requests_are_stored_in_the_head_cache(data: bytes) -> None:
+    assert read(cache_with(data, data), data) is None
 
 
-def test_a_known_head_is_not_parsed() -> None:
+def test_request_with_a_cached_head_bypasses_the_http_parser() -> None:
     data = CREATE % (b"", b"abc")
-    heads = learned(data)
+    heads = cache_with(data)
     with patch.object(wire, "HttpRequestParser", return_value=None):
         parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(data)
     assert parser.parsed[0].keep_alive
 
 
-def test_so_many_heads_are_kept_and_no_more() -> None:
-    heads = learned(
+def test_head_cache_is_cleared_when_it_reaches_its_size_limit() -> None:
+    heads = cache_with(
         *(CREATE % (b"X: %d\r\n" % number, b"abc") for number in range(MAX_CACHED_HEADS))
     )
     first = CREATE % (b"X: 0\r\n", b"abc")
@@ -176,7 +176,7 @@ def test_so_many_heads_are_kept_and_no_more() -> None:
     assert heads_module.MAX_CACHED_HEADS * MAX_CACHED_BYTES <= 2**20
 
 
-def test_an_empty_line_is_no_request_that_came_before_it() -> None:
+def test_empty_lines_after_a_request_are_not_stored_in_the_head_cache() -> None:
     heads = HeadCache(REQUEST_RULES.varying_headers)
     parser = RequestParser(REQUEST_RULES, heads)
     parser.feed(b"GET / HTTP/1.1\r\n\r\n")
@@ -185,17 +185,17 @@ def test_an_empty_line_is_no_request_that_came_before_it() -> None:
     assert len(parser.parsed) == 1
 
 
-def test_within_a_body_there_are_no_heads() -> None:
+def test_request_body_that_looks_like_a_cached_head_stays_a_body() -> None:
     data = CREATE % (b"", b"abc")
-    parser = RequestParser(REQUEST_RULES, learned(data))
+    parser = RequestParser(REQUEST_RULES, cache_with(data))
     parser.feed(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(data))
     parser.feed(data)
     assert [arrival.request.body for arrival in parser.parsed] == [data]
 
 
 @pytest.mark.parametrize("length", [200, 201])
-def test_no_part_of_a_request_is_taken_for_the_whole(length: int) -> None:
+def test_truncated_request_never_matches_the_head_cache(length: int) -> None:
     head = b"POST / HTTP/1.1\r\nContent-Length: %d\r\nTimeball-Request-Id: one\r\n\r\n" % length
     data = head + b"x" * length
-    heads = learned(data)
+    heads = cache_with(data)
     assert [end for end in range(len(data) + 1) if read(heads, data[:end])] == [len(data)]
