@@ -222,7 +222,7 @@ class Reader:
         return self._number >= self._event_log.next
 
     @property
-    def told(self) -> int:
+    def read_index(self) -> int:
         """The index up to which everything has been read. Valid while `at_end`."""
         return max(self._event_log.index, self._begun)
 

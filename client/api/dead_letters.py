@@ -77,11 +77,7 @@ class DeadLetterCalls(BaseClient):
         )
 
     async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
-        """Run dead executions again with a new attempt budget. Returns one result per id.
-
-        Below feature level 2, a retry after a lost response may return "not_dead" for an execution
-        that the first attempt replayed.
-        """
+        """Run dead executions again with a new attempt budget. Returns one result per id."""
         results: list[messages.Replayed] = []
         for batch in in_batches(execution_ids):
             body = encode_request({"execution_ids": batch})
@@ -90,11 +86,7 @@ class DeadLetterCalls(BaseClient):
         return results
 
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
-        """Delete dead executions. Returns one result per id, in order.
-
-        Below feature level 2, a retry after a lost response may return "unknown" for an execution
-        that the first attempt purged.
-        """
+        """Delete dead executions. Returns one result per id, in order."""
         results: list[messages.Purged] = []
         for batch in in_batches(execution_ids):
             body = encode_request({"execution_ids": batch})

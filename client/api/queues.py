@@ -77,8 +77,6 @@ class QueueCalls(BaseClient):
 
         Raises:
             PreconditionFailed: The settings are at another version.
-            OutcomeUnknown: Below feature level 2, an earlier attempt of this call may have changed
-                the version.
             NotFound: The cluster does not serve the queue.
             InvalidRequest: The name or a value is invalid.
             Overloaded: Too many queues have settings.

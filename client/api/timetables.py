@@ -21,8 +21,7 @@ class TimetableCalls(JobCalls):
     """The methods of `Client` for changing jobs and for recurring schedules.
 
     Every write carries a request id, so a retry after a lost response takes effect once and returns
-    the first result. Below feature level 2 the retry may report the first attempt's work as
-    "unchanged" (for a backfill, as `existing`).
+    the first result.
     """
 
     async def update_job(

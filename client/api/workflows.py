@@ -16,7 +16,7 @@ from timeball.client.transport.flow import Call, encode_request
 
 
 class WorkflowCalls(ExecutionCalls):
-    """The workflow methods of `Client`. They need a cluster at feature level 4."""
+    """The workflow methods of `Client`."""
 
     async def create_workflow(
         self,

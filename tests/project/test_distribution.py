@@ -112,9 +112,9 @@ def test_a_users_program_is_type_checked_against_the_installed_package(
     program.write_text(text, "utf-8")
     check = ("-m", "mypy", "--strict", "--python-executable", installed, program)
     done = run(sys.executable, *check, cwd=tmp_path)
-    told = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
+    reported = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
     wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
-    assert told == wanted, done.stdout
+    assert reported == wanted, done.stdout
     assert len(wanted) == 19
 
 

@@ -243,7 +243,7 @@ class Driver:
         kept = Counter((e.job.queue, e.state) for e in model.executions())
         assert set(machine.queues) == {job.queue for job in model.jobs.values()}
         self.compare_settings(machine)
-        assert list(machine.instructions.items()) == list(model.told.items())
+        assert list(machine.instructions.items()) == list(model.instructions.items())
         keys = Counter((e.job.queue, e.job.key) for e in model.executions() if e.state in HELD)
         for name, counts in machine.queues.items():
             of_key = {key: n for (queue, key), n in keys.items() if queue == name and key}

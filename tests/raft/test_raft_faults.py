@@ -543,7 +543,7 @@ async def test_commit_index_is_sent_with_the_next_entry_or_shortly_after_on_its_
         await asyncio.sleep(0.0023)
     appends = [m for _, _, m in cluster.wire.sent if isinstance(m, Append)]
     assert len(appends) == 200
-    assert all(message.entries for message in appends), "entries told of every commit"
+    assert all(message.entries for message in appends), "every commit is announced with entries"
     last = leader.consensus.last_index
     notice_s = cluster.settings.commit_notice_s
     await asyncio.sleep(2 * notice_s + 0.002)

@@ -110,7 +110,7 @@ async def test_new_leader_knows_every_lease_granted_by_the_killed_leader():
     new = await cluster.serving()
     witness: Any = cluster[new.me.name].recorder
     ((applied, barrier),) = witness.elected_at
-    assert applied >= barrier, "nothing is told before the barrier of the own term is applied"
+    assert applied >= barrier, "nothing is announced before the barrier of its own term is applied"
     assert witness.leases_at_start == [500], "it begins with all that was ever granted"
     assert set(new.group.state.leased) == set(tokens)
 

@@ -152,7 +152,8 @@ FALSIFIED: dict[str, list[Falsify]] = {
     "trigger": [
         _without("trigger"),
         _events(
-            Responded, lambda told: replace(told, executions=("1-1",)) if told.executions else None
+            Responded,
+            lambda event: replace(event, executions=("1-1",)) if event.executions else None,
         ),
     ],
     "backfill": [_without("backfill")],
@@ -161,7 +162,7 @@ FALSIFIED: dict[str, list[Falsify]] = {
         _events(PayloadDelivered, lambda one: replace(one, payload=1)),
         _events(Requested, lambda one: replace(one, at_us=one.at_us + 60_000_000)),
     ],
-    "version": [_events(Responded, lambda told: replace(told, version=told.version + 1))],
+    "version": [_events(Responded, lambda event: replace(event, version=event.version + 1))],
     "jitter": [_views(_early)],
     "cancel": [_goes_on],
 }

@@ -38,7 +38,7 @@ def obedient(context):
     for _ in range(3_000):
         context.raise_if_cancelled()
         context.interrupted.wait_in_thread(10)
-    return "nobody told it"
+    return "not interrupted"
 
 
 def report_and_wait(context):

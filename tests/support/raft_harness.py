@@ -277,7 +277,7 @@ class SimWriter:
         if work is not None:
             try:
                 work()
-            except Exception as error:  # noqa: BLE001 — it is told
+            except Exception as error:  # noqa: BLE001 — it is reported
                 self._error = error
             asyncio.get_running_loop().call_soon(self._tell)
         return self._error

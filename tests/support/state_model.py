@@ -207,7 +207,7 @@ class Model:
         self.claims = []  # (id, since_ms, grants)
         self.counts = Counter()
         self.queues = {}  # those with settings of their own
-        self.told = {}  # workers
+        self.instructions = {}  # workers
         self.spent = []  # when each run of the past may be forgotten by the budget
 
     def execution(self, hold):
@@ -446,12 +446,12 @@ class Model:
 
     def instruct(self, worker, instruction):
         if instruction == "":
-            known = self.told.pop(worker, None)
+            known = self.instructions.pop(worker, None)
             return ChangeStatus.CHANGED if known else ChangeStatus.UNCHANGED
         if not worker or instruction == "sing":
             return ChangeStatus.INVALID
-        self.told.pop(worker, None)
-        self.told[worker] = (instruction, self.now_ms)
+        self.instructions.pop(worker, None)
+        self.instructions[worker] = (instruction, self.now_ms)
         return ChangeStatus.CHANGED
 
     def start(self, hold, token):

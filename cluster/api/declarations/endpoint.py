@@ -30,7 +30,7 @@ endpoints = Endpoints("timetables")
     replies={200: Reply(messages.ScheduleChecked, "One result per job, in order.")},
 )
 async def check_schedules(call: Call) -> HandlerResult:
-    """Predict each put, whoever owns its job."""
+    """Predict each put, regardless of who owns its job."""
     body: messages.ScheduleCheck = call.body()
     for named in body.jobs:
         call.require_access(named.job.queue)

@@ -97,7 +97,7 @@ class Reconciler:
         return messages.SchedulesApplied(results, written, removed, cursor)
 
     async def plan(self, named: messages.NamedJob) -> Put:
-        """Find out what a put would do, whoever owns the job."""
+        """Find out what a put would do, regardless of who owns the job."""
         await self._call.services.time_slice.begin()
         job = new = None
         try:

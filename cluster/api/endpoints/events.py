@@ -198,7 +198,7 @@ class _Subscription:
                 self._require_valid_key()
                 frames = self._next_frames()
                 if reader.at_end and (not follow or clock() - sent_s >= KEEP_ALIVE_S):
-                    frames.append(frame_position(reader.told))
+                    frames.append(frame_position(reader.read_index))
                 if frames:
                     sent_s = clock()
                     yield b"".join(frames)

@@ -11,7 +11,7 @@ The executions of one due time are bound all together or not at all. If there ar
 claims can take, the ready queue decides their order.
 
 A queue keeps its last claim for jobs that are due immediately. A worker with a single long poll has
-no second claim, so its lone claim is leased ahead too, and recalled if an earlier job arrives.
+no second claim, so its sole claim is leased ahead too, and recalled if an earlier job arrives.
 After a recall, or after having claims to spare, a queue keeps its last claim for a while.
 """
 
@@ -205,7 +205,7 @@ class HeldResponses:
         return [waiter for waiter, _ in self.due(max(self._dues_ms, default=0))]
 
 
-class LoneClaims:
+class SoleClaims:
     """The claims that were leased ahead as the last of their queue. Times are monotonic."""
 
     def __init__(self) -> None:
@@ -251,7 +251,7 @@ class LeaseAhead:
         self._timers = context.timers
         self._settings = context.settings
         self._scheduler = scheduler
-        self.lone = LoneClaims()
+        self.sole = SoleClaims()
         self.held = HeldResponses()
 
     def lookahead_ms(self) -> int:
@@ -298,13 +298,13 @@ class LeaseAhead:
         for queue, executions in group_by_queue(upcoming, room).items():
             depth = self._waiters.depth(queue)
             if depth > 1:
-                self.lone.keep_last(queue, monotonic_ms)
-            lone = depth == 1 and self.may_bind_lone(queue)
-            if (lone or depth > 1) and queue not in with_ready_work:
+                self.sole.keep_last(queue, monotonic_ms)
+            sole = depth == 1 and self.may_bind_sole(queue)
+            if (sole or depth > 1) and queue not in with_ready_work:
                 limiter = self._limits.limiter(queue)
                 if limiter is not None:
                     executions = self._limits.ahead(limiter, executions, now_ms)
-                waiters, workers = self._takers(queue, 1 if lone else depth - 1, len(executions))
+                waiters, workers = self._takers(queue, 1 if sole else depth - 1, len(executions))
                 most = self._settings.max_executions_per_claim
                 batch_ms = self.batch_ms() if limiter is None else 0
                 for waiter, taken in assign_to_claims(
@@ -313,8 +313,8 @@ class LeaseAhead:
                     self._scheduler.reserve(taken)
                     if limiter is not None:
                         limiter.bind(taken)
-                    if lone:
-                        self.lone.bound[queue] = waiter
+                    if sole:
+                        self.sole.bound[queue] = waiter
                     yield waiter, taken, limiter
 
     def _takers(self, queue: str, claims: int, executions: int) -> tuple[list[Waiter], int]:
@@ -325,38 +325,38 @@ class LeaseAhead:
         firsts = self._waiters.one_per_worker(queue, executions)
         return list(dict.fromkeys(firsts + line))[:claims], len(firsts)
 
-    def may_bind_lone(self, queue: str) -> bool:
+    def may_bind_sole(self, queue: str) -> bool:
         """Whether the only waiting claim of a queue may be leased ahead.
 
         Never in a queue with settings: a recalled lease has still used up its rate limit.
         """
-        allowed = self.lone.allows(queue, self._timers.monotonic_ms())
+        allowed = self.sole.allows(queue, self._timers.monotonic_ms())
         return allowed and self._limits.limiter(queue) is None
 
     def hold(self, waiter: Waiter, leases: list[Lease], due_ms: int, now_ms: int) -> bool:
-        """Hold a granted claim's response until `due_ms`. Return whether it is a lone claim."""
+        """Hold a granted claim's response until `due_ms`. Return whether it is a sole claim."""
         by_ms = self._timers.monotonic_ms() + due_ms - now_ms
         self.held.put(due_ms, by_ms, waiter, leases)
         self._scheduler.wake_by(by_ms)
-        if self.lone.bound.get(waiter.request.queue) is not waiter:
+        if self.sole.bound.get(waiter.request.queue) is not waiter:
             return False
         waiter.early = leases
         return True
 
-    def recall_lone(self, queue: str) -> Waiter | None:
-        """Release the leases of a queue's lone claim if earlier work has become ready.
+    def recall_sole(self, queue: str) -> Waiter | None:
+        """Release the leases of a queue's sole claim if earlier work has become ready.
 
         Returns that claim, which must get an empty response. Its worker then claims again and
         receives the jobs in due order.
         """
-        if queue not in self.lone.bound:
+        if queue not in self.sole.bound:
             return None
-        waiter = self.lone.bound[queue]
+        waiter = self.sole.bound[queue]
         leases = waiter.early
         if not leases or leases[0].execution.due_ms <= self._scheduler.now_ms():
             return None
         if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
-            self.lone.keep_last(queue, self._timers.monotonic_ms())
+            self.sole.keep_last(queue, self._timers.monotonic_ms())
             for lease in leases:
                 self._leases.release_undelivered(lease.execution, lease.token)
             leases.clear()  # `held` has the same list

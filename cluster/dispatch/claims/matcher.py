@@ -70,12 +70,12 @@ class _BoundClaim:
     def set_result(self, tokens: object) -> None:
         assert isinstance(tokens, list)
         self._settle()
-        self._claims.let_go(self.taken, self.limiter)
+        self._claims.unbind(self.taken, self.limiter)
         self._claims.granted(self.waiter, self.taken, tokens)
 
     def set_exception(self, error: BaseException) -> None:
         self._settle()
-        self._claims.let_go(self.taken, self.limiter)
+        self._claims.unbind(self.taken, self.limiter)
         self._claims.not_granted(self.waiter, self.taken, error)
 
     def _settle(self) -> None:
@@ -204,8 +204,8 @@ class ClaimMatcher:
             self._yield_to_ready(queue)
 
     def _yield_to_ready(self, queue: str) -> None:
-        """Respond with nothing to a queue's lone claim if earlier work has become ready."""
-        waiter = self.ahead.recall_lone(queue)
+        """Respond with nothing to a queue's sole claim if earlier work has become ready."""
+        waiter = self.ahead.recall_sole(queue)
         if waiter is not None:
             self._respond(waiter, [])
 
@@ -319,11 +319,11 @@ class ClaimMatcher:
             return None
         return tuple(sorted({execution.job.options.task for execution in taken}))
 
-    def let_go(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
+    def unbind(self, taken: list[Execution], limiter: QueueLimiter | None) -> None:
         """Stop counting executions as bound: their claim has its result."""
         self._scheduler.unbind(taken)
         if limiter is not None:
-            self._limits.let_go(limiter, taken)
+            self._limits.unbind(limiter, taken)
 
     def granted(self, waiter: Waiter, taken: list[Execution], tokens: list[int]) -> None:
         """Handle a claim's result: deliver the granted leases and requeue the rest."""
@@ -442,11 +442,11 @@ class ClaimMatcher:
     def _wait(self, waiter: Waiter, *, first: bool = False) -> None:
         """Put a claim that has no work in line."""
         queue = waiter.request.queue
-        self.ahead.lone.forget(waiter)
+        self.ahead.sole.forget(waiter)
         self._waiters.join(waiter, first=first)
         if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
             self._match(queue)
-        elif self.ahead.may_bind_lone(queue):
+        elif self.ahead.may_bind_sole(queue):
             self._scheduler.retry_lease_ahead()
 
     def _match(self, queue: str) -> None:
@@ -513,7 +513,7 @@ class ClaimMatcher:
     def _finish(self, waiter: Waiter) -> list[Listener]:
         """Forget a claim and return the listeners that still need a response."""
         listeners, waiter.listeners = waiter.listeners, []  # break the reference cycle
-        self.ahead.lone.forget(waiter)
+        self.ahead.sole.forget(waiter)
         request_id = waiter.request.request_id
         if self._by_request.get(request_id) is waiter:
             del self._by_request[request_id]

@@ -111,7 +111,7 @@ class QueueLimiter:
             if key:
                 self.bound_by_key[key] = self.bound_by_key.get(key, 0) + 1
 
-    def let_go(self, executions: Iterable[Execution]) -> None:
+    def unbind(self, executions: Iterable[Execution]) -> None:
         """Stop counting executions as bound. The state counts those that it leased."""
         for execution in executions:
             self.bound -= 1
@@ -223,9 +223,9 @@ class QueueLimits:
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
-    def let_go(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
+    def unbind(self, limiter: QueueLimiter, executions: Sequence[Execution]) -> None:
         """Free the capacity that a claim in flight had reserved."""
-        limiter.let_go(executions)
+        limiter.unbind(executions)
         if self._limiters.get(limiter.queue) is limiter:
             self._recheck(limiter, executions)
 

@@ -20,11 +20,11 @@ async def lives(client: Client) -> None:
     """Jobs that are created, leased and completed, a few at a time."""
     for number in range(JOBS // 10):
         for _ in range(10):
-            await client.create(queue="told", payload=number)
+            await client.create(queue="watched", payload=number)
         left = 10
         while left:
             claimed = await client.claim(
-                worker="w", queue="told", max_executions=10, wait_ms=2_000, lease_ms=60_000
+                worker="w", queue="watched", max_executions=10, wait_ms=2_000, lease_ms=60_000
             )
             await client.complete([Success(d.execution_id, d.token) for d in claimed.executions])
             left -= len(claimed.executions)
@@ -46,7 +46,7 @@ async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_pa
             seen: list[Event] = []
             async with (
                 asyncio.timeout(60),
-                aclosing(reader.events(after="oldest", queue="told")) as events,
+                aclosing(reader.events(after="oldest", queue="watched")) as events,
             ):
                 async for event in events:
                     seen.append(event)
@@ -66,16 +66,16 @@ async def test_event_stream_has_no_gap_or_duplicate_when_a_node_is_killed(tmp_pa
         # All nodes return the same events and ids; the restarted one only the later ones.
         last = seen[-1].id
         await cluster.start_node(follower)
-        await client.create(queue="told")
+        await client.create(queue="watched")
         async with Client(cluster.url(await cluster.leader())) as one:
-            told = [e async for e in one.events(after="oldest", queue="told", follow=False)]
-        assert told[: len(seen)] == seen
+            replayed = [e async for e in one.events(after="oldest", queue="watched", follow=False)]
+        assert replayed[: len(seen)] == seen
         async with (
             asyncio.timeout(30),
             Client(cluster.url(follower)) as other,
-            aclosing(other.events(after=last, queue="told")) as events,
+            aclosing(other.events(after=last, queue="watched")) as events,
         ):
-            assert (await anext(events)).id == told[-1].id
+            assert (await anext(events)).id == replayed[-1].id
 
 
 async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limits(
@@ -99,9 +99,9 @@ async def test_event_stream_reports_trimmed_events_as_gone_and_enforces_its_limi
                 return [e.type for e in sync.events(after="oldest", follow=False)]
 
         assert (await asyncio.to_thread(follow))[-1] == "execution.created"
-        told = await asyncio.to_thread(
+        printed = await asyncio.to_thread(
             CliRunner().invoke, main, ["events", "--url", leader, "--type", "execution.created"]
         )
-        assert told.exit_code == 0, told.output
-        assert 1 <= len(told.stdout.splitlines()) <= 5
-        assert "execution.created  → scheduled" in told.stdout
+        assert printed.exit_code == 0, printed.output
+        assert 1 <= len(printed.stdout.splitlines()) <= 5
+        assert "execution.created  → scheduled" in printed.stdout

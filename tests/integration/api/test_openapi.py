@@ -324,7 +324,7 @@ def test_responses_to_fuzzed_requests_match_the_openapi_description(
 
 def test_every_fuzzed_operation_succeeded_at_least_once(fuzzed: Fuzzed) -> None:
     found = {label: statuses(fuzzed, label) for label in fuzzed.asked_well}
-    assert not {label: told for label, told in found.items() if min(told) >= 300}
+    assert not {label: counts for label, counts in found.items() if min(counts) >= 300}
 
 
 if LARGE in os.environ:  # to make these requests takes long, even where none is sent
@@ -361,8 +361,8 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
                 continue
             if error.detail.endswith("is declared twice"):
                 continue
-            told = (problem, response.request.headers, response.request.body)
+            exchange = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (
                 "the schema admits this: it should say more, or the field stand in OWN_RULES",
-                *told,
+                *exchange,
             )

@@ -77,9 +77,9 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(tmp_p
         view = await client.execution(plain.execution_id)
         assert (view.result, view.attempts[0].outcome) == ("plain", "succeeded")
         words = ["execution", "list", "--consistency", "strong", "--url", cluster.urls[1]]
-        told = await asyncio.to_thread(CliRunner().invoke, main, words)
-        assert told.exit_code == 0
-        assert plain.execution_id in told.stdout
+        printed = await asyncio.to_thread(CliRunner().invoke, main, words)
+        assert printed.exit_code == 0
+        assert plain.execution_id in printed.stdout
 
 
 async def test_creates_in_flight_when_the_leader_dies_make_one_job_each(tmp_path: Path) -> None:

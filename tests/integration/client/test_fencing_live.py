@@ -82,5 +82,5 @@ async def test_database_rejects_a_late_write_from_a_worker_that_lost_its_lease(
         assert store.report() == "by the second"
         [late] = await client.complete([Success(zombie.execution_id, zombie.token)])
         assert (late.verdict, late.status) == ("stale", 409)
-        [told] = await client.complete([Success(heir.execution_id, heir.token)])
-        assert told.verdict == "accepted"
+        [completed] = await client.complete([Success(heir.execution_id, heir.token)])
+        assert completed.verdict == "accepted"

@@ -56,10 +56,10 @@ async def ended(client: Client, execution_id: str, states=frozenset(DONE)) -> Ex
 
 async def stop(process: asyncio.subprocess.Process) -> str:
     process.terminate()
-    _, told = await process.communicate()
-    assert process.returncode == 0, told.decode()
-    assert "Traceback" not in told.decode()
-    return told.decode()
+    _, printed = await process.communicate()
+    assert process.returncode == 0, printed.decode()
+    assert "Traceback" not in printed.decode()
+    return printed.decode()
 
 
 async def test_exec_worker_runs_a_command_for_each_attempt_and_stores_its_output(
@@ -80,8 +80,8 @@ async def test_exec_worker_runs_a_command_for_each_attempt_and_stores_its_output
         assert (view.state, view.result) == ("succeeded", '{"a":1} 2')
         first = view.attempts[0]
         assert (first.error_type, first.message) == ("CommandFailed", "exit code 3: not yet")
-        told = await stop(process)
-        assert f"{flaky.execution_id}, attempt 2: exit code 0" in told
+        printed = await stop(process)
+        assert f"{flaky.execution_id}, attempt 2: exit code 0" in printed
 
 
 async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_command(
@@ -89,7 +89,7 @@ async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_com
 ) -> None:
     script = (
         'read -r p; [ "$p" = 1 ] && exit 65; '
-        f"echo $$ > {tmp_path}/pid; trap 'echo told > {tmp_path}/told; exit' TERM; "
+        f"echo $$ > {tmp_path}/pid; trap 'echo stopped > {tmp_path}/stopped; exit' TERM; "
         "while :; do sleep 0.05; done"
     )
     arguments = ("--queue", "ends", "--exec", script, "--lease", "1500ms")
@@ -109,7 +109,7 @@ async def test_exit_code_65_dead_letters_the_job_and_a_cancel_terminates_the_com
         await client.cancel(endless.job_id)
         view = await ended(client, endless.execution_id or "")
         assert view.state == "cancelled"
-        assert (tmp_path / "told").exists()
+        assert (tmp_path / "stopped").exists()
         await stop(process)
 
 
@@ -133,8 +133,8 @@ async def test_stopping_worker_waits_for_commands_and_releases_unfinished_jobs(
             await until(run)
             process.send_signal(signal.SIGTERM)
             (tmp_path / "go").touch()
-            _, told = await process.communicate()
-            assert process.returncode == 0, told.decode()
+            _, printed = await process.communicate()
+            assert process.returncode == 0, printed.decode()
         view = await ended(client, short.execution_id or "")
         assert view.state == "succeeded"
         # The release was acknowledged to the worker, not to this client.
@@ -195,9 +195,9 @@ async def test_examples_of_the_command_and_webhook_worker_guide_run(
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
-        told, complaint = await process.communicate()
-        assert process.returncode == 0, f"{source}\n{told.decode()}\n{complaint.decode()}"
-        return told.decode()
+        printed, complaint = await process.communicate()
+        assert process.returncode == 0, f"{source}\n{printed.decode()}\n{complaint.decode()}"
+        return printed.decode()
 
     working = await asyncio.create_subprocess_exec(
         "bash", "-c", "exec " + nightly.strip(), cwd=tmp_path, env=environment,

@@ -66,9 +66,9 @@ async def run_shell(source: str, environment: dict[str, str]) -> str:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    told, complaint = await process.communicate()
-    assert process.returncode == 0, f"{source}\n{told.decode()}\n{complaint.decode()}"
-    return told.decode()
+    printed, complaint = await process.communicate()
+    assert process.returncode == 0, f"{source}\n{printed.decode()}\n{complaint.decode()}"
+    return printed.decode()
 
 
 async def test_examples_of_the_timetables_guide_run(tmp_path: Path) -> None:
@@ -89,11 +89,11 @@ async def test_examples_of_the_timetables_guide_run(tmp_path: Path) -> None:
             "TIMEBALL_URLS": ",".join(cluster.urls),
             "NODE": cluster.urls[-1],
         }
-        told = ""
+        printed = ""
         for kind, source in blocks:
             if kind == "python":
                 await run_python(source, names)
             elif kind == "sh":
-                told = await run_shell(source, environment)
+                printed = await run_shell(source, environment)
             else:
-                assert told == source, "the output of the block before"
+                assert printed == source, "the output of the block before"

@@ -120,8 +120,8 @@ async def test_a_node_with_an_empty_disk_joins_under_load_and_nothing_is_lost(
             while (await client.replacement(other)).voters != [leader]:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         await cluster.restart(name)
-        out, told = await asyncio.wait_for(command.communicate(), LIMIT_S)
-        assert (command.returncode, out) == (0, f"node {name} is a voter\n".encode()), told
+        out, printed = await asyncio.wait_for(command.communicate(), LIMIT_S)
+        assert (command.returncode, out) == (0, f"node {name} is a voter\n".encode()), printed
         after = await client.replacement(name)
         assert after.standing == "voter"
         assert after.incarnation != before.incarnation

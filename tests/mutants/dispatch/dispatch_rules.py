@@ -36,7 +36,7 @@ RULES = (
     Mutant(
         "sole-claim-keeps-its-early-lease",
         "A sole claim gives up its early lease for a job that is due sooner.",
-        f"{AHEAD}::LeaseAhead.recall_lone",
+        f"{AHEAD}::LeaseAhead.recall_sole",
         "if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):",
         "if False:",
         ["test_sole_claim_gives_up_its_early_lease_for_a_job_that_is_due_sooner"],

@@ -214,8 +214,8 @@ DISPATCH = (
     Mutant(
         "refused-claims-free-nothing",
         "Capacity that a claim in flight was not granted is freed for others.",
-        f"{CLAIMS}::ClaimMatcher.let_go",
-        "self._limits.let_go(limiter, taken)",
+        f"{CLAIMS}::ClaimMatcher.unbind",
+        "self._limits.unbind(limiter, taken)",
         "pass",
         [RANDOM],
     ),

@@ -58,9 +58,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--traces", type=Path, default=Path("build/simulation"))
-    parser.add_argument(
-        "--unsafe", choices=sorted(UNSAFE), help="put back a fault that production has mended"
-    )
+    parser.add_argument("--unsafe", choices=sorted(UNSAFE), help="inject a bug that has been fixed")
     parser.add_argument(
         "--until", nargs="+", default=(), metavar="RULE", help="end when one of these is broken"
     )

@@ -231,7 +231,7 @@ class SimLoop(asyncio.AbstractEventLoop):
                     handle.callback(*handle.args)
                 else:
                     handle.context.run(handle.callback, *handle.args)
-            except Exception as error:  # noqa: BLE001 — whatever it was is told
+            except Exception as error:  # noqa: BLE001 — it is reported
                 self._failed(owner, f"{type(error).__name__}: {error} in {handle.callback!r}")
             self.current = None
             if self._ahead:

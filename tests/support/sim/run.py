@@ -461,10 +461,10 @@ class _Witness(Observer):
         self._place.process.call_now(self._applied, index, term, entry, digest, lines)
 
     def _applied(
-        self, index: int, term: int, entry: bytes, digest: str | None, told: list[str]
+        self, index: int, term: int, entry: bytes, digest: str | None, complaints: list[str]
     ) -> None:
         run, name = self._run, self._place.name
-        for complaint in told:
+        for complaint in complaints:
             run._consensus_checker.violated(f"{complaint}, at {index} on {name}")
         run._consensus_checker.applied(name, self._life, index, term, entry)
         run.log("applied", name, index, term, len(entry))

@@ -98,7 +98,7 @@ def test_invalid_idempotency_options_are_rejected_by_the_cli(words, why) -> None
 
 
 @pytest.mark.parametrize(
-    ("key", "told"),
+    ("key", "expected"),
     [
         (None, "no longer"),
         ({"scope": "cluster", "until": "window_ends", "expires_at": "2026-…"}, "until 2026-…"),
@@ -108,13 +108,13 @@ def test_invalid_idempotency_options_are_rejected_by_the_cli(words, why) -> None
         ),
     ],
 )
-def test_job_get_shows_how_long_its_idempotency_key_is_valid(kit, key, told) -> None:
+def test_job_get_shows_how_long_its_idempotency_key_is_valid(kit, key, expected) -> None:
     with kit.serving() as peer:
         view = {**JOB, "idempotency_key": "k", "idempotency": key}
         peer.then("/v1/jobs/7", kit.Answer(200, view))
         shown = call("job", "get", "7", url=peer.url)
     assert shown.exit_code == 0, shown.output
-    assert f"key valid        {told}" in shown.stdout
+    assert f"key valid        {expected}" in shown.stdout
 
 
 @pytest.mark.parametrize(

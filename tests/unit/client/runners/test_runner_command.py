@@ -195,7 +195,7 @@ async def test_command_that_ignores_sigterm_is_killed_with_its_process_group(
 
 async def test_stopped_command_receives_sigterm(tmp_path: Path) -> None:
     script = (
-        f"trap 'echo told > {tmp_path}/told; exit' TERM; echo $$ > {tmp_path}/pid; "
+        f"trap 'echo stopped > {tmp_path}/stopped; exit' TERM; echo $$ > {tmp_path}/pid; "
         "kill -STOP $$; sleep 600"
     )
     state = context()
@@ -206,7 +206,7 @@ async def test_stopped_command_receives_sigterm(tmp_path: Path) -> None:
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
-    assert is_there(tmp_path / "told")
+    assert is_there(tmp_path / "stopped")
 
 
 @pytest.mark.parametrize("why", ["lost", "cancelled"])

@@ -16,7 +16,7 @@ CLAIMS = "/v1/claims"
 BEAT = "/v1/executions/heartbeat"
 COMPLETE = "/v1/executions/complete"
 RELEASE = "/v1/executions/release"
-TOLD = {
+INSTRUCTED = {
     "name": "w 1", "instruction": "quiet", "instructed_at": "2025-11-30T00:00:00.000Z",
     "applied_index": 3,
 }  # fmt: skip
@@ -136,9 +136,9 @@ def test_terminate_instruction_cancels_a_handler_that_outlasts_the_grace(kit) ->
 def test_instruction_calls_send_the_worker_name_and_the_instruction(kit) -> None:
     with kit.serving() as peer:
         path = "/v1/workers/w%201"
-        peer.then(path, kit.Answer(200, {**TOLD, "instruction": None, "instructed_at": None}))
+        peer.then(path, kit.Answer(200, {**INSTRUCTED, "instruction": None, "instructed_at": None}))
         for verb in ("quiet", "terminate", "resume"):
-            peer.then(f"{path}/{verb}", kit.Answer(200, {**TOLD, "instruction": None}))
+            peer.then(f"{path}/{verb}", kit.Answer(200, {**INSTRUCTED, "instruction": None}))
         with SyncClient(peer.url) as client:
             assert client.worker("w 1", min_index=2).instruction is None
             for call in (client.quiet_worker, client.terminate_worker, client.resume_worker):
@@ -154,10 +154,10 @@ def test_instruction_calls_send_the_worker_name_and_the_instruction(kit) -> None
 def test_cli_sends_worker_instructions_and_shows_them(kit, verb) -> None:
     with kit.serving() as peer:
         path = "/v1/workers/w%201" + ("" if verb == "show" else f"/{verb}")
-        peer.then(path, *[kit.Answer(200, TOLD)] * 2)
+        peer.then(path, *[kit.Answer(200, INSTRUCTED)] * 2)
         env = {"TIMEBALL_URLS": peer.url}
         shown = CliRunner().invoke(main, ["workers", verb, "w 1"], env=env)
         assert shown.exit_code == 0, shown.output
         assert "quiet" in shown.output
         result = CliRunner().invoke(main, ["workers", verb, "w 1", "--json"], env=env)
-        assert json.loads(result.output) == {**TOLD, "warnings": []}
+        assert json.loads(result.output) == {**INSTRUCTED, "warnings": []}

@@ -239,11 +239,11 @@ def in_state(records, state):
         (writer.KEYS, lambda keys: keys[0].__setitem__(1, 2**62)),
         (writer.REQUESTS, lambda requests: requests[0][2][0].__setitem__(1, 2**63)),
         (writer.CLAIMS, lambda claims: claims[0][2].__setitem__(0, 2**63)),
-        (writer.INSTRUCTED, lambda told: told[0].__setitem__(0, "")),
-        (writer.INSTRUCTED, lambda told: told[0].__setitem__(1, "sing")),
-        (writer.INSTRUCTED, lambda told: told[1].__setitem__(0, "w1")),
-        (writer.INSTRUCTED, lambda told: told[1].__setitem__(2, 2**62)),
-        (writer.INSTRUCTED, lambda told: told.reverse()),
+        (writer.INSTRUCTED, lambda rows: rows[0].__setitem__(0, "")),
+        (writer.INSTRUCTED, lambda rows: rows[0].__setitem__(1, "sing")),
+        (writer.INSTRUCTED, lambda rows: rows[1].__setitem__(0, "w1")),
+        (writer.INSTRUCTED, lambda rows: rows[1].__setitem__(2, 2**62)),
+        (writer.INSTRUCTED, lambda rows: rows.reverse()),
     ],
 )
 def test_snapshot_of_an_impossible_state_is_rejected(full, kind, change):

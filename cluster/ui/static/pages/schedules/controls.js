@@ -43,7 +43,7 @@ function pauseDialog(job) {
     { title: `Pause schedule ${nameOf(job)}`, confirm: "Pause", submit },
     field("Reason", "reason", "", {
       maxlength: 500,
-      hint: "Optional. Shown to whoever wonders why it did not run.",
+      hint: "Optional. Shown as the reason why it did not run.",
     }),
   );
 }
