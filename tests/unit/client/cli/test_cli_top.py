@@ -1,5 +1,7 @@
 """What `timeball top` shows, at any terminal size."""
 
+from itertools import product
+
 import pytest
 from msgspec.structs import replace
 
@@ -51,12 +53,11 @@ def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
     assert "more" in lines[-1]
 
 
-@pytest.mark.parametrize("width", [1, 12, 30, 45, 80, 250])
-@pytest.mark.parametrize("height", [1, 3, 8, 24, 200])
-def test_top_fits_the_terminal_and_has_no_control_characters(overview, width, height):
-    lines = render(overview, width, height, HOSTILE)
-    assert 0 < len(lines) <= height
-    assert all(line.text.isprintable() and display_width(line.text) <= width for line in lines)
+def test_top_fits_the_terminal_and_has_no_control_characters(overview):
+    for width, height in product([1, 12, 30, 45, 80, 250], [1, 3, 8, 24, 200]):
+        lines = render(overview, width, height, HOSTILE)
+        assert 0 < len(lines) <= height
+        assert all(line.text.isprintable() and display_width(line.text) <= width for line in lines)
 
 
 def test_top_drops_columns_rather_than_digits_in_a_narrow_terminal(overview):
