@@ -35,6 +35,7 @@ from timeball.client import messages, schedule_rules
 from timeball.client.errors import InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import DeclarationResult, Failure, Report, Success
 
+T = TypeVar("T")
 Outcome = TypeVar("Outcome", Success, Failure)
 
 
@@ -135,33 +136,57 @@ async def apply_one_by_one(
     put: Callable[..., Awaitable[messages.JobChanged]],
     schedules: Callable[..., AsyncIterator[messages.ScheduleView]],
     cancel: Callable[[str], Awaitable[object]],
+    in_flight: int,
 ) -> messages.SchedulesApplied:
     """Serve a request with other methods of `Client`, by the rules that the server uses."""
     checked = await check(request.jobs, reserved=request.reserved) if request.jobs else []
     pairs = zip(request.jobs, checked, strict=True)
     results, written = [schedule_rules.decide(request, *pair) for pair in pairs], 0
+
+    async def write(index: int) -> None:
+        nonlocal written
+        named, result = request.jobs[index], results[index]
+        job = await put(named.name, if_version=result.version or None, **asdict(named.job))
+        results[index] = replace(result, job_id=job.job_id, version=job.version)
+        written += 1
+
+    async def remove(job_id: str) -> None:
+        with suppress(NotFound):
+            await cancel(job_id)
+
     if not (request.dry_run or any(result.problem for result in results)):
-        for index, (named, result) in enumerate(zip(request.jobs, results, strict=True)):
-            if result.is_write:
-                try:
-                    job = await put(
-                        named.name, if_version=result.version or None, **asdict(named.job)
-                    )
-                except TimeballError as error:
-                    results[index] = schedule_rules.refused(result, error)
-                    break
-                results[index] = replace(result, job_id=job.job_id, version=job.version)
-                written += 1
+        writes = [index for index, result in enumerate(results) if result.is_write]
+        for index, error in await _until_failure(write, writes, in_flight):
+            results[index] = schedule_rules.refused(results[index], error)
     if (prune := request.prune) is None or any(result.problem for result in results):
         return messages.SchedulesApplied(results, written)
     tag = messages.OWNER_TAG + prune.owner
+    views = schedules(queue=prune.queue, tag=tag, outcomes=0, page_size=500, consistency="strong")
     owned = [
         DeclarationResult(view.name, "removed", view.job_id, view.description)
-        async for view in schedules(queue=prune.queue, tag=tag, page_size=500, consistency="strong")
+        async for view in views
         if view.name and view.owner == prune.owner
     ]
     removed, cursor = schedule_rules.select_removals(request, owned)
-    for each in () if request.dry_run else removed:
-        with suppress(NotFound):
-            await cancel(each.job_id)
+    job_ids = [] if request.dry_run else [each.job_id for each in removed]
+    if failures := await _until_failure(remove, job_ids, in_flight):
+        raise failures[0][1]
     return messages.SchedulesApplied(results, written, removed, cursor)
+
+
+async def _until_failure(
+    send: Callable[[T], Awaitable[None]], items: Sequence[T], in_flight: int
+) -> list[tuple[T, TimeballError]]:
+    """Send the items, and start none after a failure. One at a time needs no event loop."""
+    waiting = iter(items)
+    failures: list[tuple[T, TimeballError]] = []
+
+    async def work() -> None:
+        while not failures and (item := next(waiting, None)) is not None:
+            try:
+                await send(item)
+            except TimeballError as error:
+                failures.append((item, error))
+
+    await (work() if in_flight == 1 else asyncio.gather(*(work() for _ in range(in_flight))))
+    return failures

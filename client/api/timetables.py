@@ -14,6 +14,7 @@ from timeball.client.api.jobs import JobCalls
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
+from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.flow import Call, Repeat, encode_request
 
 
@@ -250,8 +251,9 @@ class TimetableCalls(JobCalls):
         except TimeballError as error:
             if not older_servers.lacks_route(error):
                 raise
+        in_flight = 32 if isinstance(self._transport, AsyncTransport) else 1
         return await older_servers.apply_one_by_one(
-            request, self.check_schedules, self.put_job, self.schedules, self.cancel
+            request, self.check_schedules, self.put_job, self.schedules, self.cancel, in_flight
         )
 
     async def declare_schedules(
