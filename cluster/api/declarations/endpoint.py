@@ -60,7 +60,7 @@ async def apply_schedules(call: Call) -> HandlerResult:
         call.require_access(body.prune.queue)
         if not is_permitted(call, permissions.READ):
             raise PermissionDenied("`prune` lists jobs, so it also needs the role `read`")
-    if not body.dry_run:
+    if body.jobs and not body.dry_run:
         call.services.require_capacity()
     await call.services.confirm_current()
     return HandlerResult(await Reconciler(call, body.reserved).apply(body))

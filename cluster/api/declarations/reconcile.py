@@ -91,7 +91,8 @@ class Reconciler:
                 written += results[index].is_write
         if request.prune is None or any(result.problem for result in results):
             return messages.SchedulesApplied(results, written)
-        removed, cursor = schedule_rules.select_removals(request, await self._owned(request.prune))
+        owned = await self._owned(request.prune, len(request.jobs))
+        removed, cursor = schedule_rules.select_removals(request, owned)
         if not request.dry_run:
             await self._propose([operations.CancelJobs([int(each.job_id)]) for each in removed])
         return messages.SchedulesApplied(results, written, removed, cursor)
@@ -146,12 +147,16 @@ class Reconciler:
             return PreconditionFailed(schedule_rules.CHANGED_MEANWHILE)
         return change_error(changed, self._call.request, self._call.job(changed.job), queue)
 
-    async def _owned(self, prune: messages.Prune) -> list[DeclarationResult]:
-        return [
-            result_for(listing_key(job), "removed", job)
-            async for job in recurring_jobs(self._call.services, prune.cursor)
-            if prune.queue in (None, job.queue) and self.owned_job(listing_key(job), prune.owner)
-        ]
+    async def _owned(self, prune: messages.Prune, declared: int) -> list[DeclarationResult]:
+        """Return the owner's next jobs: enough for more than one page of removals, if it has."""
+        owned: list[DeclarationResult] = []
+        async for job in recurring_jobs(self._call.services, prune.cursor):
+            name = listing_key(job)
+            if prune.queue in (None, job.queue) and self.owned_job(name, prune.owner):
+                owned.append(result_for(name, "removed", job))
+                if len(owned) > declared + len(prune.keep) + messages.MAX_BATCH:
+                    break
+        return owned
 
     def _operation(self, name: str, put: Put) -> operations.AnyOperation:
         checked, new = put

@@ -3,11 +3,15 @@
 import asyncio
 import random
 
+import pytest
+
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.client import Cron, Every
-from timeball.client.testing import SyncVirtualCluster
+from timeball.client import Cron, Every, Overloaded, messages, older_servers
+from timeball.client.testing import SyncVirtualCluster, VirtualCluster
+from timeball.cluster.api.declarations import reconcile
 from timeball.cluster.api.endpoints import schedules
+from timeball.cluster.api.services import Services
 from timeball.cluster.state.indexes import recurring_jobs
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -149,3 +153,54 @@ async def test_of_concurrent_applies_a_repeat_succeeds_and_a_different_one_is_re
     statuses = [response["results"][0]["status"] for response in responses]
     assert statuses == ["change", "change", "refused"]
     assert (await nodes.admin("GET", "/v1/jobs/by-name/q.job"))["priority"] == 1
+
+
+def hourly_jobs(names):
+    job = messages.JobPut(schedule=Every(3_600_000), tags=("managed-by:ops",))
+    return messages.ScheduleApply(tuple(messages.NamedJob(name, job) for name in names))
+
+
+def test_prune_reads_little_more_than_the_page_that_it_removes(cluster, monkeypatch):
+    client, read, result_for = cluster.client(), [], reconcile.result_for
+    client.apply_schedules(hourly_jobs("abcdefghijk"))
+    monkeypatch.setattr(messages, "MAX_BATCH", 2)
+    monkeypatch.setattr(reconcile, "result_for", lambda *a: read.append(a[0]) or result_for(*a))
+    request = messages.ScheduleApply(hourly_jobs("a").jobs, messages.Prune("ops", keep=("c",)))
+    response = client.apply_schedules(request)
+    assert ([job.name for job in response.removed], response.cursor) == (["b", "d"], "d")
+    assert read == list("abcde")
+
+
+def test_a_congested_node_refuses_puts_but_still_prunes(cluster, monkeypatch):
+    def congested(_):
+        raise Overloaded("congested")
+
+    client = cluster.client(timeout_ms=50)
+    client.apply_schedules(hourly_jobs("a"))
+    monkeypatch.setattr(Services, "require_capacity", congested)
+    with pytest.raises(Overloaded):
+        client.apply_schedules(hourly_jobs("b"))
+    client.apply_schedules(messages.ScheduleApply(prune=messages.Prune("ops")))
+    assert not list(client.schedules())
+
+
+@pytest.mark.parametrize("cluster", ["0.5.0"], indirect=True)
+def test_sync_client_applies_schedules_to_an_older_server(cluster):
+    assert cluster.client().apply_schedules(hourly_jobs("ab")).written == 2
+
+
+async def test_puts_to_an_older_server_overlap_and_stop_after_a_failure():
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+
+        async def put(name, if_version, **fields):
+            if name == "a":
+                await asyncio.sleep(0)
+                raise Overloaded("congested")
+            return await client.put_job(name, if_version=if_version, **fields)
+
+        response = await older_servers.apply_one_by_one(
+            hourly_jobs("abcde"), client.check_schedules, put, client.schedules, client.cancel, 3
+        )
+        assert (response.results[0].status, response.written) == ("refused", 2)
+        assert [view.name async for view in client.schedules()] == ["b", "c"]
