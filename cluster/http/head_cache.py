@@ -2,13 +2,14 @@
 
 A client sends the same head every time, except for one varying header such as a request id. Parsing
 a head costs more than acting on it. Only heads that httptools has parsed are cached, so this module
-never interprets new syntax.
+never interprets new syntax. A head is cached without its API key, which is read from each request.
 """
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from timeball.cluster.http.messages import Request
@@ -22,6 +23,9 @@ _HEAD_END: Final = b"\r\n\r\n"
 _UNCACHEABLE = frozenset({"transfer-encoding", "expect", "upgrade", "authorization"})
 """Headers that make a request more than its head plus Content-Length bytes, and credentials, which
 must not outlive their request."""
+_CREDENTIALS: Final = re.compile(rb"\r\nAuthorization: (Bearer [!-~]{1,256})(?=\r\n)")
+_MAX_CACHED_HEADERS: Final = 32
+"""Far enough below the parser's limit to leave room for the credentials."""
 _FIRST_VISIBLE: Final = 0x21
 _LAST_VISIBLE: Final = 0x7E
 
@@ -99,7 +103,7 @@ class HeadCache:
             return
         if all(name in headers for name, _ in self._varying):
             return  # such a head never repeats
-        if not request.accepts_chunked:
+        if not request.accepts_chunked or len(headers) > _MAX_CACHED_HEADERS:
             return
         if len(self._heads) >= MAX_CACHED_HEADS:
             self._heads.clear()
@@ -119,6 +123,14 @@ class HeadCache:
                 if _is_plain_value(raw[at:end]):
                     return raw[:at], name, raw[end:]
         return raw, "", b""
+
+
+def split_credentials(data: bytes) -> tuple[bytes, str]:
+    """Return a request without its Authorization line, and that line's value, if it is plain."""
+    found = _CREDENTIALS.search(data, 0, data.find(_HEAD_END) + len(_HEAD_END))
+    if found is None:
+        return data, ""
+    return data[: found.start()] + data[found.end() :], found.group(1).decode()
 
 
 def _is_plain_value(value: bytes) -> bool:

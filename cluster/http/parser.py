@@ -21,7 +21,7 @@ from httptools import (
     HttpRequestParser,
 )
 
-from timeball.cluster.http.head_cache import CachedHead, HeadCache
+from timeball.cluster.http.head_cache import CachedHead, HeadCache, split_credentials
 from timeball.cluster.http.interface import HttpError, RequestRules, bad_request
 from timeball.cluster.http.messages import Request
 
@@ -74,7 +74,7 @@ class RequestParser:
         "_made_progress",
         "_request",
         "_rules",
-        "_sends_credentials",
+        "_sends_key",
         "_target",
         "awaits_continue",
         "closed",
@@ -102,8 +102,8 @@ class RequestParser:
         self._body: bytes | bytearray = b""
         self._bytes_without_progress = 0  # since a head began or ended, or body data came
         self._made_progress = False
-        self._sends_credentials = False
-        """Such heads are never cached, and looking for them would cost as much as parsing them."""
+        self._sends_key = False
+        """Whether to look for an Authorization header, because the last parsed head had one."""
 
     @property
     def body_bytes(self) -> int:
@@ -112,9 +112,14 @@ class RequestParser:
 
     def feed(self, data: bytes) -> None:
         """Parse the next bytes. Never raises: invalid input becomes a rejected request."""
-        if self.in_head or self.in_body or self.closed or self._sends_credentials:
+        if self.in_head or self.in_body or self.closed:
             self._parse(data)
-        elif (request := self._read_cached(data)) is not None:
+            return
+        public, credentials = split_credentials(data) if self._sends_key else (data, "")
+        if (request := self._read_cached(public)) is not None:
+            if credentials:
+                request.headers = request.headers.copy()
+                request.headers["authorization"] = credentials
             self._bytes_without_progress = 0
             self.parsed.append(ParsedRequest(request, None, True))
         else:
@@ -123,8 +128,11 @@ class RequestParser:
             whole = not (self.in_head or self.in_body or self.closed)
             if whole and len(self.parsed) == before + 1:
                 request = self.parsed[-1].request
-                self._heads.add(data, request)
-                self._sends_credentials = "authorization" in request.headers
+                self._sends_key = "authorization" in request.headers
+                if credentials and request.headers.get("authorization") == credentials:
+                    request = request.with_headers(request.headers.copy())
+                    del request.headers["authorization"]
+                self._heads.add(public, request)
 
     def _read_cached(self, data: bytes) -> Request | None:
         """Read a complete request whose head is cached. Most repeat the previous head."""

@@ -33,6 +33,12 @@ HEADERS = [
     b"Idempotency-Key: three\r\n",
     b"Idempotency-Key: 4\r\nTimeball-Request-Id: 5\r\n",
     b"Timeball-Request-Id: 6\r\nTimeball-Request-Id: 7\r\n",
+    b"Authorization: Bearer one\r\n",
+    b"Authorization: Bearer two\r\n",
+    b"Authorization: Bearer one\r\n b\r\n",
+    b"Authorization: Bearer one\r\nAuthorization: Bearer one\r\n",
+    b"Authorization: Bearer one\r\nAuthorization: Bearer two\r\n",
+    b"Authorization: Bearer one\r\nTimeball-Request-Id: 8\r\n",
     b"Connection: keep-alive\r\n",
     b"Connection: close\r\n",
     b"Upgrade: h2c\r\nConnection: upgrade\r\n",
@@ -199,3 +205,15 @@ def test_truncated_request_never_matches_the_head_cache(length: int) -> None:
     data = head + b"x" * length
     heads = cache_with(data)
     assert [end for end in range(len(data) + 1) if read(heads, data[:end])] == [len(data)]
+
+
+def test_a_cached_head_gets_the_api_key_of_each_request_and_keeps_none() -> None:
+    keyed = CREATE % (b"Authorization: Bearer secret\r\n", b"abc")
+    heads = HeadCache(REQUEST_RULES.varying_headers)
+    parser = RequestParser(REQUEST_RULES, heads)
+    parser.feed(keyed)
+    parser.feed(keyed)
+    assert "authorization" not in read(heads, CREATE % (b"", b"abc")).headers
+    assert "secret" not in repr(heads._heads)
+    for data in REQUESTS:
+        assert parsed(heads, data, keyed) == parsed(HeadCache(REQUEST_RULES.varying_headers), data)
