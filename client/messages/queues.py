@@ -69,6 +69,13 @@ class QueueStateRequest(Request, frozen=True):
     """The optional body of a queue's pause, drain or resume request. It has no fields."""
 
 
+class WaitReason(Answer, frozen=True):
+    """Why a queue's due executions are not running. If `stuck`, waiting longer will not help."""
+
+    text: str
+    stuck: bool
+
+
 class QueueDetails(Answer, frozen=True, kw_only=True):
     """A queue's settings, their version, and its execution counts.
 
@@ -100,6 +107,7 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     max_bytes: int | None = None
     used_bytes: int | None = None
     """The memory that its unfinished work takes, which `max_bytes` limits."""
+    wait_reason: WaitReason | None = None
 
 
 class QueueList(Answer, frozen=True):

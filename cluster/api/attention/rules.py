@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
-from itertools import islice
 
 from timeball.client import messages
-from timeball.client.messages import ClusterView, Finding, QueueDetails, Severity
+from timeball.client.messages import ClusterView, Finding, Severity
+from timeball.cluster.api.views.waiting import wait_reason
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.raft.core.election import quorum
 
@@ -98,26 +98,12 @@ def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
             backlog = f"{queue.ready:,} due, the oldest for {format_duration(max(waited_ms, 0))}."
         if queue.state == "paused":
             yield found("warning", f"Queue {queue.name} is paused", backlog)
-        elif backlog and waited_ms >= LONG_WAIT_MS:
-            severity, reason = _why_waiting(queue)
-            state = "stuck" if severity == "critical" else "behind"
-            yield found(severity, f"Queue {queue.name} is {state}", f"{reason}. {backlog}")
+        elif waited_ms >= LONG_WAIT_MS and (reason := wait_reason(queue, now_ms)):
+            severity: Severity = "critical" if reason.stuck else "warning"
+            title = f"Queue {queue.name} is {'stuck' if reason.stuck else 'behind'}"
+            yield found(severity, title, f"{reason.text}. {backlog}")
     if page.cursor is not None:
         yield _partly_checked(len(page.queues), "queues")
-
-
-def _why_waiting(queue: QueueDetails) -> tuple[Severity, str]:
-    """The severity is critical if waiting longer will not help."""
-    if queue.held_back_by:
-        return "warning", f"Held back by {' and '.join(queue.held_back_by)}"
-    if queue.waiting_for_worker:
-        tasks = ", ".join(islice(queue.waiting_for_worker, 3))
-        return "critical", f"No worker has the task {tasks}"
-    if queue.waiting_claims:
-        return "warning", "The idle workers do not match, or an earlier run must end first"
-    if queue.leased:
-        return "warning", "All workers are busy"
-    return "critical", "No worker is claiming"
 
 
 def check_schedules(page: messages.ScheduleList, now_ms: int) -> Iterator[Finding]:

@@ -33,6 +33,7 @@ from timeball.cluster.api.spec import (
     Endpoints,
     Reply,
 )
+from timeball.cluster.api.views.waiting import wait_reason
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
@@ -249,7 +250,7 @@ def _view(
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
     waiting = dispatcher.waiting_for_worker(name).items()
     rate = settings.rate_limit
-    return messages.QueueDetails(
+    view = messages.QueueDetails(
         name=name,
         state=cast("messages.QueueState", settings.state),
         max_concurrency=settings.max_concurrency or None,
@@ -271,6 +272,7 @@ def _view(
         waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
         applied_index=services.applied_index,
     )
+    return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))
 
 
 def _version_mismatch(name: str, version: int) -> PreconditionFailed:

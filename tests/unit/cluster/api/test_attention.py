@@ -39,7 +39,7 @@ async def test_a_queue_is_listed_with_its_reason_after_30_seconds(cluster):
         ("critical", "Queue alone is stuck", "No worker is claiming. 2 due"),
         ("critical", "Queue tasks is stuck", "No worker has the task send. 1 due"),
         ("warning", "Queue busy is behind", "All workers are busy. 1 due"),
-        ("warning", "Queue limited is behind", "Held back by max_concurrency. 1 due"),
+        ("warning", "Queue limited is behind", "At its limit of 1 running. 1 due"),
         ("warning", "Queue paused is paused", ""),
     ]
 

@@ -10,7 +10,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
-import { getQueue, whyWaiting } from "../queues/waiting.js";
+import { getQueue } from "../queues/waiting.js";
 import { attemptDetails, attemptTimeline } from "./attempts.js";
 import { executionControls } from "./controls.js";
 
@@ -93,13 +93,13 @@ function summary(execution, job) {
 
 /** @param {{execution: Api.ExecutionView}} props */
 function Waiting({ execution: { queue, due, due_at, state } }) {
-  const { data } = usePoll(async () => due && can("read") && getQueue(queue), [due]);
+  const { data } = usePoll(async () => (due && can("read") ? getQueue(queue) : null), [due]);
   if (!due)
     return notice(
       "info",
       `${state === "retry" ? "The next attempt" : "It"} is due ${relative(due_at)}.`,
     );
-  const reason = data && whyWaiting(data);
+  const reason = data?.wait_reason;
   return notice(
     "warning",
     `It has been due since ${dateTime(due_at)}, and waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,

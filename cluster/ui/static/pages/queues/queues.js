@@ -11,7 +11,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { RecentExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
-import { getQueue, getQueues, rateText, whyWaiting } from "./waiting.js";
+import { getQueue, getQueues, rateText } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Queue} from "./waiting.js" */
@@ -74,7 +74,7 @@ export function queueTable(queues, full) {
 
 /** @param {Queue} queue */
 function heldBack(queue) {
-  const reason = whyWaiting(queue);
+  const reason = queue.wait_reason;
   return (
     reason && html`<span class="problem ${reason.stuck ? "bad" : "warning"}">${reason.text}</span>`
   );
@@ -93,7 +93,7 @@ export function QueuePage({ id }) {
 
 /** @param {Queue} queue */
 function queueDetails(queue) {
-  const reason = whyWaiting(queue);
+  const reason = queue.wait_reason;
   const { waiting, due, running, dead } = tallies(queue);
   return html`
     ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>Held back.</strong> ${reason.text}.`)}

@@ -29,6 +29,7 @@ DEFAULTS = {
     "waiting_claims": 2,
     "held_back_by": ["paused"],
     "waiting_for_worker": {},
+    "wait_reason": {"text": "The queue is paused", "stuck": False},
     "applied_index": 7,
 }
 
