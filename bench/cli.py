@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import click
-from rich.console import Console
 
 from timeball.bench.archive.commands import archive
 from timeball.bench.chaos.commands import chaos
@@ -18,7 +15,13 @@ from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
 from timeball.bench.growth.commands import capacity, growth
 from timeball.bench.hangups.commands import hangups
-from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    EXIT_BROKEN,
+    json_option,
+    keep_option,
+    report_console,
+    run_in_directory,
+)
 from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
@@ -51,25 +54,19 @@ _EXPECTED_ERRORS = (WaitTimedOut, NodeFailed, TimeballError)
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
-@click.option(
-    "--keep",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Keep logs, data and recorded histories in this new or empty directory.",
-)
+@json_option
+@keep_option("logs, data and recorded histories")
 def demo(as_json: bool, keep: Path | None) -> None:
     """Run three nodes and three workers through a series of failures, and verify the guarantees.
 
     Takes under a minute. Exits with 0 if every guarantee held and every planned failure occurred,
     and with 1 otherwise.
     """
-    keep = prepare_keep(keep)
-    with _directory(keep) as directory, progress_printer() as show:
-        outcome = run_or_exit(_in_time(directory, show), _EXPECTED_ERRORS)
+    outcome = run_in_directory("demo", _in_time, _EXPECTED_ERRORS, keep)
     if as_json:
         click.echo(outcome.as_json())
     else:
-        render(outcome, Console(width=None if sys.stdout.isatty() else 120))
+        render(outcome, report_console(120))
     sys.exit(EXIT_BROKEN if outcome.failures else 0)
 
 
@@ -81,12 +78,3 @@ async def _in_time(directory: Path, show: Callable[[str], None]) -> Outcome:
     except TimeoutError as error:
         what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
         raise WaitTimedOut(f"timed out waiting for {what}") from error
-
-
-@contextmanager
-def _directory(keep: Path | None) -> Iterator[Path]:
-    if keep is not None:
-        yield keep
-        return
-    with tempfile.TemporaryDirectory(prefix="timeball-demo-") as directory:
-        yield Path(directory)

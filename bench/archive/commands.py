@@ -12,7 +12,10 @@ import click
 import msgspec
 
 from timeball.bench.archive import searches, under_load
-from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
+from timeball.bench.harness.console import (
+    EXIT_BROKEN,
+    run_or_exit,
+)
 from timeball.bench.load.driver import RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.progress import progress_display
@@ -24,7 +27,6 @@ _rate = click.option(
     "--rate",
     type=click.FloatRange(1, 1_000_000),
     default=10_000.0,
-    show_default=True,
     help="Executions due per second.",
 )
 
@@ -34,7 +36,6 @@ def _seconds(default: float) -> Callable[[Callable[..., None]], Callable[..., No
         "--seconds",
         type=click.FloatRange(1, 86_400),
         default=default,
-        show_default=True,
         help="Duration of a run.",
     )
 
@@ -51,7 +52,6 @@ def archive() -> None:
     "--pairs",
     type=click.IntRange(1, 100),
     default=5,
-    show_default=True,
     help="Number of runs with the archive, and of runs without it.",
 )
 def overhead(rate: float, seconds: float, pairs: int) -> None:
@@ -67,7 +67,6 @@ def overhead(rate: float, seconds: float, pairs: int) -> None:
     "--max-mib",
     type=click.IntRange(1),
     default=64,
-    show_default=True,
     help="Size limit of each archive. The load must reach it in the first half of the run.",
 )
 def soak(rate: float, seconds: float, max_mib: int) -> None:
@@ -81,7 +80,6 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
     "--executions",
     type=click.IntRange(10_000, 100_000_000),
     default=5_000_000,
-    show_default=True,
     help="Size of the larger archive. The smaller has a tenth.",
 )
 def search(executions: int) -> None:

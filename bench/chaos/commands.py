@@ -12,13 +12,20 @@ from pathlib import Path
 
 import click
 import msgspec
-from rich.console import Console
 
 from timeball.bench.chaos.mixed_trial import MixedTrial
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.round import RoundResult, RoundRunner
-from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    EXIT_BROKEN,
+    json_option,
+    keep_option,
+    prepare_keep,
+    progress_printer,
+    report_console,
+    run_or_exit,
+)
 from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
@@ -31,7 +38,6 @@ WIDTH = 140
     "--minutes",
     type=click.FloatRange(min=0.1, max=10_000),
     default=3.0,
-    show_default=True,
     help="How long to inject faults.",
 )
 @click.option(
@@ -43,20 +49,16 @@ WIDTH = 140
     "--rate",
     type=click.FloatRange(min=1, max=2_000),
     default=60.0,
-    show_default=True,
     help="One-shot jobs submitted per second.",
 )
 @click.option(
     "--faults",
     default=",".join(KINDS),
+    show_default=False,
     help="Fault kinds to inject, separated by commas.  [default: all]",
 )
-@click.option(
-    "--keep",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Keep every round's logs, data and recorded histories in this new or empty directory.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
+@keep_option("every round's logs, data and recorded histories")
+@json_option
 def chaos(
     minutes: float, seed: int | None, rate: float, faults: str, keep: Path | None, as_json: bool
 ) -> None:
@@ -84,7 +86,7 @@ def chaos(
     if as_json:
         click.echo(msgspec.json.encode(report))
     else:
-        render(report, rounds, Console(width=None if sys.stdout.isatty() else WIDTH))
+        render(report, rounds, report_console(WIDTH))
     sys.exit(EXIT_BROKEN if report.violations else 0)
 
 

@@ -37,16 +37,11 @@ class MixedLoad:
         self._recorder = recorder
         self._rng = rng
         self._rate = rate
-        self._workers = load.WorkerPool(self._urls, directory, recorder, self._child())
-
-    @property
-    def histories(self) -> list[Path]:
-        """Return the histories recorded by the worker processes."""
-        return self._workers.histories
+        self.workers = load.WorkerPool(self._urls, directory, recorder, self._child())
 
     async def start(self) -> None:
         """Start the worker processes; raises WaitTimedOut."""
-        await self._workers.start()
+        await self.workers.start()
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
@@ -54,7 +49,7 @@ class MixedLoad:
         """Return all parts of the load, each to run as a task until `stop`."""
         urls, recorder = self._urls, self._recorder
         remembered: deque[str] = deque(maxlen=load.REMEMBERED)
-        parts: list[Coroutine[Any, Any, None]] = [self._workers.inject_faults(stop)]
+        parts: list[Coroutine[Any, Any, None]] = [self.workers.inject_faults(stop)]
         for place in range(load.SUBMITTERS):
             client = RecordingClient(
                 urls[place % 3 :] + urls[: place % 3],
@@ -75,10 +70,6 @@ class MixedLoad:
             reading = load.read_statuses(self._by_name, recorder, self._child(), remembered, stop)
             parts.append(reading)
         return parts
-
-    async def end(self) -> None:
-        """Stop every worker."""
-        await self._workers.end()
 
     def _child(self) -> random.Random:
         return random.Random(self._rng.random())

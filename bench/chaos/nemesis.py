@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import signal
 from collections.abc import Callable, Iterable, Iterator
 from typing import Literal
 
@@ -18,12 +17,12 @@ from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.proxied_cluster import CLIENTS, ProxiedCluster
 from timeball.bench.chaos.proxy import REFUSED, SILENT, Rule
 from timeball.bench.harness.polling import Nodes
+from timeball.bench.harness.worker_process import SIGNAL_NUMBERS
 from timeball.bench.verify.history import (
     FaultHealed,
     FaultInjected,
     FaultRecovered,
     NodeEnded,
-    ProcessSignalled,
     Recorder,
     Signal,
 )
@@ -177,13 +176,8 @@ class Nemesis:
         await self._healed(fault)
 
     def _signal(self, name: str, what: Signal, leader: str) -> None:
-        self._cluster.signal(name, _NUMBERS[what])
-        self._note(name, what, led=name == leader)
-
-    def _note(self, name: str, what: Signal, *, led: bool = False) -> None:
-        self._recorder.record(
-            ProcessSignalled(**self._recorder.stamp(), process=name, signal=what, led=led)
-        )
+        self._cluster.signal(name, SIGNAL_NUMBERS[what])
+        self._recorder.record_signal(name, what, led=name == leader)
 
     async def _ended(self, name: str, asked: Literal["kill", "terminate"]) -> None:
         try:
@@ -196,7 +190,7 @@ class Nemesis:
         )
 
     async def _start(self, name: str) -> None:
-        self._note(name, "start")
+        self._recorder.record_signal(name, "start")
         await self._cluster.start_node(name)
 
     # --- links ---------------------------------------------------------------------------------
@@ -248,14 +242,6 @@ class Nemesis:
                 NodeEnded(**self._recorder.stamp(), node=failure.name, code=code, asked=None)
             )
             raise NotRecovered(str(failure)) from failure
-
-
-_NUMBERS = {
-    "kill": signal.SIGKILL,
-    "stop": signal.SIGSTOP,
-    "continue": signal.SIGCONT,
-    "terminate": signal.SIGTERM,
-}
 
 
 def _among(names: Iterable[str]) -> list[Direction]:

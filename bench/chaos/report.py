@@ -115,13 +115,18 @@ def render(report: Report, rounds: Sequence[RoundResult], console: Console) -> N
             f" p99 {over.p99_ms:.0f} ms, max {over.max_ms:.0f} ms"
             f" (goal: p99 ≤ {report.failover_goal_ms} ms, {met})"
         )
+    print_violations(rounds, console)
+
+
+def print_violations(rounds: Sequence[RoundResult], console: Console) -> None:
+    """Print each round's first violations and where its files are kept, then the total."""
     for each in rounds:
         for violation in each.violations[:SHOWN]:
             text = f"{violation.rule}: {violation.subject}: {violation.detail}"
             console.print(text, markup=False, soft_wrap=True)
         if each.violations:
             console.print(f"kept: {each.directory}", markup=False, soft_wrap=True)
-    console.print(f"violations: {report.violations}")
+    console.print(f"violations: {sum(len(each.violations) for each in rounds)}")
 
 
 def _faults_table(found: Sequence[Gap]) -> Table:

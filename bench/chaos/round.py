@@ -16,6 +16,7 @@ import msgspec
 
 from timeball.bench.chaos.checkers import check_nodes
 from timeball.bench.chaos.gaps import Gap, gaps
+from timeball.bench.chaos.load import WorkerPool
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.harness.polling import Nodes, WaitTimedOut, node_observer, read_final_state
@@ -64,9 +65,7 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
 class Load(Protocol):
     """The clients of a round. Everything they observe is recorded."""
 
-    @property
-    def histories(self) -> list[Path]:
-        """The history files of its processes, in addition to the round's own."""
+    workers: WorkerPool
 
     async def start(self) -> None:
         """Start all clients before the first fault. Raises `WaitTimedOut`."""
@@ -75,9 +74,6 @@ class Load(Protocol):
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines to run until `stop`. `stack` closes their resources."""
-
-    async def end(self) -> None:
-        """Stop every process. Safe to repeat."""
 
 
 class Trial(Protocol):
@@ -117,19 +113,19 @@ class RoundRunner:
             nodes = await stack.enter_async_context(node_observer(urls, recorder))
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
             load = self._trial.load(cluster, self._directory, recorder)
-            stack.push_async_callback(load.end)
+            stack.push_async_callback(load.workers.end)
             nemesis = Nemesis(cluster, nodes, recorder, self._show)
             try:
                 await load.start()
                 await self._inject_faults(nemesis, load)
                 await self._settle(nodes)
-                await load.end()
+                await load.workers.end()
                 final = await read_final_state(
                     client, nodes, len(urls), recorder.clock_us(), AGREE_S
                 )
             except (NotRecovered, WaitTimedOut) as error:
                 stuck = str(error)
-        return self._judge(number, load.histories, final, stuck, wall_clock_us() - began)
+        return self._judge(number, load.workers.histories, final, stuck, wall_clock_us() - began)
 
     async def _inject_faults(self, nemesis: Nemesis, load: Load) -> None:
         """Inject faults while the load runs, then stop the load gracefully."""

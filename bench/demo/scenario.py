@@ -17,10 +17,8 @@ from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
     Delivered,
     HandlerStarted,
-    ProcessSignalled,
     Recorder,
     ReportAnswered,
-    Signal,
     WorkerReady,
 )
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
@@ -158,7 +156,7 @@ class Scenario:
             STEP_S,
         )
         self._show(f"SIGKILL to the leader, {leader.node}, under load")
-        self._signalled(leader.node, "kill", led=True)
+        self._recorder.record_signal(leader.node, "kill", led=True)
         await self._cluster.kill(leader.node)
         following = await self._nodes.leader(above_term=leader.term)
         killed_us = self._recorder.clock_us()
@@ -169,7 +167,7 @@ class Scenario:
             STEP_S,
         )
         self._show(f"{following.node} leads; restarting {leader.node}")
-        self._signalled(leader.node, "start")
+        self._recorder.record_signal(leader.node, "start")
         await self._cluster.restart(leader.node)
         await self._nodes.caught_up(leader.node, STEP_S)
         await self._client.wait_for_workflow(workflow_id, wait_ms=int(STEP_S * 1_000))
@@ -218,17 +216,6 @@ class Scenario:
                 await asyncio.sleep(POLL_S)
 
         return await in_time("a dead letter", look(), STEP_S)
-
-    def _signalled(self, node: str, what: Signal, *, led: bool = False) -> None:
-        self._recorder.record(
-            ProcessSignalled(
-                at_us=self._recorder.clock_us(),
-                source=self._recorder.source,
-                process=node,
-                signal=what,
-                led=led,
-            )
-        )
 
     def _now_ms(self) -> int:
         return self._recorder.clock_us() // 1000

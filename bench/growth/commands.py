@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 import click
 import msgspec
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
@@ -16,7 +15,12 @@ from timeball.bench.growth.capacity import Filled, fill
 from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
-from timeball.bench.harness.console import progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    json_option,
+    progress_printer,
+    report_console,
+    run_or_exit,
+)
 from timeball.cluster.dev.local_cluster import NodeFailed
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
@@ -35,7 +39,7 @@ from timeball.cluster.runtime.open_files import raise_open_files_limit
     type=click.IntRange(min=FACTOR),
     help="The larger of the two counts, or sizes in bytes. Default: 5,000 to 65,000, by dimension.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
+@json_option
 def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     """Multiply queues, workers, payload sizes and more by ten; print CPU time, memory and stalls.
 
@@ -96,7 +100,7 @@ def _render(results: Sequence[Growth]) -> None:
             str(small.elections + large.elections),
             f"{creates - small.failed_creates - large.failed_creates}/{creates}",
         )
-    Console(width=None if sys.stdout.isatty() else 130).print(table)
+    report_console(130).print(table)
 
 
 @click.command()
@@ -112,10 +116,9 @@ def _render(results: Sequence[Growth]) -> None:
     "--memory-mib",
     type=click.IntRange(min=256),
     default=512,
-    show_default=True,
     help="The address space of each node.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
+@json_option
 def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
     """Fill three nodes with little memory until they refuse; kill, restart and drain them.
 
@@ -149,4 +152,4 @@ def _render_filled(results: Sequence[Filled]) -> None:
     for one in results:
         figures = (one.budget_mib, one.state_mib, one.peak_mib, one.elections, one.acknowledged)
         table.add_row(one.dimension, *[f"{figure:,}" for figure in (*figures, one.lost)])
-    Console(width=None if sys.stdout.isatty() else 130).print(table)
+    report_console(130).print(table)

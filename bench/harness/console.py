@@ -1,16 +1,18 @@
-"""Progress output and orderly shutdown for commands that start processes."""
+"""What the commands share: options, a work directory, output and orderly shutdown."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+import tempfile
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import click
+import msgspec
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
@@ -18,6 +20,19 @@ T = TypeVar("T")
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
+
+json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print the report as one JSON object."
+)
+
+
+def keep_option(what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return the option `--keep`. Its help says `what` is kept."""
+    return click.option(
+        "--keep",
+        type=click.Path(file_okay=False, path_type=Path),
+        help=f"Keep {what} in this new or empty directory.",
+    )
 
 
 def prepare_keep(keep: Path | None) -> Path | None:
@@ -71,6 +86,32 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
         for line in dict.fromkeys(f"FAILED: {type(leaf).__name__}: {leaf}" for leaf in errors):
             click.echo(line, err=True)
         sys.exit(EXIT_BROKEN)
+
+
+def run_in_directory(
+    name: str,
+    run: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, T]],
+    expected: tuple[type[Exception], ...],
+    keep: Path | None = None,
+) -> T:
+    """Like `run_or_exit`, passing `run` a progress printer and `keep` or a temporary directory."""
+    keep = prepare_keep(keep)
+    with (
+        tempfile.TemporaryDirectory(prefix=f"timeball-{name}-") as temporary,
+        progress_printer() as show,
+    ):
+        return run_or_exit(run(keep or Path(temporary), show), expected)
+
+
+def report_console(width: int) -> Console:
+    """Return a console for stdout. `width` applies if that is not a terminal."""
+    return Console(width=None if sys.stdout.isatty() else width)
+
+
+def exit_with_json(report: msgspec.Struct, violations: Sequence[str]) -> NoReturn:
+    """Print a report and its violations as one JSON object. Exit with 1 if there are any."""
+    click.echo(msgspec.json.encode(msgspec.structs.asdict(report) | {"violations": violations}))
+    sys.exit(EXIT_BROKEN if violations else 0)
 
 
 def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:

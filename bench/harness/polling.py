@@ -37,17 +37,6 @@ class WaitTimedOut(Exception):
     """Something that the run depends on did not happen in time."""
 
 
-async def poll_until(what: str, look: Callable[[], T | None], timeout_s: float) -> T:
-    """Poll until there is a result. Raises `WaitTimedOut` after `timeout_s`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            while (seen := look()) is None:  # noqa: ASYNC110 - a file wakes nobody
-                await asyncio.sleep(POLL_S)
-            return seen
-    except TimeoutError:
-        raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
-
-
 async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
     """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
     try:
@@ -77,15 +66,18 @@ class Watch:
         self, what: str, kind: type[E], matches: Callable[[E], bool], timeout_s: float
     ) -> E:
         """Wait for an event (earlier ones count); raises WaitTimedOut."""
-        checked = 0
 
-        def look() -> E | None:
-            nonlocal checked
-            self.refresh()
-            fresh, checked = self.events[checked:], len(self.events)
-            return next((e for e in fresh if isinstance(e, kind) and matches(e)), None)
+        async def look() -> E:
+            checked = 0
+            while True:
+                self.refresh()
+                for event in self.events[checked:]:
+                    if isinstance(event, kind) and matches(event):
+                        return event
+                checked = len(self.events)
+                await asyncio.sleep(POLL_S)
 
-        return await poll_until(what, look, timeout_s)
+        return await in_time(what, look(), timeout_s)
 
 
 class Nodes:
@@ -120,7 +112,8 @@ class Nodes:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise WaitTimedOut(f"no leader was elected within {timeout_s:g} s") from None
-        self._observed(view)
+        observed = LeaderObserved(**self._recorder.stamp(), leader=view.node, term=view.term)
+        self._recorder.record(observed)
         return view
 
     async def _first_leader(self, above_term: int) -> ClusterView | None:
@@ -174,16 +167,6 @@ class Nodes:
                 await asyncio.sleep(IDLE_POLL_S)
 
         await in_time("all executions to finish", look(), timeout_s)
-
-    def _observed(self, view: ClusterView) -> None:
-        self._recorder.record(
-            LeaderObserved(
-                at_us=self._recorder.clock_us(),
-                source=self._recorder.source,
-                leader=view.node,
-                term=view.term,
-            )
-        )
 
 
 @asynccontextmanager

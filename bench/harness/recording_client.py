@@ -88,8 +88,7 @@ class RecordingClient(Client):
                 raise RuntimeError(f"{label}: job {position} was refused: {created.problem}")
             self.recorder.record(
                 JobAcknowledged(
-                    at_us=self.recorder.clock_us(),
-                    source=self.recorder.source,
+                    **self.recorder.stamp(),
                     request_id=request_id,
                     position=position,
                     job_id=created.job_id,
@@ -109,8 +108,7 @@ class RecordingClient(Client):
         answer = await super().cancel(job_id)
         self.recorder.record(
             CancelAcknowledged(
-                at_us=self.recorder.clock_us(),
-                source=self.recorder.source,
+                **self.recorder.stamp(),
                 job_id=job_id,
                 status=answer.status,
                 sent_us=sent_us,
@@ -125,8 +123,7 @@ class RecordingClient(Client):
         for answer in answers:
             self.recorder.record(
                 ReplayAcknowledged(
-                    at_us=self.recorder.clock_us(),
-                    source=self.recorder.source,
+                    **self.recorder.stamp(),
                     execution_id=answer.execution_id,
                     status=answer.status,
                     sent_us=sent_us,

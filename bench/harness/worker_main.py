@@ -42,8 +42,7 @@ class Handlers:
         recorder = self._client.recorder
         recorder.record(
             HandlerStarted(
-                at_us=recorder.clock_us(),
-                source=recorder.source,
+                **recorder.stamp(),
                 execution_id=context.execution_id,
                 token=context.token,
                 label=label,
@@ -95,7 +94,7 @@ async def work(urls: list[str], name: str, history: Path, cure: Path, lease_ms: 
                 lease_ms=lease_ms,
                 name=name,
             )
-            recorder.record(WorkerReady(at_us=recorder.clock_us(), source=name))
+            recorder.record(WorkerReady(**recorder.stamp()))
             await worker.run(grace_ms=DRAIN_MS)
 
 

@@ -13,12 +13,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from timeball.bench.verify.history import ProcessSignalled, Recorder, Signal
+from timeball.bench.verify.history import Recorder, Signal
 
 TERMINATE_S = 8.0
 """How long a process may take to end by itself before it is killed."""
 
-_NUMBERS = {
+SIGNAL_NUMBERS = {
     "kill": signal.SIGKILL,
     "stop": signal.SIGSTOP,
     "continue": signal.SIGCONT,
@@ -53,7 +53,7 @@ class WorkerProcess:
                 stderr=log,
                 start_new_session=True,
             )
-        self._record("start")
+        self._recorder.record_signal(self.name, "start")
 
     @property
     def running(self) -> bool:
@@ -63,8 +63,8 @@ class WorkerProcess:
     def send(self, what: Signal) -> None:
         """Record a signal, then send it."""
         assert self._process is not None
-        self._record(what)
-        os.kill(self._process.pid, _NUMBERS[what])
+        self._recorder.record_signal(self.name, what)
+        os.kill(self._process.pid, SIGNAL_NUMBERS[what])
 
     async def wait(self) -> int:
         """Wait for the process to exit, and return its exit code."""
@@ -91,13 +91,3 @@ class WorkerProcess:
         with contextlib.suppress(ProcessLookupError):  # it ended in the meantime
             for number in numbers:
                 os.kill(self._process.pid, number)
-
-    def _record(self, what: Signal) -> None:
-        self._recorder.record(
-            ProcessSignalled(
-                at_us=self._recorder.clock_us(),
-                source=self._recorder.source,
-                process=self.name,
-                signal=what,
-            )
-        )

@@ -12,7 +12,10 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
+from timeball.bench.harness.console import (
+    EXIT_BROKEN,
+    run_or_exit,
+)
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed, RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
@@ -31,7 +34,7 @@ Command = Callable[..., None]
 _EXPECTED_ERRORS = (RunFailed, GeneratorFailed, NodeFailed, PlotUnavailable, TimeoutError)
 
 
-@click.group()
+@click.group(context_settings={"show_default": True})
 def bench() -> None:
     """Run benchmarks and fault tests on a local three-node cluster, with fsync enabled.
 
@@ -55,14 +58,12 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "--rate",
         type=click.FloatRange(min=1, max=1_000_000),
         default=1_000.0,
-        show_default=True,
         help="Executions due per second.",
     ),
     "seconds": click.option(
         "--seconds",
         type=click.FloatRange(min=0.5, max=86_400),
         default=10.0,
-        show_default=True,
         help="Duration of the measurement.",
     ),
     "warmup": click.option(
@@ -70,21 +71,18 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "warmup_s",
         type=click.FloatRange(min=0.5, max=600),
         default=3.0,
-        show_default=True,
         help="Seconds of load before the measurement. Checked for correctness, but not measured.",
     ),
     "mode": click.option(
         "--mode",
         type=click.Choice(["steady", "preloaded"]),
         default="steady",
-        show_default=True,
         help="steady: submit jobs during the run. preloaded: submit all before the first is due.",
     ),
     "client": click.option(
         "--client",
         type=click.Choice(["raw", "library"]),
         default="raw",
-        show_default=True,
         help="raw: minimal load generators, which show the server's own limit. library: the public"
         " Client, @task and Worker, which show what an application gets.",
     ),
@@ -97,14 +95,12 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "--workers",
         type=click.IntRange(1, 64),
         default=2,
-        show_default=True,
         help="Number of worker processes.",
     ),
     "submitters": click.option(
         "--submitters",
         type=click.IntRange(1, 64),
         default=1,
-        show_default=True,
         help="Number of submitter processes.",
     ),
     "batch": click.option(
@@ -122,14 +118,12 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "--executions",
         type=click.IntRange(1, 20_000_000),
         default=10_000,
-        show_default=True,
         help="Number of executions.",
     ),
     "pending": click.option(
         "--pending",
         type=click.IntRange(0, 20_000_000),
         default=0,
-        show_default=True,
         help="Number of additional jobs that stay pending throughout, due far in the future.",
     ),
     "kill": click.option(
@@ -137,6 +131,7 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "kill_leader_every_s",
         type=click.FloatRange(min=0, max=86_400),
         default=0.0,
+        show_default=False,
         help="Kill the leader (SIGKILL) and restart it at this interval, in seconds.",
     ),
     "snapshot": click.option(
@@ -148,7 +143,6 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
     "archive": click.option(
         "--archive/--no-archive",
         default=True,
-        show_default=True,
         help="Whether the nodes keep an archive. Its processes count towards their CPU time.",
     ),
     "urls": click.option(
@@ -164,7 +158,6 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "--p99-ms",
         type=click.FloatRange(min=0.1),
         default=25.0,
-        show_default=True,
         help="A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
     ),
     "from": click.option(
@@ -172,7 +165,6 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "lowest",
         type=click.FloatRange(min=1, max=1_000_000),
         default=10_000.0,
-        show_default=True,
         help="First rate to try, in executions per second.",
     ),
     "to": click.option(
@@ -180,7 +172,6 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         "highest",
         type=click.FloatRange(min=1, max=1_000_000),
         default=60_000.0,
-        show_default=True,
         help="Highest rate to try, in executions per second.",
     ),
     "json": click.option(
@@ -256,7 +247,6 @@ def burst(json_path: Path | None, **given: Any) -> None:
     "pending",
     type=click.IntRange(0, 20_000_000),
     default=100_000,
-    show_default=True,
     help="Number of pending one-shot jobs, due far in the future.",
 )
 @click.option("--keyed", is_flag=True, help="Also measure jobs with idempotency keys.")
@@ -280,7 +270,6 @@ def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
     type=click.IntRange(1_000, 10_000_000),
     multiple=True,
     default=(10_000, 100_000, 1_000_000),
-    show_default=True,
     help="Number of timers. Repeatable.",
 )
 @_options()

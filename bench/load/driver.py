@@ -32,7 +32,7 @@ from timeball.bench.harness.probes import (
     scrape,
 )
 from timeball.bench.load.accounting import Merged, merge
-from timeball.bench.load.generator_process import Generator, GeneratorFailed
+from timeball.bench.load.generator_process import Generator
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import (
     SubmitterRecord,
@@ -473,6 +473,3 @@ def _now_ms() -> int:
 async def _sleep_until(instant_ms: float) -> None:
     while (left_ms := instant_ms - time.time_ns() / 1e6) > 0:  # noqa: ASYNC110 - the wall clock
         await asyncio.sleep(left_ms / 1000)
-
-
-__all__ = ["Driver", "GeneratorFailed", "Kill", "Moment", "Observed", "RunFailed", "Show"]

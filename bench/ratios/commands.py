@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import click
 
-from timeball.bench.harness.console import progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    json_option,
+    progress_printer,
+    run_or_exit,
+)
 from timeball.bench.ratios.report import report_and_exit
 from timeball.bench.ratios.schedule_files import ApplyFailed, measure_apply
 from timeball.bench.ratios.workflows import WorkflowFailed, measure_workflows
@@ -18,10 +22,8 @@ _rounds = click.option(
     "--rounds",
     type=click.IntRange(1, 100),
     default=3,
-    show_default=True,
     help="How often to run each pair of workloads. The median ratio counts.",
 )
-_json = click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 
 
 @click.command()
@@ -29,18 +31,16 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print the report a
     "--chain",
     type=click.IntRange(2, MAX_STEPS),
     default=100,
-    show_default=True,
     help="Length of the chain.",
 )
 @click.option(
     "--fan",
     type=click.IntRange(10, MAX_STEPS - 2),
     default=10_000,
-    show_default=True,
     help="Width of the fan-out.",
 )
 @_rounds
-@_json
+@json_option
 def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
     """Compare a chain and a fan-out with plain jobs, on three new nodes.
 
@@ -57,11 +57,10 @@ def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
     "--schedules",
     type=click.IntRange(10, 1_000_000),
     default=10_000,
-    show_default=True,
     help="Number of schedules in the larger file.",
 )
 @_rounds
-@_json
+@json_option
 def schedule_apply(schedules: int, rounds: int, as_json: bool) -> None:
     """Time `timeball schedule apply` for a large file and for a tenth of it, on three new nodes.
 

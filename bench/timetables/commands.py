@@ -10,10 +10,17 @@ from pathlib import Path
 
 import click
 import msgspec
-from rich.console import Console
 
 from timeball.bench.chaos.round import RoundRunner
-from timeball.bench.harness.console import EXIT_BROKEN, prepare_keep, progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    EXIT_BROKEN,
+    json_option,
+    keep_option,
+    prepare_keep,
+    progress_printer,
+    report_console,
+    run_or_exit,
+)
 from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S
 from timeball.bench.timetables.report import render, summarise
 from timeball.bench.timetables.trial import TimetablesTrial
@@ -27,7 +34,6 @@ WIDTH = 140
     "--minutes",
     type=click.FloatRange(min=0.2, max=120),
     default=10.0,
-    show_default=True,
     help="How long the recurring jobs run.",
 )
 @click.option(
@@ -37,36 +43,28 @@ WIDTH = 140
     "--each-second",
     type=click.IntRange(min=1, max=500),
     default=20,
-    show_default=True,
     help="Number of jobs that fire every second.",
 )
 @click.option(
     "--each-minute",
     type=click.IntRange(min=0, max=500),
     default=20,
-    show_default=True,
     help="Number of jobs that fire every minute.",
 )
 @click.option(
     "--spacing",
     type=click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
     default=str(SPACING_S),
-    show_default=True,
     help="Seconds between faults.",
 )
 @click.option(
     "--pause",
     type=click.FloatRange(min=3, max=60),
     default=PAUSE_S,
-    show_default=True,
     help="Seconds for which a paused leader stays stopped (SIGSTOP).",
 )
-@click.option(
-    "--keep",
-    type=click.Path(file_okay=False, path_type=Path),
-    help="Keep logs, data and recorded histories in this new or empty directory.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
+@keep_option("logs, data and recorded histories")
+@json_option
 def timetables(
     minutes: float,
     seed: int | None,
@@ -97,7 +95,7 @@ def timetables(
     if as_json:
         click.echo(msgspec.json.encode(report))
     else:
-        render(report, done, Console(width=None if sys.stdout.isatty() else WIDTH))
+        render(report, done, report_console(WIDTH))
     if keep is None and not report.violations:
         shutil.rmtree(directory)
     sys.exit(EXIT_BROKEN if report.violations else 0)

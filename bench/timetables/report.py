@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from timeball.bench.chaos.plan import KINDS
-from timeball.bench.chaos.report import SHOWN, Spread, rules_table, spread
+from timeball.bench.chaos.report import Spread, print_violations, rules_table, spread
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.lags import QUIET, lags_ms
 from timeball.bench.timetables.reference import timetable_records
@@ -120,12 +120,7 @@ def render(report: Report, done: RoundResult, console: Console) -> None:
         f"{report.fired} fired, {report.coalesced} coalesced, {report.missed} missed; longest "
         f"silence {report.longest_silence_ms:.0f} ms"
     )
-    for violation in done.violations[:SHOWN]:
-        text = f"{violation.rule}: {violation.subject}: {violation.detail}"
-        console.print(text, markup=False, soft_wrap=True)
-    if done.violations:
-        console.print(f"kept: {done.directory}", markup=False, soft_wrap=True)
-    console.print(f"violations: {report.violations}")
+    print_violations([done], console)
 
 
 def _lags_table(report: Report) -> Table:

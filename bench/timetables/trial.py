@@ -44,12 +44,7 @@ class Timetables:
         self._recorder = recorder
         self._counts = counts
         self._seconds = seconds
-        self._workers = load.WorkerPool(self._urls, directory, recorder, random.Random(0))
-
-    @property
-    def histories(self) -> list[Path]:
-        """Return the histories recorded by the worker processes."""
-        return self._workers.histories
+        self.workers = load.WorkerPool(self._urls, directory, recorder, random.Random(0))
 
     async def start(self) -> None:
         """Start the workers and create the timetables; raises WaitTimedOut.
@@ -57,7 +52,7 @@ class Timetables:
         They end halfway between two full seconds, so the last nominal time is unambiguous.
         Timetables that would never fire in so short a run are left out: the cluster rejects them.
         """
-        await self._workers.start()
+        await self.workers.start()
         now_ms = self._recorder.clock_us() // 1000
         until_ms = (now_ms + round(self._seconds * 1000)) // 1000 * 1000 + 500
         async with RecordingClient(self._urls, self._recorder) as client:
@@ -74,10 +69,6 @@ class Timetables:
     ) -> list[Coroutine[Any, Any, None]]:
         """Return the sidecars. The workers are processes and need no task."""
         return await load.sidecars(self._by_name, self._recorder, stop, stack)
-
-    async def end(self) -> None:
-        """Stop every worker."""
-        await self._workers.end()
 
 
 class TimetablesTrial:

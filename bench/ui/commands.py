@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,9 @@ from typing import Any
 import click
 import msgspec
 
-from timeball.bench.harness.console import progress_printer, run_or_exit
+from timeball.bench.harness.console import (
+    run_in_directory,
+)
 from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.scenarios import Options
@@ -23,7 +24,6 @@ _rounds = click.option(
     "--rounds",
     type=click.IntRange(min=1),
     default=5,
-    show_default=True,
     help="How often each side of the comparison is measured.",
 )
 
@@ -38,7 +38,6 @@ def ui() -> None:
     "--size",
     type=click.IntRange(min=SMALL, max=5_000_000),
     default=1_000_000,
-    show_default=True,
     help="Number of pending, and of archived, executions in the large cluster.",
 )
 @_rounds
@@ -52,14 +51,12 @@ def pages(size: int, rounds: int) -> None:
     "--rate",
     type=click.IntRange(min=1),
     default=10_000,
-    show_default=True,
     help="Executions per second.",
 )
 @click.option(
     "--seconds",
     type=click.IntRange(min=5),
     default=20,
-    show_default=True,
     help="Measured duration of each run.",
 )
 @_rounds
@@ -70,6 +67,4 @@ def overviews(rate: int, seconds: int, rounds: int) -> None:
 
 
 def _run(measure: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, object]]) -> None:
-    with tempfile.TemporaryDirectory(prefix="timeball-ui-") as path, progress_printer() as show:
-        figures = run_or_exit(measure(Path(path), show), _EXPECTED_ERRORS)
-    click.echo(msgspec.json.encode(figures))
+    click.echo(msgspec.json.encode(run_in_directory("ui", measure, _EXPECTED_ERRORS)))

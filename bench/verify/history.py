@@ -15,7 +15,6 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from types import TracebackType
 from typing import Literal, Self, TypedDict
 
 import msgspec
@@ -264,6 +263,10 @@ class Recorder:
         if written != len(line):
             raise OSError(f"only {written} of {len(line)} bytes of history were written")
 
+    def record_signal(self, process: str, signal: Signal, *, led: bool = False) -> None:
+        """Record that the harness starts or signals a node or a worker now."""
+        self.record(ProcessSignalled(**self.stamp(), process=process, signal=signal, led=led))
+
     def close(self) -> None:
         """Close the file. The recorder cannot be used afterwards."""
         os.close(self._file)
@@ -271,12 +274,7 @@ class Recorder:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

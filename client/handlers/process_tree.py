@@ -46,7 +46,7 @@ def _prctl(option: int, argument: int) -> None:
 
 
 def has_children() -> bool:
-    """Whether this process has children that nobody has waited for; False if it cannot know."""
+    """Whether this process has children that it has not waited for; False if it cannot know."""
     if not hasattr(os, "WNOHANG"):
         return False
     try:

@@ -411,8 +411,8 @@ def task(
             are pending.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
             thread.
-        check_result: If false, the result is converted to the annotation of whoever reads it, even
-            if that changes it.
+        check_result: If false, the result is converted to the annotation in the reading process,
+            even if that changes it.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 

@@ -1,4 +1,4 @@
-"""Checks a task's result in its worker, and decodes it for whoever reads it.
+"""Checks a task's result in its worker, and decodes it for the caller that reads it.
 
 The rule is that of arguments: the worker decodes its own result and compares it with the original.
 The work is done by then, so a difference does not fail the attempt. It is stored beside the result

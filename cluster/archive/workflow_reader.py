@@ -95,6 +95,6 @@ class WorkflowReader:
         return [WorkflowBuilder(row).workflow for row in found.rows], found.next_after
 
     def forget_unused(self) -> None:
-        """Free the last workflow if nobody is reading it."""
+        """Free the last workflow if no request is reading it."""
         if self._clock() - self._used_at >= CACHE_S:
             self._last = None
