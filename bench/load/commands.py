@@ -146,7 +146,10 @@ _SHARED: dict[str, Callable[[Command], Command]] = {
         help="Whether the nodes keep an archive. Its processes count towards their CPU time.",
     ),
     "urls": click.option(
-        "--urls", default="", help="Use an existing cluster: node URLs, separated by commas."
+        "--urls",
+        default="",
+        show_default=False,
+        help="Use an existing cluster: node URLs, separated by commas.",
     ),
     "plot": click.option(
         "--plot",

@@ -142,7 +142,6 @@ class Driver:
         *,
         urls: Sequence[str] = (),
         limits: Mapping[str, int] | None = None,
-        process: Mapping[str, str | int] | None = None,
         archive: Mapping[str, int] | None = None,
         secure: bool = False,
     ) -> AsyncIterator[Driver]:
@@ -156,7 +155,6 @@ class Driver:
                     directory,
                     cluster="bench",
                     limits=limits,
-                    process=process,
                     archive=archive,
                     secure=secure,
                 )
@@ -271,12 +269,13 @@ class Driver:
         directory.mkdir()
         plan = msgspec.structs.replace(plan, directory=str(directory))
         plan.save(directory / "plan.json")
-        async with AsyncExitStack() as stack:
-            run = _Run(self, plan, directory)
-            stack.push_async_callback(run.end)
+        run = _Run(self, plan, directory)
+        try:
             return await run.observe(
                 lead_ms, window_s, hold_workers_ms, kill_leader_every_s, snapshots
             )
+        finally:
+            await run.end()
 
 
 class _Run:

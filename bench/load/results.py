@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from array import array
 from collections.abc import Mapping, Sequence
+from statistics import median_high
 from typing import Any
 
 import msgspec
@@ -165,21 +166,18 @@ def snapshot_figures(observed: Observed) -> Figures:
     return {"taken": taken, "seconds_max": round(seconds, 3) if taken else None}
 
 
+def _cpu_spent_s(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dict[str, float]:
+    """Return the CPU time between two readings, for each process that is in both."""
+    return {name: after[name].cpu_s - before[name].cpu_s for name in after if name in before}
+
+
 def cpu_per_execution(observed: Observed, executions: int) -> Figures:
     """CPU time in the window over executions in it, microseconds; workers in sum."""
     began, ended = observed.began, observed.ended
-    spent = {
-        name: usage.cpu_s - began.nodes[name].cpu_s
-        for name, usage in ended.nodes.items()
-        if name in began.nodes
-    }
+    spent = _cpu_spent_s(began.nodes, ended.nodes)
     followers = [cpu_s for name, cpu_s in spent.items() if name != observed.leader]
     known = observed.leader is not None and bool(spent)
-    generators = {
-        role: usage.cpu_s - began.generators[role].cpu_s
-        for role, usage in ended.generators.items()
-        if role in began.generators
-    }
+    generators = _cpu_spent_s(began.generators, ended.generators)
 
     def each(cpu_s: float | None) -> float | None:
         return None if cpu_s is None or not executions else round(cpu_s * 1e6 / executions, 1)
@@ -237,7 +235,9 @@ def failover_figures(kills: list[Kill], arrivals: array[int]) -> Figures:
     gaps = [gap for kill in kills if (gap := _gap_ms(kill, arrivals)) is not None]
     return {
         "kills": len(kills),
-        "gap_ms": {"min": min(gaps), "median": _median(gaps), "max": max(gaps)} if gaps else None,
+        "gap_ms": {"min": min(gaps), "median": median_high(gaps), "max": max(gaps)}
+        if gaps
+        else None,
         "gaps_ms": gaps,
         "restart_s": [kill.restart_s for kill in kills],
     }
@@ -251,10 +251,6 @@ def _gap_ms(kill: Kill, arrivals: array[int]) -> float | None:
     )
     longest = max(silences, default=None)
     return None if longest is None else round(longest / 1000, 1)
-
-
-def _median(values: list[float]) -> float:
-    return sorted(values)[len(values) // 2]
 
 
 def run_context(observed: Observed, driver: Driver) -> Figures:
@@ -286,17 +282,9 @@ def processor_use(observed: Observed) -> Figures:
         return {"all": None, "run": None, "stolen": None}
     first_ms, last_ms = observed.window_ms
     seconds = (last_ms - first_ms) / 1000
-    spent_s = sum(
-        usage.cpu_s - before[name].cpu_s
-        for before, after in (
-            (began.nodes, ended.nodes),
-            (began.generators, ended.generators),
-        )
-        for name, usage in after.items()
-        if name in before
-    )
+    spent = _cpu_spent_s(began.nodes | began.generators, ended.nodes | ended.generators)
     return {
         "all": round((ended.processors.busy_s - began.processors.busy_s) / seconds, 2),
-        "run": None if observed.kills else round(spent_s / seconds, 2),
+        "run": None if observed.kills else round(sum(spent.values()) / seconds, 2),
         "stolen": round((ended.processors.stolen_s - began.processors.stolen_s) / seconds, 2),
     }

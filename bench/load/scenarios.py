@@ -125,22 +125,31 @@ def _preload_ms(total: int) -> int:
     return PRELOAD_MIN_MS + total * 1000 // PRELOAD_JOBS_PER_S
 
 
-async def fill(driver: Driver, options: Options) -> None:
-    """Create the background jobs, which stay pending because they are due far ahead."""
-    if not options.pending:
-        return
+async def _submit_far_ahead(
+    driver: Driver, options: Options, total: int, **other: object
+) -> Observed:
+    """Create `total` jobs that are due far ahead, with no workers. `other` overrides the plan."""
+    rate = total * 1000 / LATER_MS
     plan = make_plan(
         driver,
         options,
         queue=LATER_QUEUE,
-        keyed=options.keyed,
-        total=options.pending,
-        rate=options.pending * 1000 / LATER_MS,
+        total=total,
+        rate=rate,
         mode="preloaded",
         workers=0,
-        jobs_per_post=PRELOAD_JOBS_PER_POST,
+        **other,
     )
-    observed = await driver.run(plan, lead_ms=LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
+    return await driver.run(plan, lead_ms=LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
+
+
+async def fill(driver: Driver, options: Options) -> None:
+    """Create the background jobs, which stay pending because they are due far ahead."""
+    if not options.pending:
+        return
+    observed = await _submit_far_ahead(
+        driver, options, options.pending, keyed=options.keyed, jobs_per_post=PRELOAD_JOBS_PER_POST
+    )
     account = observed.merged.account
     if account.acknowledged != options.pending:
         raise RunFailed(f"only {account.acknowledged} of {options.pending} other jobs were created")
@@ -240,16 +249,7 @@ async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, 
 async def submit(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum create rate, with jobs due far ahead and no workers."""
     async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
-        plan = make_plan(
-            driver,
-            options,
-            queue=LATER_QUEUE,
-            total=options.executions,
-            rate=options.executions * 1000 / LATER_MS,
-            mode="preloaded",
-            workers=0,
-        )
-        observed = await driver.run(plan, lead_ms=LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
+        observed = await _submit_far_ahead(driver, options, options.executions)
         began_ns = min(record.began_ns for record in observed.submitters)
         ended_ns = max(record.ended_ns for record in observed.submitters)
         seconds = (ended_ns - began_ns) / 1e9
@@ -266,7 +266,7 @@ async def submit(directory: Path, options: Options, show: Show) -> Figures:
 async def claim(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum rate of claims and completions on a backlog that is already due."""
     async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
-        observed = await _at_one_instant(driver, options, hold_workers_ms=1_000)
+        observed = await _due_together(driver, options, hold_workers_ms=1_000)
         arrivals = observed.merged.arrivals
         seconds = (arrivals.at_us[-1] / 1000 - observed.go_ms) / 1000 if arrivals.count else 0.0
         return {
@@ -284,7 +284,7 @@ async def burst(directory: Path, options: Options, show: Show) -> Figures:
     They share one partition, in which the order is defined: the older job goes first.
     """
     async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
-        observed = await _at_one_instant(driver, options, hold_workers_ms=0)
+        observed = await _due_together(driver, options, hold_workers_ms=0)
         at_us = observed.merged.arrivals.at_us
         due_us = observed.start_ms * 1000
         return {
@@ -298,7 +298,7 @@ async def burst(directory: Path, options: Options, show: Show) -> Figures:
         }
 
 
-async def _at_one_instant(driver: Driver, options: Options, hold_workers_ms: int) -> Observed:
+async def _due_together(driver: Driver, options: Options, hold_workers_ms: int) -> Observed:
     plan = make_plan(
         driver,
         options,

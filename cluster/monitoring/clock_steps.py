@@ -7,19 +7,13 @@ This module corrects nothing: it only reports the step so that an alert can fire
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
+
+from timeball.cluster.monitoring.loop_lag import Loop
 
 PERIOD_S = 1.0
 STEP_MS = 500
 """A smaller change between two checks is treated as slewing."""
-
-
-class Loop(Protocol):
-    """The part of an event loop that the monitor uses."""
-
-    def time(self) -> float: ...
-
-    def call_later(self, delay: float, callback: Callable[[], object], /) -> Any: ...
 
 
 class ClockStepMonitor:

@@ -21,7 +21,7 @@ WINDOW_S = 60
 
 
 class Loop(Protocol):
-    """The part of an event loop that the monitor uses."""
+    """The part of an event loop that the monitors use."""
 
     def time(self) -> float: ...
 

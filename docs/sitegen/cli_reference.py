@@ -24,7 +24,8 @@ def walk(context: click.Context) -> Iterator[click.Context]:
         for name in group.list_commands(context):
             command = group.get_command(context, name)
             if command is not None and not command.hidden:
-                yield from walk(click.Context(command, parent=context, info_name=name))
+                settings = command.context_settings
+                yield from walk(click.Context(command, parent=context, info_name=name, **settings))
 
 
 def options(context: click.Context) -> list[tuple[str, str]]:

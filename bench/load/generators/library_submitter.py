@@ -2,8 +2,8 @@
 
 Run as ``python -m timeball.bench.load.generators.library_submitter PLAN NUMBER``.
 
-Unlike the raw submitter,
-the client retries an overloaded cluster; a job counts as refused when the client gives up.
+Unlike the raw submitter, the client retries an overloaded cluster; a job counts as refused when
+the client gives up.
 """
 
 from __future__ import annotations

@@ -2,9 +2,8 @@
 
 Run as ``python -m timeball.bench.load.generators.library_worker PLAN NUMBER``.
 
-An execution is stamped in the
-first line of the task, so its lag includes all that the library does. Accepted completions are
-counted from the cluster's responses, not from the worker's own counters.
+An execution is stamped in the first line of the task, so its lag includes all that the library
+does. Accepted completions are counted from the cluster's responses, not from the worker's counters.
 """
 
 from __future__ import annotations
