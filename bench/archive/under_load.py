@@ -20,7 +20,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 MAX_LAG_RATIO = 1.3
 MAX_CPU_RATIO = 1.25
 MAX_GROWTH = 1.1
-"""The most that memory and disk may grow from the middle third of a soak to the last."""
+"""Maximum growth of memory and disk from the middle third of a soak to the last."""
 SAMPLES = 30
 _MIB = 1024 * 1024
 

@@ -32,7 +32,7 @@ class Gap(msgspec.Struct, frozen=True):
 def gaps(run: Run) -> list[Gap]:
     """Measure every fault that the cluster recovered from, in order."""
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
-    instants = [delivery.at_us for delivery in received]
+    arrivals_us = [delivery.at_us for delivery in received]
     healed = {event.number: event.at_us for event in run.of(FaultHealed)}
     recovered = {event.number: event.at_us for event in run.of(FaultRecovered)}
     found = []
@@ -45,17 +45,14 @@ def gaps(run: Run) -> list[Gap]:
         first = next(
             (
                 delivery.at_us - since
-                for delivery in received[bisect_right(instants, since) :]
+                for delivery in received[bisect_right(arrivals_us, since) :]
                 if delivery.due_ms * 1000 >= since + AHEAD_US
             ),
             None,
         )
-        inside = instants[
-            bisect_right(instants, injected.at_us) : bisect_right(
-                instants, recovered[injected.number]
-            )
-            + 1
-        ]
+        start = bisect_right(arrivals_us, injected.at_us)
+        end = bisect_right(arrivals_us, recovered[injected.number])
+        inside = arrivals_us[start : end + 1]
         silence = max(
             (later - earlier for earlier, later in itertools.pairwise([injected.at_us, *inside])),
             default=None,

@@ -93,14 +93,14 @@ class ByteLoad:
     async def _create(self, queue: str, data: Any) -> None:
         jobs = [self._job(queue, data) for _ in range(ITEMS)]
         created = await self.session.request("POST", "/v1/jobs/batch", {"jobs": jobs})
-        refusal = ""
+        rejection = ""
         for job, result in zip(jobs, created["results"], strict=True):
             if result["status"] == "created":
                 self._acknowledge(job)
             else:
-                refusal = result["problem"]["detail"]
-        if refusal:
-            raise Refused(refusal)
+                rejection = result["problem"]["detail"]
+        if rejection:
+            raise Refused(rejection)
 
     async def _claim(self, queue: str, count: int) -> list[Json]:
         body = {"queue": queue, "worker": "w", "max_executions": count, "wait_ms": _WAIT_MS}

@@ -66,7 +66,7 @@ async def waiting_claims(session: Session, count: int) -> None:
 
 
 async def recurring_jobs(session: Session, count: int) -> None:
-    """Recurring jobs that fire at the same instant, and plan their next occurrences."""
+    """Recurring jobs that fire at the same time, and plan their next occurrences."""
     await session.come_due_together([{}] * count, recurring=True)
     await session.complete(await session.claim_many(count))
 

@@ -89,7 +89,7 @@ class Growth(msgspec.Struct, frozen=True):
 
 
 class _Probe:
-    """Creates a job and reads the nodes' memory at a steady pace, beside the workload."""
+    """Creates a job and reads the nodes' memory at a steady rate, beside the workload."""
 
     def __init__(self, cluster: LocalCluster, send: Send) -> None:
         self._cluster = cluster

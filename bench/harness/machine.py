@@ -126,8 +126,8 @@ def _processor() -> str:
 
 def _loop() -> None:
     total = 0
-    for turn in range(LOOPS):
-        total += turn
+    for number in range(LOOPS):
+        total += number
 
 
 def _timed(work: Callable[[], None]) -> int:

@@ -233,11 +233,10 @@ def _total(records: Sequence[object], counter: str) -> int | None:
 def failover_figures(kills: list[Kill], arrivals: array[int]) -> Figures:
     """The silences around each leader's death, as workers saw them."""
     gaps = [gap for kill in kills if (gap := _gap_ms(kill, arrivals)) is not None]
+    spread = {"min": min(gaps), "median": median_high(gaps), "max": max(gaps)} if gaps else None
     return {
         "kills": len(kills),
-        "gap_ms": {"min": min(gaps), "median": median_high(gaps), "max": max(gaps)}
-        if gaps
-        else None,
+        "gap_ms": spread,
         "gaps_ms": gaps,
         "restart_s": [kill.restart_s for kill in kills],
     }

@@ -18,11 +18,11 @@ def fit(parts: Iterable[str], limit: int) -> str:
         (is_frame, "".join(run))
         for is_frame, run in groupby(parts, lambda part: _FRAME.match(part) is not None)
     ]
-    room = limit - sum(len(text) for is_frame, text in runs if is_frame)
+    budget = limit - sum(len(text) for is_frame, text in runs if is_frame)
     lengths = sorted(len(text) for is_frame, text in runs if not is_frame)
-    while lengths and lengths[0] * len(lengths) <= room:  # short ones leave more for the others
-        room -= lengths.pop(0)
-    share = max(room // len(lengths), _MIN_MESSAGE) if lengths else limit
+    while lengths and lengths[0] * len(lengths) <= budget:  # short ones leave more for the others
+        budget -= lengths.pop(0)
+    share = max(budget // len(lengths), _MIN_MESSAGE) if lengths else limit
     whole = "".join(text if is_frame else _shorten(text, share) for is_frame, text in runs)
     mark = _CUT.lstrip()
     return whole if len(whole) <= limit else mark + whole[len(mark) - limit :]

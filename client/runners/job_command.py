@@ -146,6 +146,6 @@ def _own_account() -> pwd.struct_passwd:
     uid = os.geteuid()
     try:
         return pwd.getpwuid(uid)
-    except KeyError:  # usual in containers
+    except KeyError:  # common in containers
         home = os.environ.get("HOME", "/")
         return pwd.struct_passwd((str(uid), "", uid, os.getegid(), "", home, SHELL))

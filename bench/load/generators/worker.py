@@ -158,12 +158,12 @@ class LoadWorker:
     def _report(self) -> None:
         """Send gathered completions on the free reporters. Busy ones continue when they finish."""
         self._record_deliveries()
-        most = self._plan.completions_per_post
+        limit = self._plan.completions_per_post
         self._gathering = False
         while self._successes and self._free:
-            body = _encoder.encode(_Successes(self._successes[:most]))
-            self._complete(self._free.pop(), self._numbers[:most], body)
-            del self._numbers[:most], self._successes[:most]
+            body = _encoder.encode(_Successes(self._successes[:limit]))
+            self._complete(self._free.pop(), self._numbers[:limit], body)
+            del self._numbers[:limit], self._successes[:limit]
         self._gathering = bool(self._successes)
 
     def _complete(self, line: LeaderConnection, numbers: list[int], body: bytes) -> None:

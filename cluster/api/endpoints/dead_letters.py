@@ -192,8 +192,8 @@ def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replaye
         case ItemResult.EXPIRED:
             return messages.Replayed(execution_id, "expired")
         case ItemResult.IN_WORKFLOW:
-            refusal = "it is a step of a workflow: retry the workflow"
-            return messages.Replayed(execution_id, "not_dead", refusal)
+            reason = "it is a step of a workflow: retry the workflow"
+            return messages.Replayed(execution_id, "not_dead", reason)
         case ItemResult.KEY_TAKEN:
             return messages.Replayed(execution_id, "key_taken")
         case _:  # not dead, or its job has been cancelled

@@ -53,7 +53,7 @@ KEEP_ALIVE_S = 5.0
 SPACING_S = 0.01
 """A stream that has caught up pauses this long, so that many entries share one write."""
 EVENTS_PER_ITERATION = 500
-"""The most events that a stream examines in one iteration of the event loop."""
+"""Maximum number of events that a stream examines in one iteration of the event loop."""
 PART_BYTES = 32 * 1024
 RECONNECT_MS = 1_000
 """How long an EventSource that cannot be served now waits before it reconnects."""

@@ -51,7 +51,7 @@ from timeball.cluster.state.schema.results import (
 endpoints = Endpoints("timetables")
 
 MAX_BACKFILL = 1_000
-"""The most occurrences that one backfill request may create."""
+"""Maximum number of occurrences that one backfill request may create."""
 BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
