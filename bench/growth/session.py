@@ -63,7 +63,7 @@ class Session:
                     raise WorkloadFailed(f"a job was refused: {result['problem']['detail']}")
 
     async def come_due_together(self, jobs: Sequence[Json], *, recurring: bool = False) -> None:
-        """Create jobs that are due at the same time, wait for it, and read what an operator reads."""
+        """Create jobs with one due time, wait for it, and read what an operator reads."""
         due_ms = self.now_ms() + 500 + len(jobs) // (4 if recurring else 8)
         schedule: Json = {"type": "at", "time": due_ms}
         if recurring:

@@ -173,6 +173,8 @@ class Notes:
     def record(self, event: AnyEvent) -> None:
         self.events.append(event)
 
+    record_signal = Recorder.record_signal
+
     def faults(self) -> list[tuple[str, int]]:
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         run = Run(self.events, final)
