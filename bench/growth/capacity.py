@@ -62,7 +62,7 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
                     return await _fill(cluster, http, dimension, memory_mib * _MIB)
             except (TimeoutError, WorkloadFailed) as error:
                 _peak_mib(cluster)  # report a dead node rather than its symptom
-                raise WorkloadFailed(f"{dimension}: {error or 'timed out'}") from error
+                raise WorkloadFailed(f"{dimension}: {str(error) or 'timed out'}") from error
 
 
 async def _fill(

@@ -17,7 +17,7 @@ from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.call import EndpointHandler
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
-"""Which node serves a request, and from what.
+"""Which node serves a request, and from what. The default is `read` for GET, otherwise `write`.
 
 - `read`: any node, from replicated state. Accepts `min_index` and `consistency`.
 - `write`: the leader, through the log. Followers forward it.
@@ -119,7 +119,7 @@ class Endpoints(list[Endpoint]):
         """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
 
         def add(handler: H) -> H:
-            given = {"tag": self._tag, **fields}
+            given = {"tag": self._tag, "kind": "read" if method == "GET" else "write", **fields}
             self.append(Endpoint(method=method, path=path, handler=handler, **given))
             return handler
 

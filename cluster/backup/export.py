@@ -7,7 +7,7 @@ from contextlib import closing
 
 from timeball.client.messages.backup import STATE, BackupEncoder, BackupInfo
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.snapshot.format import JOBS
+from timeball.cluster.state.snapshot.sections import JOBS
 
 
 class StateReplaced(Exception):

@@ -37,7 +37,6 @@ _TRUNCATED = "only the newest dead letters were counted: filter by queue, task o
     id="groupDead",
     summary="Count dead letters by queue, task and error type",
     permission=permissions.READ,
-    kind="read",
     parameters=(*DEAD_FILTERS, LIMIT),
     replies={200: Reply(messages.DeadGroups, "The largest groups, and the total count.")},
 )

@@ -63,7 +63,6 @@ _KEY: Final = text_filter("idempotency_key", 1, 255, "Filter by the job's idempo
     id="searchExecutions",
     summary="Search executions, most recently finished first",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         QUEUE,
         TASK,

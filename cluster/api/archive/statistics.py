@@ -51,7 +51,6 @@ _TRUNCATED: Final = "the oldest buckets were left out: ask for a longer step, or
     id="getStatistics",
     summary="Get counts by outcome, fire lag, duration and backlog over time",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         Parameter("after", messages.Instant, "The range's start. Default: an hour before its end."),
         Parameter("before", messages.Instant, "The range's end. Default: now."),

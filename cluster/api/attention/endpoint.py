@@ -36,7 +36,6 @@ _HOUR_MS = 3_600_000
     id="listFindings",
     summary="List what needs attention in the cluster, its queues, schedules and dead letters",
     permission=permissions.READ,
-    kind="read",
     prefers_leader=True,
     parameters=(Parameter("subject", Literal["cluster"], "Check only the cluster and its nodes."),),
     replies={200: Reply(FindingList, "The findings, the most severe first.")},

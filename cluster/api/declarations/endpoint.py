@@ -46,7 +46,6 @@ async def check_schedules(call: Call) -> HandlerResult:
     id="applySchedules",
     summary="Put up to 1,000 named jobs, and prune the other jobs of an owner",
     permission=permissions.SUBMIT,
-    kind="write",
     body=messages.ScheduleApply,
     replies={200: Reply(messages.SchedulesApplied, "What happened to each job.")},
 )
@@ -72,7 +71,6 @@ async def apply_schedules(call: Call) -> HandlerResult:
     id="declareSchedules",
     summary="Declare the recurring jobs of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
-    kind="write",
     body=messages.ScheduleDeclaration,
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
     problems=(NOT_FOUND, CONFLICT),

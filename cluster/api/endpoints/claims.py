@@ -98,7 +98,6 @@ class _PendingClaim(Deferred):
     id="claimExecutions",
     summary="Lease due executions, waiting for some if necessary",
     permission=permissions.WORK,
-    kind="write",
     long_poll=True,
     body=messages.Claim,
     parameters=(
@@ -152,7 +151,6 @@ def claim_executions(call: Call) -> Deferred:
     id="withdrawClaim",
     summary="Release the leases that a claim still holds",
     permission=permissions.WORK,
-    kind="write",
     replies={200: _WITHDRAWN},
 )
 async def withdraw_claim(call: Call) -> HandlerResult:
@@ -165,7 +163,6 @@ async def withdraw_claim(call: Call) -> HandlerResult:
     id="withdrawClaims",
     summary="Release the leases that claims still hold (batch)",
     permission=permissions.WORK,
-    kind="write",
     body=messages.Withdrawals,
     replies={200: _WITHDRAWN},
 )

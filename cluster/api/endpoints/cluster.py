@@ -46,7 +46,6 @@ MAX_QUEUES_SHOWN = 1_000
     id="getCluster",
     summary="Get the cluster's status as this node sees it",
     permission=permissions.ANY_KEY,
-    kind="read",
     parameters=(
         Parameter(
             "digest",
@@ -313,7 +312,6 @@ async def take_snapshot(call: Call) -> HandlerResult:
     id="repairTime",
     summary="Set log time back to the present, if wrong clocks have moved it ahead",
     permission=permissions.ADMIN_CLUSTER,
-    kind="write",
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},
     problems=(CONFLICT,),
 )

@@ -50,7 +50,6 @@ endpoints: Final = Endpoints("executions")
     id="listExecutions",
     summary="List executions, those of the newest jobs first",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         QUEUE,
         JOB,
@@ -171,7 +170,6 @@ def render_page(
     id="getExecution",
     summary="Get an execution and its attempts",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     parameters=(
         Parameter(
             "Prefer",

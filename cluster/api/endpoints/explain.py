@@ -44,7 +44,6 @@ FIRES = range(101)
     id="explainJob",
     summary="Explain a recurring job's past and upcoming runs",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     parameters=(
         LIMIT,
         Parameter("before", messages.Instant, "Only the outcomes of times before this one."),

@@ -125,7 +125,6 @@ class _PendingCreate(Deferred):
     id="createJob",
     summary="Create a job",
     permission=permissions.SUBMIT,
-    kind="write",
     body=messages.NewJob,
     parameters=(IDEMPOTENCY_KEY_HEADER, REQUEST_ID_HEADER),
     replies={
@@ -161,7 +160,6 @@ def create_job(call: Call) -> Deferred:
     id="createJobs",
     summary="Create up to 1,000 jobs",
     permission=permissions.SUBMIT,
-    kind="write",
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},
@@ -297,7 +295,6 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     id="listJobs",
     summary="List jobs, newest first",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         QUEUE,
         Parameter("state", JobStateFilter, "Filter by state."),
@@ -363,7 +360,6 @@ async def list_jobs(call: Call) -> HandlerResult:
     id="getJob",
     summary="Get a job",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
     problems=(NOT_FOUND,),
 )
@@ -384,7 +380,6 @@ async def get_job(call: Call) -> HandlerResult:
     id="getNamedJob",
     summary="Get a recurring job by its name",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },

@@ -58,7 +58,6 @@ _TASKS_SHOWN = 100
 _NO_RATE = RateLimit(0, 0, 0)
 """In a change, removes the rate limit."""
 _CONFIGURES: dict[str, Any] = {
-    "kind": "write",
     "idempotent": True,
     "parameters": (IF_MATCH_HEADER,),
     "replies": {
@@ -77,7 +76,6 @@ _CONFIGURES: dict[str, Any] = {
     id="listQueues",
     summary="List queues by name",
     permission=permissions.READ,
-    kind="read",
     prefers_leader=True,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.QueueList, "One page of queues.")},
@@ -105,7 +103,6 @@ async def list_queues(call: Call) -> HandlerResult:
     id="getQueue",
     summary="Get a queue's settings and counts",
     permission=permissions.READ,
-    kind="read",
     prefers_leader=True,
     replies={
         200: Reply(messages.QueueDetails, "The queue. The ETag versions its settings.", ("ETag",))

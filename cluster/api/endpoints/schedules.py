@@ -45,7 +45,6 @@ _ENTRY_BYTES = 100
     id="listSchedules",
     summary="List the recurring jobs that have not ended, by name",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         QUEUE,
         TAG,

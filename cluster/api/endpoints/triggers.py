@@ -69,7 +69,6 @@ _STATUSES: dict[TriggerStatus, Literal["created", "duplicate", "skipped"]] = {
     id="triggerJob",
     summary="Run a recurring job now",
     permission=permissions.SUBMIT,
-    kind="write",
     body=messages.TriggerRequest,
     body_required=False,
     parameters=(REQUEST_ID_HEADER,),
@@ -124,7 +123,6 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
     id="backfillJob",
     summary="Run a recurring job's occurrences in a past time range",
     permission=permissions.SUBMIT,
-    kind="write",
     idempotent=True,
     body=messages.BackfillRequest,
     replies={

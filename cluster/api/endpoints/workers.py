@@ -90,7 +90,6 @@ async def list_workers(call: Call) -> HandlerResult:
     id="listWorkerExecutions",
     summary="List the executions that a worker holds, in the order of their claims",
     permission=permissions.READ,
-    kind="read",
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},
 )
@@ -166,7 +165,6 @@ def _entries(call: Call, name: str) -> list[Presence]:
     id="getWorker",
     summary="Get a worker's pending instruction",
     permission=permissions.READ_CLUSTER,
-    kind="read",
     replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
 )
 async def get_worker(call: Call) -> HandlerResult:
@@ -182,7 +180,6 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
         id=f"{verb}Worker",
         summary=summary,
         permission=permissions.ADMIN_CLUSTER,
-        kind="write",
         idempotent=True,
         body=messages.InstructionRequest,
         body_required=False,

@@ -68,7 +68,6 @@ _CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there wa
     id="createWorkflow",
     summary="Create a workflow: all its steps, or none",
     permission=permissions.SUBMIT,
-    kind="write",
     idempotent=True,
     body=messages.NewWorkflow,
     parameters=(IDEMPOTENCY_KEY_HEADER,),
@@ -124,7 +123,6 @@ async def _create(
     id="listWorkflows",
     summary="List workflows, newest first",
     permission=permissions.READ,
-    kind="read",
     parameters=(
         QUEUE,
         Parameter("state", messages.WorkflowState, "Filter by state."),
@@ -165,7 +163,6 @@ async def list_workflows(call: Call) -> HandlerResult:
     id="getWorkflow",
     summary="Get a workflow and its steps",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     parameters=(
         Parameter("state", messages.StepState, "Only the steps in this state."),
         Parameter("step", str, "Only the step with this name."),
@@ -236,7 +233,6 @@ def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[view
     id="getWorkflowGraph",
     summary="Get a workflow's shape and the states of all its steps, compactly",
     permission=permissions.READ_OR_SUBMIT,
-    kind="read",
     parameters=(
         Parameter(
             "start",
@@ -267,7 +263,6 @@ async def get_workflow_graph(call: Call) -> HandlerResult:
     id="cancelWorkflow",
     summary="Cancel a workflow",
     permission=permissions.SUBMIT,
-    kind="write",
     idempotent=True,
     body=messages.WorkflowCancel,
     body_required=False,
@@ -293,7 +288,6 @@ async def cancel_workflow(call: Call) -> HandlerResult:
     id="retryWorkflow",
     summary="Run a failed or cancelled workflow again, from its failed steps",
     permission=permissions.SUBMIT,
-    kind="write",
     idempotent=True,
     replies={200: _CHANGED},
     problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
@@ -343,7 +337,6 @@ def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
     id="listParents",
     summary="Get the results of the parents of a workflow step",
     permission=permissions.WORK_OR_READ,
-    kind="read",
     parameters=(
         Parameter(
             "limit",

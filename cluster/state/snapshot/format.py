@@ -18,57 +18,13 @@ from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
+from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.workflow_format import AnyWorkflowRecord
 
 MAGIC = "timeball-state"
 VERSION = 7
 ENDED_JOB = -1
 """Replaces the nominal time in a retention record that refers to a job, not an execution."""
-
-(
-    HEADER,
-    QUEUES,
-    CONFIGURED,
-    INSTRUCTED,
-    JOBS,
-    EXECUTIONS,
-    FINISHED,
-    DEAD,
-    KEYS,
-    REQUESTS,
-    CLAIMS,
-    END,
-) = range(12)
-RECEIPTS = 12
-API_KEYS = 13
-WORKFLOWS = 14
-DECLARATIONS = 15
-
-SECTION_LEVELS: Final[dict[int, int]] = {
-    QUEUES: 1,
-    CONFIGURED: 1,
-    INSTRUCTED: 1,
-    JOBS: 1,
-    EXECUTIONS: 1,
-    FINISHED: 1,
-    DEAD: 1,
-    KEYS: 1,
-    REQUESTS: 1,
-    CLAIMS: 1,
-    RECEIPTS: 2,
-    API_KEYS: 3,
-    WORKFLOWS: 4,
-    DECLARATIONS: 4,
-}
-"""The feature level that introduced each kind of record, in stream order.
-
-A new kind takes the next unused number and goes last here. The end chunk stays last in the stream.
-"""
-
-
-def sections_at(level: int) -> list[int]:
-    """Return the kinds of record in a snapshot at this feature level."""
-    return [kind for kind, needed in SECTION_LEVELS.items() if needed <= level]
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True):
@@ -173,22 +129,22 @@ decode_frame = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw]).decode
 DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     kind: msgspec.msgpack.Decoder(of)
     for kind, of in (
-        (HEADER, Header),
-        (QUEUES, list[QueueTotals]),
-        (CONFIGURED, list[ConfiguredRecord]),
-        (INSTRUCTED, list[InstructedRecord]),
-        (JOBS, list[JobRecord]),
-        (EXECUTIONS, list[ExecutionRecord]),
-        (FINISHED, list[tuple[int, int, int]]),
-        (DEAD, list[tuple[int, int]]),
-        (KEYS, list[KeyRecord]),
-        (REQUESTS, list[RequestRecord]),
-        (CLAIMS, list[ClaimRecord]),
-        (RECEIPTS, list[ReceiptRecord]),
-        (API_KEYS, list[ApiKey]),
-        (WORKFLOWS, list[AnyWorkflowRecord]),
-        (DECLARATIONS, list[Declaration]),
-        (END, list[int]),
+        (sections.HEADER, Header),
+        (sections.QUEUES, list[QueueTotals]),
+        (sections.CONFIGURED, list[ConfiguredRecord]),
+        (sections.INSTRUCTED, list[InstructedRecord]),
+        (sections.JOBS, list[JobRecord]),
+        (sections.EXECUTIONS, list[ExecutionRecord]),
+        (sections.FINISHED, list[tuple[int, int, int]]),
+        (sections.DEAD, list[tuple[int, int]]),
+        (sections.KEYS, list[KeyRecord]),
+        (sections.REQUESTS, list[RequestRecord]),
+        (sections.CLAIMS, list[ClaimRecord]),
+        (sections.RECEIPTS, list[ReceiptRecord]),
+        (sections.API_KEYS, list[ApiKey]),
+        (sections.WORKFLOWS, list[AnyWorkflowRecord]),
+        (sections.DECLARATIONS, list[Declaration]),
+        (sections.END, list[int]),
     )
 }
 """The decoder for each kind of chunk."""

@@ -38,26 +38,12 @@ from timeball.cluster.state.schema.validation import (
     is_valid_api_key,
     is_valid_queue,
 )
+from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import (
-    API_KEYS,
-    CONFIGURED,
-    DEAD,
-    DECLARATIONS,
     DECODERS,
-    END,
     ENDED_JOB,
-    EXECUTIONS,
-    FINISHED,
-    HEADER,
-    INSTRUCTED,
-    JOBS,
-    KEYS,
     MAGIC,
-    QUEUES,
-    RECEIPTS,
-    REQUESTS,
     VERSION,
-    WORKFLOWS,
     ClaimRecord,
     ConfiguredRecord,
     Header,
@@ -66,7 +52,6 @@ from timeball.cluster.state.snapshot.format import (
     QueueTotals,
     RequestRecord,
     decode_frame,
-    sections_at,
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
 from timeball.cluster.state.snapshot.workflow_loader import WorkflowLoader, dismantle_workflows
@@ -110,16 +95,19 @@ class SnapshotLoader(JobLoader):
         if kind not in DECODERS:
             refuse(f"unknown kind of chunk {kind}")
         # Job and execution chunks alternate; each execution follows its job.
-        went_back = END != kind < self._kind and (kind, self._kind) != (JOBS, EXECUTIONS)
-        if went_back or self._kind == END or kind == self._kind == HEADER:
+        went_back = sections.END != kind < self._kind and (kind, self._kind) != (
+            sections.JOBS,
+            sections.EXECUTIONS,
+        )
+        if went_back or self._kind == sections.END or kind == self._kind == sections.HEADER:
             refuse(f"chunk of kind {kind} is out of order")
-        if (kind == HEADER) is not (self._kind == -1):
+        if (kind == sections.HEADER) is not (self._kind == -1):
             refuse("the header must come first, and once")
         self._kind = kind
         content = DECODERS[kind].decode(raw)
-        if kind == HEADER:
+        if kind == sections.HEADER:
             self._header(content)
-        elif kind == END:
+        elif kind == sections.END:
             if content != list(self._counts.values()):
                 refuse(f"records are missing: {self._counts} of {content}")
         elif kind not in self._counts:
@@ -130,46 +118,46 @@ class SnapshotLoader(JobLoader):
 
     def _section(self, kind: int, content: list[Any]) -> None:
         store = self._store
-        if kind == QUEUES:
+        if kind == sections.QUEUES:
             for totals in content:
                 self._queue(totals)
-        elif kind == CONFIGURED:
+        elif kind == sections.CONFIGURED:
             for configured in content:
                 self._configured(configured)
-        elif kind == INSTRUCTED:
+        elif kind == sections.INSTRUCTED:
             for instructed in content:
                 self._instructed(instructed)
-        elif kind == JOBS:
+        elif kind == sections.JOBS:
             for record in content:
                 self._job(record)
-        elif kind == EXECUTIONS:
+        elif kind == sections.EXECUTIONS:
             for record in content:
                 self._occurrence(record)
-        elif kind == FINISHED:
+        elif kind == sections.FINISHED:
             for place in content:
                 self._finished_place(place)
-        elif kind == DEAD:
+        elif kind == sections.DEAD:
             for place in content:
                 self._dead_place(place)
-        elif kind == KEYS:
+        elif kind == sections.KEYS:
             for key in content:
                 self._key(key)
-        elif kind == RECEIPTS:
+        elif kind == sections.RECEIPTS:
             for receipt in content:
                 self._past(receipt.since_ms)
                 store.receipts.add(Receipt(receipt.key, receipt.since_ms, receipt.recorded))
-        elif kind == API_KEYS:
+        elif kind == sections.API_KEYS:
             for api_key in content:
                 self._api_key(api_key)
-        elif kind == WORKFLOWS:
+        elif kind == sections.WORKFLOWS:
             for record in content:
                 self._workflows.add(record)
-        elif kind == DECLARATIONS:
+        elif kind == sections.DECLARATIONS:
             for declaration in content:
                 if not declaration.is_valid() or store.declarations.get(declaration.name):
                     refuse(f"the declaration {declaration.name!r} is invalid or appears twice")
                 store.declarations.put(declaration)
-        elif kind == REQUESTS:
+        elif kind == sections.REQUESTS:
             for request in content:
                 self._past(request.since_ms)
                 store.requests.add(_request(request))
@@ -181,7 +169,7 @@ class SnapshotLoader(JobLoader):
     def store(self) -> Store:
         """Return the finished store. Raises `ValueError` if it is incomplete or inconsistent."""
         store = self._store
-        if self._kind != END:
+        if self._kind != sections.END:
             refuse("the end marker is missing")
         if self._finished != len(store.finished) or self._dead != len(store.dead):
             refuse("finished executions do not match the retention list")
@@ -215,7 +203,7 @@ class SnapshotLoader(JobLoader):
         if header.level < FIRST_LEVEL:
             refuse(f"there is no feature level {header.level}")
         store.level = header.level
-        self._counts = dict.fromkeys(sections_at(header.level), 0)
+        self._counts = dict.fromkeys(sections.at_level(header.level), 0)
         store.settings = header.settings
         if len(header.counters) > len(fields(Counters)):
             refuse("the header has counters that this release does not know")

@@ -28,29 +28,13 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, Idem
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
+from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import (
-    API_KEYS,
-    CLAIMS,
-    CONFIGURED,
-    DEAD,
-    DECLARATIONS,
-    END,
     ENDED_JOB,
-    EXECUTIONS,
-    FINISHED,
-    HEADER,
-    INSTRUCTED,
-    JOBS,
-    KEYS,
     MAGIC,
-    QUEUES,
-    RECEIPTS,
-    REQUESTS,
     VERSION,
-    WORKFLOWS,
     CreatedRecord,
     Header,
-    sections_at,
 )
 from timeball.cluster.state.snapshot.workflow_writer import workflow_records
 from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
@@ -122,7 +106,7 @@ class SnapshotWriter(ChangeListener):
         self._chunks = self._stream()
         self._header = _encode(
             (
-                HEADER,
+                sections.HEADER,
                 Header(
                     MAGIC,
                     VERSION,
@@ -239,47 +223,50 @@ class SnapshotWriter(ChangeListener):
 
     def _stream(self) -> Generator[bytes, None, None]:
         yield self._header
-        counts = dict.fromkeys(sections_at(self._level), 0)
+        counts = dict.fromkeys(sections.at_level(self._level), 0)
         for batch in _batches(self._sections()):
             for kind, records in batch.items():
                 counts[kind] += len(records)
                 head = _CHUNK_HEAD.pack(_PAIR, kind, _ARRAY_32, len(records))
                 yield head + b"".join(records)
-        yield _encode((END, list(counts.values())))
+        yield _encode((sections.END, list(counts.values())))
 
     def _sections(self) -> Iterator[tuple[int, bytes]]:
         """Every record with its kind, in the order of the stream."""
         for totals in self._queues:
-            yield QUEUES, _encode(totals)
+            yield sections.QUEUES, _encode(totals)
         for configured in self._configured:
-            yield CONFIGURED, _encode(configured)
+            yield sections.CONFIGURED, _encode(configured)
         for instructed in self._instructed:
-            yield INSTRUCTED, _encode(instructed)
+            yield sections.INSTRUCTED, _encode(instructed)
         for shard in self._shards:
             for entry in self._store.jobs.entries_of(shard):
                 yield from self._created_by(entry)
         for ended in self._finished:
-            yield FINISHED, _encode(_place(ended))
+            yield sections.FINISHED, _encode(_place(ended))
         for execution in self._dead:
-            yield DEAD, _encode((execution.job.id, execution.nominal_ms))
+            yield sections.DEAD, _encode((execution.job.id, execution.nominal_ms))
         for key in self._keys:
-            yield KEYS, _encode(_key_fields(key))
+            yield sections.KEYS, _encode(_key_fields(key))
         for request in self._requests:
             answer = [
                 CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()
             ]
             fields: tuple[Any, ...] = (request.key, request.since_ms, answer, request.of_trigger)
-            yield REQUESTS, _encode((*fields, request.checksum) if request.checksum else fields)
+            yield (
+                sections.REQUESTS,
+                _encode((*fields, request.checksum) if request.checksum else fields),
+            )
         for claim in self._claims:
-            yield CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
+            yield sections.CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
         for receipt in self._receipts:
-            yield RECEIPTS, _encode((receipt.key, receipt.since_ms, receipt.recorded))
+            yield sections.RECEIPTS, _encode((receipt.key, receipt.since_ms, receipt.recorded))
         for api_key in self._api_keys:
-            yield API_KEYS, _encode(api_key)
+            yield sections.API_KEYS, _encode(api_key)
         for record in workflow_records(self._workflows):
-            yield WORKFLOWS, _encode(record)
+            yield sections.WORKFLOWS, _encode(record)
         for declaration in self._declarations:
-            yield DECLARATIONS, _encode(declaration)
+            yield sections.DECLARATIONS, _encode(declaration)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""
@@ -296,7 +283,7 @@ class SnapshotWriter(ChangeListener):
             elif record == _ABSENT:
                 continue
             self._reading = self._open = job_id
-            yield JOBS, record
+            yield sections.JOBS, record
             executions = NO_EXECUTIONS if job is None else job.executions
             if isinstance(executions, dict):
                 yield from self._occurrences(job_id, executions)
@@ -314,7 +301,7 @@ class SnapshotWriter(ChangeListener):
                 if execution is None or execution.sequence >= self._end:
                     continue  # created after the snapshot began
                 record = _execution_record(execution)
-            yield EXECUTIONS, record
+            yield sections.EXECUTIONS, record
         del self._executions[job_id]
 
 

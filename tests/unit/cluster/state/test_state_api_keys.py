@@ -18,7 +18,7 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.results import ChangeStatus
-from timeball.cluster.state.snapshot.format import API_KEYS
+from timeball.cluster.state.snapshot.sections import API_KEYS
 
 
 @pytest.fixture

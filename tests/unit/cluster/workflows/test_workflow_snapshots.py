@@ -10,13 +10,8 @@ from support.workflows.state_driver import Driver, steps
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.workflows import WAITING
 from timeball.cluster.state.snapshot import workflow_format as records
-from timeball.cluster.state.snapshot.format import (
-    DECODERS,
-    END,
-    WORKFLOWS,
-    decode_frame,
-    sections_at,
-)
+from timeball.cluster.state.snapshot.format import DECODERS, decode_frame
+from timeball.cluster.state.snapshot.sections import END, WORKFLOWS, at_level
 
 
 def load_with(kind, **changes):
@@ -39,7 +34,7 @@ def load_with(kind, **changes):
             found, at = True, places[0]
             content[at : at + 1] = [replace(content[at], **changes)] if changes else []
         if section == END and not changes:
-            content[sections_at(driver.machine.level).index(WORKFLOWS)] -= 1
+            content[at_level(driver.machine.level).index(WORKFLOWS)] -= 1
         chunks.append(msgspec.msgpack.encode((section, content)))
     assert found
     StateMachine().load(chunks)

@@ -1,0 +1,41 @@
+"""The kinds of chunk in a snapshot, by their stored numbers."""
+
+from typing import Final
+
+from timeball.cluster.state.schema import feature_levels
+
+(
+    HEADER,
+    QUEUES,
+    CONFIGURED,
+    INSTRUCTED,
+    JOBS,
+    EXECUTIONS,
+    FINISHED,
+    DEAD,
+    KEYS,
+    REQUESTS,
+    CLAIMS,
+    END,
+) = range(12)
+RECEIPTS = 12
+API_KEYS = 13
+WORKFLOWS = 14
+DECLARATIONS = 15
+
+LEVELS: Final[dict[int, int]] = {
+    **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
+    RECEIPTS: feature_levels.RECEIPTS,
+    API_KEYS: feature_levels.API_KEYS,
+    WORKFLOWS: feature_levels.WORKFLOWS,
+    DECLARATIONS: feature_levels.DECLARATIONS,
+}
+"""The feature level that introduced each kind of record, in stream order.
+
+A new kind takes the next unused number and goes last here. The end chunk stays last in the stream.
+"""
+
+
+def at_level(level: int) -> list[int]:
+    """Return the kinds of record in a snapshot at this feature level."""
+    return [kind for kind, needed in LEVELS.items() if needed <= level]
