@@ -207,7 +207,8 @@ ErrorType = Annotated[str, Meta(min_length=1, max_length=MAX_ERROR_TYPE)]
 class Retry(Request, frozen=True):
     """A retry policy: how many attempts, how far apart, and which errors are final.
 
-    The delay after the n-th failed attempt depends on `backoff`:
+    `max_attempts` includes the first attempt: 4 retries 3 times, and 1 never retries. `retry=None`
+    means the default policy. The delay after the n-th failed attempt depends on `backoff`:
 
     - `exponential`: `initial_ms` × (`multiplier_pct` / 100)^(n − 1)
     - `linear`: n × `initial_ms`

@@ -13,11 +13,7 @@ from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.executors import (
-    RunIn,
-    handling,
-    is_async,
-)
+from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
@@ -79,6 +75,8 @@ def _use_submit(task: Task[..., Any]) -> NoReturn:
 
 class Task(Generic[P, R]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
+
+    In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
 
     Attributes:
         function: The decorated function. Calling the task calls it directly, without a job.
@@ -164,9 +162,9 @@ class Task(Generic[P, R]):
     def submit(self, client: Client | SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Create a job that calls the function with these arguments. Await it with a `Client`.
 
-        Returns a `JobCreated` with a `result` method, which waits for the function's return value.
-        A periodic task has one job: without arguments, this returns it, or creates it if need be.
-        Its `warnings` then say how to run the task once.
+        Returns a `TaskJob`, or with a `SyncClient` a `SyncTaskJob`, which has a `result` method.
+        A periodic task does not run now: without arguments, this returns its one recurring job,
+        and creates it if need be. To run it once, use `with_options(schedule=None).submit(…)`.
 
         Raises:
             TypeError: The arguments do not match the function's signature.

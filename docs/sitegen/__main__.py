@@ -7,6 +7,7 @@ references, and the changes that Python-Markdown needs. The navigation follows d
 from __future__ import annotations
 
 import json
+import posixpath
 import re
 import shutil
 import subprocess
@@ -14,34 +15,44 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from sitegen import cli_reference, python_reference
+from sitegen import cli_reference, python_reference, state_tables
 
 HERE = Path(__file__).resolve().parent
 DOCS = HERE.parent
 ROOT = DOCS.parent
 BUILD = ROOT / "build"
+CHANGELOG = ROOT / "CHANGELOG.md"
 FENCED = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)(#[^)]*)?\)")
+
+
+def site_path(file: Path) -> str:
+    """Return the path of a file of the manual within the site."""
+    return "changelog.md" if file == CHANGELOG else file.relative_to(DOCS).as_posix()
 
 
 def adapt(page: Path) -> str:
     """Return a page's text for the site."""
 
-    def unlink_outside(link: re.Match[str]) -> str:
+    def adapt_link(link: re.Match[str]) -> str:
         target = (page.parent / link[2]).resolve()
-        if target.is_relative_to(DOCS) or not target.exists():  # Zensical reports a broken link
+        if not target.exists():  # Zensical reports a broken link
             return link[0]
+        if target.is_relative_to(DOCS) or target == CHANGELOG:
+            path = posixpath.relpath(site_path(target), posixpath.dirname(site_path(page)) or ".")
+            return f"[{link[1]}]({path}{link[3] or ''})"
         path = target.relative_to(ROOT).as_posix()
         return f"`{path}`" if path.endswith(link[1].strip("`/")) else f"{link[1]} (`{path}`)"
 
     parts = FENCED.split(page.read_text("utf-8"))
     for index, part in enumerate(parts):
-        if index % 2:
-            # A block in a list needs four spaces. The theme would load Mermaid from another host.
+        if part.startswith("```mermaid"):  # the theme would load Mermaid from another host
+            part = state_tables.from_mermaid(part)
+        elif index % 2:  # a block in a list needs four spaces
             indent = len(part) - len(part.lstrip(" "))
-            part = re.sub(r"(?m)^", " " * (-indent % 4), part).replace("```mermaid", "```text")
+            part = re.sub(r"(?m)^", " " * (-indent % 4), part)
         else:
-            part = LINK.sub(unlink_outside, part)
+            part = LINK.sub(adapt_link, part)
             part = re.sub(r"`[^`\n]*`", lambda code: code[0].replace(r"\|", "|"), part)
             part = re.sub(r"(?m)^ {2,3}(?=\S)", "    ", part)
         parts[index] = part
@@ -50,7 +61,7 @@ def adapt(page: Path) -> str:
 
 def collect_pages() -> dict[str, str]:
     """Return the Markdown of all pages, by their paths."""
-    pages = {page.relative_to(DOCS).as_posix(): adapt(page) for page in sorted(DOCS.rglob("*.md"))}
+    pages = {site_path(page): adapt(page) for page in (*sorted(DOCS.rglob("*.md")), CHANGELOG)}
     for name, generator in (("python", python_reference), ("cli", cli_reference)):
         reference = generator.Reference()
         introduction, marker, _ = pages[f"reference/{name}.md"].partition("<!-- generated -->")

@@ -12,8 +12,17 @@ import click
 from sitegen.markdown import code_block, table
 from timeball.client.cli.app import main
 
+Record = tuple[str, str]
+"""An option's names and its help."""
+
 COMMON_ABOVE = 30
 """An option that more commands than this share is described once, on the index page."""
+GROUP_ABOVE = 20
+"""A command with more options than this gets a table for each `MODE`."""
+MODE = re.compile(r"With (modules|--[\w-]+(?: or --[\w-]+)?): ")
+"""How the help of an option begins if it applies to only one way of running a command."""
+NOTE = r"default: |env var: |required\b|(?:[-\d.]+<=?)?x[<>]"
+"""How each of the notes begins that end an option's help, in square brackets."""
 
 
 def walk(context: click.Context) -> Iterator[click.Context]:
@@ -28,11 +37,35 @@ def walk(context: click.Context) -> Iterator[click.Context]:
                 yield from walk(click.Context(command, parent=context, info_name=name, **settings))
 
 
-def options(context: click.Context) -> list[tuple[str, str]]:
+def options(context: click.Context) -> list[Record]:
     """Return each visible option with its help."""
     own = [each for each in context.command.params if isinstance(each, click.Option)]
     records = [option.get_help_record(context) for option in own]
-    return [record for record in records if record is not None]
+    return [
+        (name.replace(" RANGE", ""), _notes_as_sentences(text))
+        for name, text in filter(None, records)
+    ]
+
+
+def _notes_as_sentences(text: str) -> str:
+    """Turn "[default: 1; 1<=x<=9]" into "Default: 1. Range: 1 to 9."."""
+
+    def sentence(note: str) -> str:
+        note = re.sub(r"^env var: (.*)", r"environment variable: `\1`", note)
+        note = re.sub(r"^default: \((.*)\)$", r"default: \1", note)
+        note = re.sub(r"^(\S+)<=x<=(\S+)$", r"range: \1 to \2", note)
+        note = re.sub(r"^(\S+)<x<=(\S+)$", r"more than \1, and at most \2", note)
+        note = re.sub(r"^x>=", "at least ", note).replace("x>", "more than ")
+        return f"{_capitalize(note)}."
+
+    def sentences(notes: re.Match[str]) -> str:
+        return " ".join(map(sentence, re.split(f"; (?={NOTE})", notes[1])))
+
+    return re.sub(rf"\[((?:{NOTE})[^\]]*)\]", sentences, text)
+
+
+def _capitalize(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 class Reference:
@@ -66,9 +99,14 @@ class Reference:
         command = context.command
         usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
         parts = [code_block(usage, "text"), *map(_paragraph, _help(command.help))]
-        parts.append(_options_table([x for x in options(context) if x not in self._common]))
+        own = [x for x in options(context) if x not in self._common]
+        general, modes = _by_mode(own)
+        parts.append(_options_table(general))
         if common := [f"`{x[0].split()[0]}`" for x in options(context) if x in self._common]:
             parts.append(f"[Common options](../cli.md#common-options): {', '.join(common)}.")
+        for mode, records in modes.items():
+            heading = "#" * len(context.command_path.split())
+            parts += [f"{heading} With {mode}", _options_table(records)]
         rows = [
             (f"[`{x.info_name}`](#{x.command_path.replace(' ', '-')})", _summary(x))
             for x in self.commands
@@ -76,6 +114,19 @@ class Reference:
         ]
         parts += [table(("command", "purpose"), rows), *map(_paragraph, _help(command.epilog))]
         return "\n\n".join(filter(None, parts))
+
+
+def _by_mode(records: list[Record]) -> tuple[list[Record], dict[str, list[Record]]]:
+    """Split a long list of options into the general ones, and those for each mode."""
+    modes: dict[str, list[Record]] = {}
+    for name, text in records:
+        mode = MODE.match(text)
+        if mode and len(records) > GROUP_ABOVE and len(MODE.findall(text)) == 1:
+            title = re.sub(r"--\S+", r"`\g<0>`", mode[1])
+            modes.setdefault(title, []).append((name, _capitalize(text[mode.end() :])))
+        else:
+            modes.setdefault("", []).append((name, text))
+    return modes.pop("", []), modes
 
 
 def _help(text: str | None) -> list[str]:
@@ -92,7 +143,7 @@ def _paragraph(text: str) -> str:
     return _escape(" ".join(text.split()))
 
 
-def _options_table(records: list[tuple[str, str]]) -> str:
+def _options_table(records: list[Record]) -> str:
     return table(("option", "meaning"), [(f"`{name}`", _escape(text)) for name, text in records])
 
 

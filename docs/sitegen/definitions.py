@@ -6,6 +6,7 @@ import ast
 import functools
 import inspect
 import itertools
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -32,11 +33,16 @@ class Definition(NamedTuple):
 
 
 def _definitions(body: Sequence[ast.stmt], module: str) -> Iterator[Definition]:
+    overloads: list[Any] = []
     for node, following in itertools.zip_longest(body, body[1:]):
         if isinstance(node, ast.If):  # TYPE_CHECKING
             yield from _definitions(node.body, module)
         elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             definition = Definition(node.name, node, ast.get_docstring(node) or "", module)
+            if "overload" in definition.decorators:
+                overloads.append(node)
+            elif overloads:  # this is their implementation, which returns Any
+                definition.node.returns, overloads = _return_type(overloads), []
             if not any(each.endswith(".setter") for each in definition.decorators):
                 yield definition
         elif isinstance(node, ast.Assign | ast.AnnAssign):
@@ -45,6 +51,18 @@ def _definitions(body: Sequence[ast.stmt], module: str) -> Iterator[Definition]:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 for name in getattr(target, "elts", [target]):
                     yield Definition(ast.unparse(name), node, doc, module)
+
+
+def _return_type(overloads: list[Any]) -> ast.expr:
+    """Return the union of what overloads return once awaited, except for a special `self`."""
+    general = [
+        each.returns
+        for each in overloads
+        if not any(x.arg == "self" and x.annotation for x in each.args.posonlyargs + each.args.args)
+    ]
+    types = [re.sub(r"^Coroutine\[Any, Any, (.*)\]$", r"\1", ast.unparse(x)) for x in general]
+    types = types or ["None"]  # a constructor
+    return ast.parse(" | ".join(dict.fromkeys(types)), mode="eval").body
 
 
 @functools.cache

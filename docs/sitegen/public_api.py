@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 CLIENT = "timeball.client"
 MESSAGES = "timeball.client.messages"
+WORKER_MESSAGES = f"{MESSAGES}.worker"
 
 
 class Page(NamedTuple):
@@ -15,6 +16,8 @@ class Page(NamedTuple):
     names: dict[str, str]
     """For each module to import from, its names on this page, separated by spaces."""
     introduced_by: str = ""
+    summary: str = ""
+    """What the index shows for a page without `names`."""
 
 
 PAGES = {
@@ -61,7 +64,10 @@ PAGES = {
         },
         introduced_by=f"{CLIENT}.errors",
     ),
-    "messages": Page("Requests and responses", {}, introduced_by=MESSAGES),
+    "messages": Page("Requests and responses", {}, MESSAGES, "what clients send and return"),
+    "worker-protocol": Page(
+        "Worker protocol", {}, WORKER_MESSAGES, "what workers and nodes send each other"
+    ),
     "middleware": Page(
         "Middleware and tracing",
         {
@@ -86,9 +92,12 @@ PAGES = {
         {f"{CLIENT}.testing": "VirtualCluster SyncVirtualCluster NotIdle TimeStood Instant"},
     ),
 }
-"""The page "messages" gets the message types that `timeball.client` exports or that a shown
+"""The pages without names get the message types that `timeball.client` exports or that a shown
 signature or field uses. The rest of that module describes HTTP bodies and their limits, which the
 protocol reference covers."""
+
+TYPE_NAMES = {"T_co": "R", "Options": "dict[str, Any]", "JobsOf": "list"}
+"""What signatures show in place of these names, which have no entry."""
 
 INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX ACCESS_ERRORS from_problem",

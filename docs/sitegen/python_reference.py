@@ -9,6 +9,7 @@ import inspect
 import re
 import sys
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 from sitegen import public_api
@@ -16,9 +17,11 @@ from sitegen.definitions import Definition, all_members, bases, find, own_member
 from sitegen.markdown import code_block, table
 from sitegen.public_api import CLIENT, MESSAGES, PAGES, is_internal
 
+DOCS = Path(__file__).resolve().parents[1]
 LINE_WIDTH = 80
 SORT_ABOVE = 20
 """A class with more methods than this lists them by name."""
+OTHER_KEYWORDS = "[The other keywords](../../guides/client.md#submitting-jobs)"
 SECTION = re.compile(r"^(Args|Attributes|Raises)([^\n:]*):\n((?: {4}.*\n?)+)", re.MULTILINE)
 ITEM = re.compile(r"^ {4}(\S[^:\n]*): (.*(?:\n {8}.*)*)", re.MULTILINE)
 
@@ -56,7 +59,7 @@ class Reference:
         for name in importlib.import_module(CLIENT).__all__:
             definition = find(CLIENT, name)
             if definition and definition.module.startswith(MESSAGES) and not self._of(definition):
-                self.entries.append(Entry("messages", CLIENT, name))
+                self.entries.append(Entry(_message_page(definition), CLIENT, name))
         for entry in self.entries:  # rendering appends the message types that it meets
             entry.markdown = self._render(entry)
 
@@ -77,7 +80,7 @@ class Reference:
         rows = []
         for file, page in PAGES.items():
             links = [entry.link() for entry in self.entries if entry.page == file]
-            names = ", ".join(links) if page.names else "what clients send and return"
+            names = ", ".join(links) if page.names else page.summary
             rows.append((f"[{page.title}]({file}.md)", names))
         return table(("page", "names"), rows).replace("](", f"]({directory}/")
 
@@ -175,6 +178,8 @@ class Reference:
         signature = start + ", ".join(parameters) + end
         if len(signature) > LINE_WIDTH:
             signature = start + "".join(f"\n    {each}," for each in parameters) + "\n" + end
+        if "**options" not in signature:  # it lists them one by one
+            doc = doc.replace("    **options: ", f"    {OTHER_KEYWORDS}: ")
         return [code_block(signature), _prose(doc, hidden), _links(used)]
 
     def _parameters(
@@ -216,6 +221,8 @@ class Reference:
             while not isinstance(options.node, ast.ClassDef):  # an alias
                 options = find(options.module, options.node.value.id)
             for name, each in all_members(options).items():
+                if name == "task" and function.module.startswith(f"{CLIENT}.tasks"):
+                    continue  # a task's jobs accept only its `name`
                 keywords.append(show(name, each.node.annotation, field_default(name), each.module))
             rest = None
         if arguments.vararg:
@@ -250,17 +257,21 @@ class Reference:
 
     def _name(self, module: str, name: str, used: list[Entry]) -> str:
         definition = find(module, name)
-        if definition is None:
-            return name
+        if definition is None or name in public_api.TYPE_NAMES:
+            return public_api.TYPE_NAMES.get(name, name)
         entry = self._of(definition)
         is_class = isinstance(definition.node, ast.ClassDef)
         if entry is None and is_class and definition.module.startswith(MESSAGES):
-            self.entries.append(entry := Entry("messages", MESSAGES, name))
+            self.entries.append(entry := Entry(_message_page(definition), MESSAGES, name))
         if entry is not None:
             used.append(entry)
         elif isinstance(getattr(definition.node, "value", None), ast.BinOp | ast.Subscript):
             return self._type(definition.node.value, definition.module, used)
         return name
+
+
+def _message_page(message: Definition) -> str:
+    return "worker-protocol" if message.module == public_api.WORKER_MESSAGES else "messages"
 
 
 def _wraps_client_method(member: Definition) -> bool:
@@ -291,10 +302,17 @@ def _items(doc: str, section: str) -> dict[str, str]:
 def _prose(doc: str, hidden: frozenset[str] | set[str] = frozenset()) -> str:
     """Convert a docstring. Its attributes go into the class's table instead."""
 
+    def label(names: str) -> str:
+        return names if names == OTHER_KEYWORDS else f"`{names.replace(', ', '`, `')}`"
+
+    def guide(match: re.Match[str]) -> str:
+        title = (DOCS / match[1]).read_text("utf-8").partition("\n")[0].removeprefix("# ")
+        return f"[{title}](../../{match[1]})"
+
     def section(match: re.Match[str]) -> str:
         title, remark, body = match.groups()
         items = [
-            f"- `{'`, `'.join(name.split(', '))}`: {' '.join(text.split())}\n"
+            f"- {label(name)}: {' '.join(text.split())}\n"
             for name, text in ITEM.findall(body)
             if name not in hidden
         ]
@@ -302,7 +320,7 @@ def _prose(doc: str, hidden: frozenset[str] | set[str] = frozenset()) -> str:
             return ""
         return f"**{'Arguments' if title == 'Args' else title}{remark}**\n\n{''.join(items)}"
 
-    return re.sub(r"docs/(guides/[\w-]+\.md)", r"[\1](../../\1)", SECTION.sub(section, doc))
+    return re.sub(r"docs/(guides/[\w-]+\.md)", guide, SECTION.sub(section, doc))
 
 
 def _links(used: list[Entry]) -> str:

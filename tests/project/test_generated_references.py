@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from compatibility.python_interface import PUBLIC_MODULES, describe, exported_names
-from sitegen import cli_reference, python_reference
+from sitegen import cli_reference, python_reference, state_tables
 from sitegen.public_api import INTERNAL, MESSAGES, is_internal
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -58,6 +58,30 @@ def test_signatures_list_job_options_with_their_defaults(reference):
     entries = {entry.title: entry.markdown for entry in reference.entries}
     assert "    queue: str = 'default',\n" in entries["task"]
     assert "    overlap: Literal['allow', " in entries["Cron"]
+
+
+def test_an_overloaded_method_shows_what_it_returns(reference):
+    assert ") -> TaskJob[R] | SyncTaskJob[R]\n" in reference.pages()["tasks.md"]
+
+
+def test_the_workers_options_are_grouped_and_their_notes_are_sentences():
+    _, _, with_modules = cli_reference.Reference().pages()["worker.md"].partition("## With modules")
+    assert "under a supervisor. Default: 1. Range: 1 to 1000. |" in with_modules
+
+
+def test_a_state_diagram_becomes_a_table():
+    diagram = """stateDiagram-v2
+    [*] --> a: create
+    a --> z: fail (no attempts left)
+    b --> z: fail (no attempts left)
+    state "dead or skipped" as z
+    z --> [*]
+"""
+    assert state_tables.from_mermaid(diagram).splitlines()[2:] == [
+        "| (new) | a | create |  |",
+        "| a, b | dead or skipped | fail | no attempts left |",
+        "| dead or skipped | (final) |  |  |",
+    ]
 
 
 def test_the_command_line_reference_includes_commands_from_entry_points():

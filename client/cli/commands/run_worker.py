@@ -102,17 +102,17 @@ class WorkerOptions(NamedTuple):
     "--retry-after",
     "retry_after_ms",
     type=DURATION,
-    help="Retry delay after exit code 75, or after a 429 or 503 response without Retry-After. "
-    "[default: 30s]",
+    help="With --exec or --http: retry delay after exit code 75, or after a 429 or 503 response "
+    "without Retry-After. [default: 30s]",
 )
 @click.option(
     "--fatal",
-    "fatal",
     type=int,
     multiple=True,
     metavar="CODE",
-    help="Exit code or HTTP status that fails the job permanently, without retries. Repeatable. "
-    "[default: 65 with --exec; 400, 405, 410, 411, 413, 414, 415, 422 and 431 with --http]",
+    help="With --exec or --http: exit code or HTTP status that fails the job permanently, without "
+    "retries. Repeatable. [default: 65 with --exec; 400, 405, 410, 411, 413, 414, 415, 422 and 431 "
+    "with --http]",
 )
 @click.option(
     "--kill-grace",
@@ -143,7 +143,7 @@ class WorkerOptions(NamedTuple):
 @click.option(
     "--ca",
     type=click.Path(dir_okay=False),
-    help="With --http: PEM file of CA certificates to verify the webhook server with.",
+    help="With --http: PEM file of the webhook server's CA. For the nodes' CA, use --ca-file.",
 )
 @click.option(
     "--lease",
@@ -180,8 +180,8 @@ def worker(**options: Any) -> None:
     With --exec or --http, the job's payload is passed as JSON, on standard input or as the request
     body. Details of the execution are passed in the environment variables TIMEBALL_EXECUTION_ID,
     _JOB_ID, _QUEUE, _TOKEN, _ATTEMPT, _MAX_ATTEMPTS, _NOMINAL_MS, _DUE_MS, _TIMEOUT_MS and
-    _IDEMPOTENCY_KEY, or in the corresponding HTTP headers. Exit code 0 or a 2xx status means
-    success, and the output becomes the job's result.
+    _IDEMPOTENCY_KEY, or in the HTTP headers Timeball-Execution-Id, Timeball-Job-Id and so on, and
+    Idempotency-Key. Exit code 0 or a 2xx status means success, and the output is the job's result.
 
     On SIGTERM the worker finishes its running jobs and exits.
     """

@@ -19,25 +19,25 @@ _OPTIONS = (
         envvar="TIMEBALL_URLS",
         default=DEFAULT_URLS,
         show_default=", ".join(DEFAULT_URLS),
-        help="URL of a node. Repeat, or separate URLs with commas. [env: TIMEBALL_URLS]",
+        help="URL of a node. Repeat, or separate URLs with commas. [env var: TIMEBALL_URLS]",
     ),
     click.option(
         "--api-key",
         metavar="KEY",
         help="API key. Other users of this machine can read it in the process list, so prefer "
-        "--api-key-file or the variable. [env: TIMEBALL_API_KEY]",
+        "--api-key-file or the variable. [env var: TIMEBALL_API_KEY]",
     ),
     click.option(
         "--api-key-file",
         metavar="FILE",
         help="File that contains the API key, such as the admin.key from `timeball init`. "
-        "[env: TIMEBALL_API_KEY_FILE]",
+        "[env var: TIMEBALL_API_KEY_FILE]",
     ),
     click.option(
         "--ca-file",
         metavar="FILE",
-        help="PEM file of the CA that signed the nodes' certificates. [env: TIMEBALL_CA_FILE; "
-        "default: the system's CAs]",
+        help="PEM file of the CA that signed the nodes' certificates. "
+        "[env var: TIMEBALL_CA_FILE; default: the system's CAs]",
     ),
 )
 

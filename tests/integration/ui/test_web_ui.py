@@ -114,6 +114,20 @@ async def test_replaying_dead_steps_offers_to_retry_their_workflows(admin, clien
         await client.cancel_workflow(workflow.workflow_id)
 
 
+async def test_a_steps_payload_explains_its_inputs(admin, client):
+    @task(queue="doubling")
+    def double(number: int) -> int:
+        return 2 * number
+
+    workflow = await Workflow(double.step(double.step(1).output)).submit(client)
+    async with Worker(client, tasks=[double]):
+        await workflow.result()
+    steps = (await client.workflow(workflow.workflow_id, consistency="strong")).steps
+    (child,) = (step for step in steps.values() if step.after)
+    await admin.go(f"executions/{child.execution_id}")
+    await admin.shows("are filled from the results of this step's parents")
+
+
 async def test_user_can_edit_a_schedule_and_see_why_it_did_not_run(admin, client):
     job = await client.put_job("nightly", queue="reports", schedule=YEARLY)
     await admin.go("schedules")

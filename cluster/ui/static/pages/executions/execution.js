@@ -43,6 +43,9 @@ function details(execution, job) {
   // A recurring job may have been edited since this run.
   const payloadTitle =
     job.data?.timetable && job.data.version > 1 ? "Payload of the schedule now" : "Payload";
+  const inputsNote =
+    job.data?.payload?.args?.$inputs &&
+    html`<p class="muted">The arguments under <code>$inputs</code> are filled from the results of this step's parents. Their numbers identify parents, and are not the values.</p>`;
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
     ${waits && html`<${Waiting} execution=${execution} />`}
@@ -53,7 +56,7 @@ function details(execution, job) {
     <//>
     <div class="columns">
       <${Card} title=${payloadTitle}>
-        ${loaded(job, (found) => html`<div class="body">${jsonBlock("Payload", found?.payload)}</div>`)}
+        ${loaded(job, (found) => html`<div class="body">${jsonBlock("Payload", found?.payload)}${inputsNote}</div>`)}
       <//>
       <${Card} title="Result"><div class="body">${jsonBlock("Result", execution.result)}</div><//>
     </div>`;
