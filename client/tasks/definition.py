@@ -417,10 +417,7 @@ def task(
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.
     """
-
-    def make(function: Callable[..., Any]) -> Task[..., Any]:
-        return Task(function, name=name, run_in=run_in, options=options, check_result=check_result)
-
+    make = partial(Task, name=name, run_in=run_in, options=options, check_result=check_result)
     return make if function is None else make(function)
 
 
