@@ -44,7 +44,7 @@ function details(execution, job) {
   const payloadTitle =
     job.data?.timetable && job.data.version > 1 ? "Payload of the schedule now" : "Payload";
   const inputsNote =
-    job.data?.payload?.args?.$inputs &&
+    /** @type {any} */ (job.data?.payload)?.args?.$inputs &&
     html`<p class="muted">The arguments under <code>$inputs</code> are filled from the results of this step's parents. Their numbers identify parents, and are not the values.</p>`;
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
