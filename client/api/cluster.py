@@ -70,7 +70,7 @@ class ClusterCalls(BaseClient):
         return await self._get("/v1/cluster/nodes", messages.NodeStatusList)
 
     async def findings(self) -> messages.FindingList:
-        """Return what needs attention. Raises `NotFound` if the leader runs 0.5.0 or earlier."""
+        """Return what needs attention."""
         return await self._get("/v1/attention", messages.FindingList)
 
     async def replacement(self, node: str) -> messages.Replacement:

@@ -72,14 +72,18 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])*)"(?:; *[a-z*].*)?')
 _ESCAPED: Final = re.compile(r"\\(.)")
 
 
-def parse_idempotency_key(request: Request) -> str:
+def parse_idempotency_key(request: Request, in_body: str | None) -> str:
     """Return the Idempotency-Key header, quoted or bare, or "". Raises InvalidRequest."""
     value = request.headers.get(IDEMPOTENCY_KEY)
     if value is None:
         return ""
     if value.startswith('"') and (quoted := _QUOTED.fullmatch(value)) is not None:
         value = _ESCAPED.sub(r"\1", quoted[1])
-    return _checked(IDEMPOTENCY_KEY, value, MAX_KEY)
+    key = _checked(IDEMPOTENCY_KEY, value, MAX_KEY)
+    if in_body not in (None, key):
+        detail = "differs from the Idempotency-Key header: send only one of them"
+        raise InvalidRequest.at("idempotency_key", detail)
+    return key
 
 
 def _checked(name: str, value: str, max_length: int) -> str:

@@ -142,11 +142,7 @@ def create_job(call: Call) -> Deferred:
     services.require_capacity()
     body: messages.NewJob = call.body()
     request_id = call.scoped(parse_request_id(request))
-    key = parse_idempotency_key(request)
-    if key and body.idempotency_key not in (None, key):
-        raise InvalidRequest.at(
-            "idempotency_key", "differs from the Idempotency-Key header: send only one of them"
-        )
+    key = parse_idempotency_key(request, body.idempotency_key)
     if call.scope is not None:
         body = call.scope.confine(body, "", key)
     parser = JobParser(services, request_id, key, checksummed=True)

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.errors import Conflict, NotFound
 from timeball.cluster.api.archive.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -98,11 +98,7 @@ async def _create(
     call: Call, write: Write[WorkflowResult], body: messages.NewWorkflow
 ) -> WorkflowResult:
     require_level(call.services.state)
-    key = parse_idempotency_key(call.request)
-    if key and body.idempotency_key not in (None, key):
-        raise InvalidRequest.at(
-            "idempotency_key", "differs from the Idempotency-Key header: send only one of them"
-        )
+    key = parse_idempotency_key(call.request, body.idempotency_key)
     key = key or body.idempotency_key or ""
     require_unique_names(call)
     graph = await parse_graph(call, body.steps, hashed=bool(key))

@@ -21,14 +21,8 @@ EXHAUSTED_BY: Final[dict[Outcome, str]] = {
     for outcome in (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 }
 
-REASONS: Final[dict[str, str]] = {
-    EXHAUSTED_BY[Outcome.FAILED]: "no attempts left; the last attempt failed",
-    EXHAUSTED_BY[Outcome.LEASE_EXPIRED]: "no attempts left; the last attempt's lease expired",
-    EXHAUSTED_BY[Outcome.TIMED_OUT]: "no attempts left; the last attempt exceeded `timeout_ms`",
-    NON_RETRYABLE: "the worker reported the failure as not retryable",
-    NON_RETRYABLE_ERROR: "the retry policy lists the error type as not retryable",
-}
-"""Each reason with its description."""
+REASONS: Final = (*EXHAUSTED_BY.values(), NON_RETRYABLE, NON_RETRYABLE_ERROR)
+"""The protocol reference describes each."""
 
 
 def matches_reason(reason: str, asked: str) -> bool:

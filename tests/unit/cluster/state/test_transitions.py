@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from sitegen.state_diagram import render_mermaid
 from timeball.cluster import state
-from timeball.cluster.state.model.diagram import render_mermaid
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.model.transitions import (
     TERMINAL,
@@ -63,14 +63,14 @@ def test_transitions_with_the_same_source_and_event_have_distinct_guards():
 def test_state_diagram_in_the_docs_matches_the_transition_table():
     page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
     diagram = re.findall(r"```mermaid\n(.*?)```", page, re.DOTALL)[0]
-    assert diagram == render_mermaid(), "run python -m timeball.cluster.state.model.diagram"
+    assert diagram == render_mermaid(), "run python docs/sitegen/state_diagram.py"
 
 
 def test_documented_command_prints_the_state_diagram():
     page = (ROOT / "docs" / "reference/state-diagram.md").read_text()
-    (module,) = re.findall(r"^    python -m (\S+)$", page, re.MULTILINE)
+    (script,) = re.findall(r"^    python (\S+)$", page, re.MULTILINE)
     drawn = subprocess.run(
-        [sys.executable, "-P", "-m", module], capture_output=True, text=True, check=False
+        [sys.executable, "-P", ROOT / script], capture_output=True, text=True, check=False
     )
     assert (drawn.returncode, drawn.stderr) == (0, "")
     assert drawn.stdout == render_mermaid()

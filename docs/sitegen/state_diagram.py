@@ -1,8 +1,4 @@
-"""Generates the execution state diagram from the transition table.
-
-``python -m timeball.cluster.state.model.diagram`` prints it. The module stays interpreted because a
-compiled module cannot be run as a program.
-"""
+"""Prints the diagram of execution states, from the transition table."""
 
 from __future__ import annotations
 
