@@ -3,6 +3,7 @@
 import os
 import traceback
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -138,8 +139,10 @@ def test_a_key_file_and_a_ca_file_may_be_pipes():
 
 def commands(command, path=("timeball",)):
     yield " ".join(path), {flag for option in command.params for flag in option.opts}
-    for name, inner in getattr(command, "commands", {}).items():
-        yield from commands(inner, (*path, name))
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from commands(command.get_command(context, name), (*path, name))
 
 
 def test_every_command_that_calls_a_cluster_takes_a_key_and_a_ca_file():
