@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -73,7 +74,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Give each parallel worker its own ports: those of a stopped node look free to the others."""
+    # Hypothesis also draws literals from the modules that are imported so far. Its examples would
+    # then depend on unrelated code and on the order of tests, in spite of the fixed seed.
+    if not config.getoption("--hypothesis-profile"):
+        assert hasattr(providers, "is_local_module_file")
+        providers.is_local_module_file = lambda _: False
+    # Each parallel worker has its own ports: those of a stopped node look free to the others.
     worker = getattr(config, "workerinput", None)
     if worker is not None:
         share = len(local_cluster.PORTS) // worker["workercount"]

@@ -12,7 +12,6 @@ from timeball.client.messages.base import (
     MAX_BATCH,
     Answer,
     JobName,
-    NamedQueue,
     Problem,
     QueueName,
     Request,
@@ -132,7 +131,7 @@ class ScheduleDeclaration(Request, frozen=True):
     prune: bool = False
     dry_run: bool = False
     submit: bool = False
-    queues: Annotated[tuple[NamedQueue, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
+    queues: Annotated[tuple[QueueName, ...], Meta(max_length=10 * MAX_BATCH)] | UnsetType = UNSET
 
 
 DeclarationStatus = Literal[

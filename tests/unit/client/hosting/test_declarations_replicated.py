@@ -2,7 +2,7 @@
 
 import asyncio
 
-from support.auth_nodes import AuthNodes
+from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
 from timeball.cluster.state.apply import declarations
 from timeball.cluster.state.schema.declarations import REMOVED, Declaration
@@ -77,3 +77,10 @@ async def test_api_key_declares_only_what_its_role_and_queues_allow():
     assert (await nodes.ask(work, "POST", PATH, {"modules": ["m"], "prune": True})).status == 403
     pruned = await nodes.ask(limited, "POST", PATH, body(1, "mine", prune=True))
     assert statuses(pruned.body) == ["created"]
+
+
+@virtual
+async def test_declaration_with_an_invalid_name_among_its_queues_is_rejected():
+    nodes = await AuthNodes().start()
+    reply = await nodes.ask(ADMIN, "POST", PATH, body(1, queues=["q*"]))
+    assert (reply.status, reply.body["errors"][0]["field"]) == (400, "queues[0]")

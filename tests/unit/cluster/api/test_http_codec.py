@@ -164,6 +164,7 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
+@pytest.mark.slow
 def test_payload_is_identical_whether_sent_as_json_or_msgpack(value: Any) -> None:
     as_json = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "json"), "json")
     as_pack = DECODER.decode(codec.encode({"jobs": [{"payload": value}]}, "msgpack"), "msgpack")

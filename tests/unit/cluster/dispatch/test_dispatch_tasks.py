@@ -49,6 +49,7 @@ async def test_claim_gets_only_its_named_tasks_and_jobs_without_a_task(world):
     assert holds(await world.claim(n=9)) == [new], "a claim that names no task takes any"
 
 
+@pytest.mark.slow
 async def test_large_backlog_of_an_unknown_task_does_not_delay_other_tasks(world):
     for _ in range(25):
         await world.create(*[job("new", priority=9)] * 4_000)

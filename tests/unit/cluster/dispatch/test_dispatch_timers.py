@@ -85,6 +85,7 @@ async def test_many_jobs_due_together_fire_once_and_in_order_across_a_failover(w
 # --- cancel against fire -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(world):
     """Each job is cancelled or fired, never both and never neither. The counts stay right."""
     rng = random.Random(10)
@@ -150,6 +151,7 @@ async def test_cancel_racing_with_the_due_time_either_cancels_or_fires_each_job(
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execution(world, seed):
     """Each execution also starts exactly as often as the log has granted it."""
     rng = random.Random(seed)
@@ -342,6 +344,7 @@ def sizes(world):
     }
 
 
+@pytest.mark.slow
 async def test_mass_create_and_cancel_leaves_no_dispatcher_state_behind(world):
     """The jobs are due now, soon or in centuries, and some have idempotency keys."""
     rng = random.Random(6)

@@ -444,6 +444,7 @@ def kernel_limits(writer: asyncio.StreamWriter, size: int) -> None:
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
 
 
+@pytest.mark.slow
 async def test_flood_of_pipelined_requests_is_answered_completely(served: Served) -> None:
     reader, writer = await served.connect()
     count = 20_000

@@ -414,6 +414,7 @@ def test_reacquired_unique_key_overrides_an_expired_record_after_a_restart(log):
 # Memory use
 
 
+@pytest.mark.slow
 def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
     """40,000 jobs that end at once, with a limit of 2,000 keys."""
     log.settings(idempotency_keys=2_000, keep_finished=100, idempotency_window_ms=60_000)

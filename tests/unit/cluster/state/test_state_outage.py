@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (
@@ -21,6 +23,7 @@ BATCH = 1_000
 WINDOW_MS = 600_000
 
 
+@pytest.mark.slow
 def test_retries_after_a_mass_failure_are_spread_out_and_the_log_stays_small():
     policy = RetryPolicy(3, WINDOW_MS, jitter_pct=100, backoff="fixed")
     machine = StateMachine()

@@ -289,6 +289,7 @@ BOUNDS = {
 
 
 @pytest.mark.parametrize("bound", BOUNDS)
+@pytest.mark.slow
 def test_state_size_levels_off_equally_on_all_replicas_under_each_retention_limit(bound):
     """Tests each limit alone. Keys, request ids and claims have short windows."""
     windows = ("idempotency_window_ms", "request_memory_ms", "claim_memory_ms")

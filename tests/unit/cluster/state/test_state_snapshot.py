@@ -123,6 +123,7 @@ def test_snapshot_chunks_hold_a_bounded_number_of_records(log, monkeypatch):
     assert restored(log.machine).digest() == log.machine.digest()
 
 
+@pytest.mark.slow
 def test_loading_a_snapshot_frees_the_previous_state(full, bytes_grown_by):
     """Jobs and executions refer to each other, and the garbage collector does not track them."""
     chunks = list(full.machine.dump())
