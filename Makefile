@@ -79,14 +79,15 @@ fuzz: $(TOOLS) $(FAST_CORE)
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile=random \
 		$(addprefix --ignore=,$(REALTIME_TESTS))
 
-setup: $(TOOLS) $(NODE_TOOLS) programs system-packages
+setup: $(TOOLS) $(NODE_TOOLS) programs
 
 # Chromium and a few tools, if they are missing. This alone needs root or sudo.
 system-packages:
 	$(PYTHON) tests/project/system_packages.py
 
 # External programs that slow tests run, such as Prometheus: pinned, and cached in build/programs.
-programs: | $(BIN)/python
+# After the system's packages, because one apt-get may clean up the downloads of another.
+programs: | $(BIN)/python system-packages
 	$(BIN)/python tests/support/programs.py
 
 # The quick tests against the lowest version of each dependency that pyproject.toml allows.

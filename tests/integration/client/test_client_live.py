@@ -25,6 +25,8 @@ from timeball.client import (
 from timeball.client.cli import main
 from timeball.cluster.dev.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
 QUICK = Retry(max_attempts=3, initial_ms=50, max_ms=100, jitter_pct=0)
 LATER = After(delay_ms=3_600_000)
 
@@ -39,7 +41,9 @@ async def until(client: Client, job_id: str, state: str) -> None:
             await asyncio.sleep(0.02)
 
 
-async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(tmp_path: Path) -> None:
+async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
+    shared_cluster: LocalCluster,
+) -> None:
     attempts: Counter[str] = Counter()
     held = asyncio.Event()
 
@@ -56,17 +60,18 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(tmp_p
             await asyncio.Event().wait()
         return kind
 
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls, read_your_writes=True) as client:
-        async with Worker(client, "default", handler, lease_ms=1_500):
-            plain = await client.create(payload="plain")
-            flaky = await client.create(payload="flaky", retry=QUICK)
-            poison = await client.create(payload="poison", schedule=After(delay_ms=100))
-            endless = await client.create(payload="endless")
+    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+        async with Worker(client, "end-to-end", handler, lease_ms=1_500):
+            plain = await client.create(queue="end-to-end", payload="plain")
+            flaky = await client.create(queue="end-to-end", payload="flaky", retry=QUICK)
+            poison = await client.create(
+                queue="end-to-end", payload="poison", schedule=After(delay_ms=100)
+            )
+            endless = await client.create(queue="end-to-end", payload="endless")
             for job, state in ((plain, "succeeded"), (flaky, "succeeded"), (poison, "dead")):
                 await until(client, job.job_id, state)
             assert attempts["flaky"] == 3
-            [letter] = [letter async for letter in client.dead()]
+            [letter] = [letter async for letter in client.dead(queue="end-to-end")]
             assert letter.attempts[-1].message == "never"
             [replayed] = await client.replay([letter.execution_id])
             assert replayed.status == "replayed"
@@ -76,7 +81,8 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(tmp_p
             await until(client, endless.job_id, "cancelled")
         view = await client.execution(plain.execution_id)
         assert (view.result, view.attempts[0].outcome) == ("plain", "succeeded")
-        words = ["execution", "list", "--consistency", "strong", "--url", cluster.urls[1]]
+        words = ["execution", "list", "--consistency", "strong", "--url", shared_cluster.urls[1]]
+        words += ["--queue", "end-to-end"]
         printed = await asyncio.to_thread(CliRunner().invoke, main, words)
         assert printed.exit_code == 0
         assert plain.execution_id in printed.stdout
@@ -143,7 +149,7 @@ async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path
 
 
 async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_any_node(
-    tmp_path: Path,
+    shared_cluster: LocalCluster,
 ) -> None:
     """Submit, explain, pause, resume, update, trigger, backfill, cancel: each on any node."""
     runs: asyncio.Queue[tuple[str, object]] = asyncio.Queue()
@@ -153,12 +159,13 @@ async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_a
 
     # At new year, so that nothing comes due by itself while this runs.
     yearly = Cron("0 0 1 1 *", "Europe/Berlin", start="2020-06-01T00:00:00Z", overlap="buffer_one")
-    cluster = LocalCluster.in_directory(tmp_path)
-    async with cluster, Client(cluster.urls, read_your_writes=True) as client:
-        put = await client.put_job("yearly", schedule=yearly, payload="old")
+    async with Client(shared_cluster.urls, read_your_writes=True) as client:
+        put = await client.put_job(
+            "live-yearly", queue="live-yearly", schedule=yearly, payload="old"
+        )
         assert (put.status, put.version) == ("created", 1)
         job_id = put.job_id
-        assert (await client.job_by_name("yearly")).job_id == job_id
+        assert (await client.job_by_name("live-yearly")).job_id == job_id
 
         explained = await client.explain_job(job_id, fires=2)
         assert [fate.fate for fate in explained.past] == ["planned"]
@@ -190,7 +197,7 @@ async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_a
         assert (again.created, sorted(again.existing)) == ([], sorted(filled.created))
 
         asked = {triggered.execution_id, *filled.created}
-        async with Worker(client, "default", handler, concurrency=10), asyncio.timeout(30):
+        async with Worker(client, "live-yearly", handler, concurrency=10), asyncio.timeout(30):
             ran = dict([await runs.get() for _ in asked])
         assert ran == dict.fromkeys(asked, "new")
         origins = Counter([e.origin async for e in client.executions(job=job_id)])
@@ -198,6 +205,6 @@ async def test_timetable_is_created_paused_updated_backfilled_and_cancelled_on_a
 
         assert (await client.cancel(job_id)).status == "cancelled"
         with pytest.raises(NotFound):
-            await client.job_by_name("yearly")
+            await client.job_by_name("live-yearly")
         with pytest.raises(Conflict):
             await client.trigger_job(job_id)
