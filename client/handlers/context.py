@@ -148,6 +148,7 @@ class ExecutionContext:
         "is_interrupted",
         "output",
         "packed_progress",
+        "retry_on",
         "tell_progress",
         "worker_access",
     )  # fmt: skip
@@ -167,6 +168,8 @@ class ExecutionContext:
         """The worker sets this before the handler starts."""
         self.output: AttemptOutput | None = None
         """What the attempt has logged or printed, if anything (for the worker)."""
+        self.retry_on: tuple[type[BaseException], ...] | None = None
+        """The task's `retry_on`, once its function has been called (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:

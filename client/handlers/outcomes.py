@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, LeaseLost
 from timeball.client.handlers.backtraces import fit
-from timeball.client.handlers.context import NonRetryable, RetryLater
+from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.messages import (
     MAX_BACKTRACE,
@@ -85,19 +85,46 @@ def _unwrapped(error: BaseException) -> BaseException:
     return (error.__cause__ or error) if isinstance(error, HandlerExited) else error
 
 
-def failed(error: BaseException, non_retryable_errors: Collection[str] = ()) -> Failed:
+def is_final(error: BaseException, context: ExecutionContext) -> bool:
+    """Return whether an attempt that fails with this error is the execution's last."""
+    return (
+        context.attempt >= context.max_attempts
+        or error_type_of(error) in context.delivery.non_retryable_errors
+        or _forbids_retry(_unwrapped(error), context)
+    )
+
+
+def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bool:
+    if isinstance(error, RemoteError):
+        return error.failure.non_retryable
+    if isinstance(error, NonRetryable) or context is None:
+        return isinstance(error, NonRetryable)
+    names = context.delivery.non_retryable_errors
+    if error_type_of(error) in names:
+        return False  # the cluster recognises the exact name itself, and gives that as the reason
+    unlisted = context.retry_on is not None and not _is_listed(error, context.retry_on)
+    return unlisted or is_one_of(error, names)
+
+
+def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
+    """Whether `retry_on` covers an error. It covers a group if it covers all of its members."""
+    if isinstance(error, (RetryLater, LeaseLost, *retry_on)):
+        return True
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return bool(members) and all(_is_listed(member, retry_on) for member in members)
+
+
+def failed(error: BaseException, context: ExecutionContext | None = None) -> Failed:
     """Render an exception for its report, clipped and as valid UTF-8. Never raises."""
     if isinstance(error, RemoteError):
         return error.failure
     error, error_type = _unwrapped(error), error_type_of(error)
-    # The cluster recognises the exact name itself, and gives that as the reason.
-    listed = error_type not in non_retryable_errors and is_one_of(error, non_retryable_errors)
     after_ms = getattr(error, "after_ms", None) if isinstance(error, RetryLater) else None
     return Failed(
         error_type=error_type,
         message=_message(error),
         retry_after_ms=None if after_ms is None else int(min(MAX_DELAY_MS, after_ms)),
-        non_retryable=listed or isinstance(error, NonRetryable),
+        non_retryable=_forbids_retry(error, context),
         backtrace="" if _is_runner_outcome(error) else backtrace_of(error),
     )
 

@@ -194,7 +194,7 @@ class _Child:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise
                 obeyed = isinstance(error, ExecutionCancelled | LeaseLost) and context.interrupted
-                outcome = None if obeyed else failed(error, context.delivery.non_retryable_errors)
+                outcome = None if obeyed else failed(error, context)
             self._context = None
             for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
                 with contextlib.suppress(AttributeError, OSError, ValueError):

@@ -215,7 +215,7 @@ class Reporter:
     def fail(self, lease: Lease, error: BaseException) -> None:
         """Log and report a failed attempt."""
         delivery = lease.delivery
-        failure = failed(error, delivery.non_retryable_errors)
+        failure = failed(error, lease.context)
         summary = f"{failure.error_type}: {failure.message}"
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         remote = isinstance(error, RemoteError)
