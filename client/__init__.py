@@ -98,6 +98,7 @@ if TYPE_CHECKING:
     from timeball.client.api.client import Client
     from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
     from timeball.client.api.sync_client import SyncClient
+    from timeball.client.current import configure, current_client, current_sync_client, use_client
     from timeball.client.handlers import Handler, RunIn
     from timeball.client.handlers.context import (
         ExecutionCancelled,
@@ -110,6 +111,7 @@ if TYPE_CHECKING:
     from timeball.client.handlers.process_pool import ProcessDied
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
     from timeball.client.tasks import (
+        App,
         Envelope,
         InvalidArguments,
         SyncTaskJob,
@@ -136,6 +138,7 @@ __all__ = [
     "ApiKeyCreated",
     "ApiKeyRole",
     "ApiKeyView",
+    "App",
     "At",
     "AtRule",
     "Backoff",
@@ -241,23 +244,28 @@ __all__ = [
     "WorkflowRun",
     "WorkflowSummary",
     "WorkflowView",
+    "configure",
+    "current_client",
     "current_execution",
+    "current_sync_client",
     "on_shutdown",
     "on_startup",
     "run_worker",
     "task",
+    "use_client",
 ]
 
 _LAZY = {
     "api.client": "Client",
     "api.connection": "DEFAULT_URLS InsecureKeyWarning",
     "api.sync_client": "SyncClient",
+    "current": "configure current_client current_sync_client use_client",
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
     "handlers.process_pool": "ProcessDied",
     "middleware": "CreateMiddleware HandlerMiddleware",
-    "tasks": "Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
+    "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
     "times": "ScheduleWarning",
     "transport.failover": "Backoff",
     "worker": "Worker WorkerStartError on_shutdown on_startup run_worker",

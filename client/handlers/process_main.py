@@ -35,6 +35,7 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from timeball.client.api.proxy import ClientProxy
+from timeball.client.current import use_client
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
@@ -139,7 +140,9 @@ def serve(pipe: Connection) -> None:
         os.set_inheritable(pipe.fileno(), False)
         os.register_at_fork(after_in_child=after_fork)
     capture_log_records()
-    _Child(pipe).work()
+    child = _Child(pipe)
+    with use_client(child.client):
+        child.work()
 
 
 class _Relay(DefaultHandler):
@@ -176,7 +179,7 @@ class _Child:
         self._send_lock = threading.RLock()  # a finalizer may log during a send
         self._progress_changed = threading.Event()
         self._calls = ChildCalls(self._send)
-        self._client = ClientProxy(self._calls.perform)
+        self.client = ClientProxy(self._calls.perform)
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress, daemon=True).start()
 
@@ -226,7 +229,7 @@ class _Child:
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
                 context.output = ForwardedOutput(partial(self._send_logged, context.token))
                 context.tell_progress = self._progress_changed.set
-                context.worker_access = WorkerAccess(message.worker, self._client, None)
+                context.worker_access = WorkerAccess(message.worker, self.client, None)
                 self._runs.put((message, context))
             elif isinstance(message, Interrupt):
                 self._interrupt(message)

@@ -3,20 +3,24 @@
     @task(queue="mail", retry=Retry(max_attempts=3))
     async def send(to: str, copies: int = 1) -> str: ...
 
-    await send.submit(client, to="ann")             # creates a job
+    send.enqueue(to="ann")                          # creates a job, with the current client
+    await send.submit(client, to="ann")             # creates a job, with this client
     await send("ann")                               # calls the function directly
     await Worker(client, tasks=[send]).run()        # runs the jobs
 
 The job's payload is an `Envelope`, which programs in other languages can also create.
 """
 
+from timeball.client.tasks.app import App
 from timeball.client.tasks.arguments import InvalidArguments
-from timeball.client.tasks.definition import CallArguments, Options, Task, task
+from timeball.client.tasks.definition import Options, Task, task
+from timeball.client.tasks.enqueue import CallArguments
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.results import SyncTaskJob, TaskFailed, TaskJob
 from timeball.client.tasks.routing import TaskRoute, UnknownTask
 
 __all__ = [
+    "App",
     "CallArguments",
     "Envelope",
     "InvalidArguments",

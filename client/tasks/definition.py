@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
@@ -22,7 +22,9 @@ from timeball.client.tasks.declared_job import (
     submit_declared,
     with_periodic_warning,
 )
+from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
+from timeball.client.tasks.names import checked_aliases
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.tasks.results import (
     JobsOf,
@@ -46,10 +48,6 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
-CallArguments = Mapping[str, Any] | tuple[Any, ...]
-"""The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
-
-
 Options = CreateKeywords
 """The options of a task's jobs: the arguments of `Client.create`, except the payload."""
 
@@ -66,14 +64,14 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
         _recordings.pop()
 
 
-def _use_submit(task: Task[..., Any]) -> NoReturn:
+def _use_enqueue(task: Task[..., Any]) -> NoReturn:
     raise AttributeError(
-        f"task {task.name!r} has no delay() or apply_async(): use submit(client, ...), or "
-        "with_options(...).submit(client, ...) to set job options"
+        f"task {task.name!r} has no delay() or apply_async(): use enqueue(...), or "
+        "with_options(...).enqueue(...) to set job options"
     )
 
 
-class Task(Generic[P, R]):
+class Task(EnqueueMethods[P, R]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
     In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
@@ -81,6 +79,8 @@ class Task(Generic[P, R]):
     Attributes:
         function: The decorated function. Calling the task calls it directly, without a job.
         name: The name that is stored in each job.
+        aliases: Earlier names, whose jobs the task's workers also run.
+        app: The `App` that the task belongs to, or None.
         options: The job options, as a dict.
     """
 
@@ -92,9 +92,13 @@ class Task(Generic[P, R]):
         run_in: RunIn | None = None,
         options: Options | None = None,
         check_result: bool = True,
+        aliases: Sequence[str] = (),
+        app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
         self.name = name or str(getattr(function, "__name__", type(function).__name__))
+        self.aliases = checked_aliases(self.name, aliases)
+        self.app = app
         self.options: Options = _checked(options or {}, self.name)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(
@@ -124,7 +128,7 @@ class Task(Generic[P, R]):
         return self.function(*args, **kwargs)
 
     if not TYPE_CHECKING:  # so that type checkers still report these names
-        delay = apply_async = property(_use_submit)
+        delay = apply_async = property(_use_enqueue)
 
     @property
     def queue(self) -> str:
@@ -132,7 +136,7 @@ class Task(Generic[P, R]):
         return self.options.get("queue", "default")
 
     def with_options(self, **options: Unpack[Options]) -> Task[P, R]:
-        """Return a copy with other job options: ``send.with_options(priority=9).submit(…)``."""
+        """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``."""
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})
@@ -164,7 +168,7 @@ class Task(Generic[P, R]):
 
         Returns a `TaskJob`, or with a `SyncClient` a `SyncTaskJob`, which has a `result` method.
         A periodic task does not run now: without arguments, this returns its one recurring job,
-        and creates it if need be. To run it once, use `with_options(schedule=None).submit(…)`.
+        and creates it if need be. To run it once, use `enqueue`.
 
         Raises:
             TypeError: The arguments do not match the function's signature.
@@ -386,6 +390,7 @@ def task(function: Callable[P, R], /) -> Task[P, R]: ...
 def task(
     *,
     name: str | None = None,
+    aliases: Sequence[str] = (),
     run_in: RunIn | None = None,
     check_result: bool = True,
     **options: Unpack[Options],
@@ -397,6 +402,7 @@ def task(
     /,
     *,
     name: str | None = None,
+    aliases: Sequence[str] = (),
     run_in: RunIn | None = None,
     check_result: bool = True,
     **options: Unpack[Options],
@@ -405,8 +411,8 @@ def task(
 
     Args:
         function: A plain or async function whose parameters can be passed by name.
-        name: The name stored in each job. Default: the function's name. Do not change it while jobs
-            are pending.
+        name: The name stored in each job. Default: the function's name.
+        aliases: Earlier names of the task, whose jobs its workers also run.
         run_in: "loop", "thread" or "process". Default: the event loop for an async function, else a
             thread.
         check_result: If false, the result is converted to the annotation in the reading process,
@@ -417,7 +423,14 @@ def task(
     Raises:
         TypeError: The function cannot be a task; the message names the parameter.
     """
-    make = partial(Task, name=name, run_in=run_in, options=options, check_result=check_result)
+    make = partial(
+        Task,
+        name=name,
+        aliases=aliases,
+        run_in=run_in,
+        options=options,
+        check_result=check_result,
+    )
     return make if function is None else make(function)
 
 

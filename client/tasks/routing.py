@@ -28,7 +28,7 @@ class TaskRoute:
 
     def __init__(self, queue: str, tasks: Sequence[Task[..., Any]]) -> None:
         self._queue = queue
-        self._tasks = {each.name: each for each in tasks}
+        self._tasks = {name: each for each in tasks for name in (each.name, *each.aliases)}
 
     @property
     def claimable(self) -> tuple[str, ...]:
@@ -49,10 +49,11 @@ class TaskRoute:
                     f"not a task: {each!r}; decorate it with @task, or use Worker.serve"
                 )
             named = queues.setdefault(each.queue, {})
-            if each.name in named:
-                raise ValueError(f"two tasks of queue {each.queue!r} are named {each.name!r}")
+            for name in (each.name, *each.aliases):
+                if name in named:
+                    raise ValueError(f"two tasks of queue {each.queue!r} are named {name!r}")
+                named[name] = each
             check_importable(each.handling, f"the task {each.name!r}")
-            named[each.name] = each
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
 
     def __call__(self, context: ExecutionContext) -> HandlerSpec:

@@ -15,12 +15,14 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, NoReturn, Self, get_args
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
 from timeball.client.api.job_keywords import as_tags
+from timeball.client.current.selection import set_for_tasks, working_with
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
@@ -280,9 +282,14 @@ class Worker:
                 "Worker.start() needs a running event loop: call it in an async function, or use "
                 "asyncio.run(worker.run())"
             ) from None
-        self._session = session = _without_django_state().run(
+        variables = _without_django_state()
+        variables.run(set_for_tasks, self.client)
+        self._session = session = variables.run(
             Session, self.client, self._options, self._queues, self._counts, self._declarer
         )
+        offered = ExitStack()
+        offered.enter_context(working_with(self.client))
+        session.task.add_done_callback(lambda _: offered.close())
         if self._early_stop_ms is not None:
             session.request_stop(self._early_stop_ms)
         return session

@@ -23,7 +23,10 @@ class Page(NamedTuple):
 PAGES = {
     "tasks": Page(
         "Tasks",
-        {CLIENT: "task Task TaskJob SyncTaskJob TaskFailed InvalidArguments UnknownTask Envelope"},
+        {
+            CLIENT: "App task Task TaskJob SyncTaskJob TaskFailed InvalidArguments UnknownTask "
+            "Envelope"
+        },
     ),
     "handlers": Page(
         "Inside a task",
@@ -44,7 +47,11 @@ PAGES = {
         "Workflows", {CLIENT: "Workflow Step WorkflowRun SyncWorkflowRun WorkflowFailed"}
     ),
     "clients": Page(
-        "Clients", {CLIENT: "Client SyncClient Backoff DEFAULT_URLS InsecureKeyWarning"}
+        "Clients",
+        {
+            CLIENT: "configure current_client current_sync_client use_client Client SyncClient "
+            "Backoff DEFAULT_URLS InsecureKeyWarning"
+        },
     ),
     "workers": Page(
         "Workers",
@@ -103,6 +110,7 @@ INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     f"{CLIENT}.middleware": "Given Made around_create_many chain",
+    "App": "create_middleware middleware",
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "

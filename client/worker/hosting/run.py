@@ -11,6 +11,7 @@ from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
+from timeball.client.current.selection import working_with
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogFormat
@@ -156,7 +157,8 @@ def run_worker(
                     link.send(Status("ready", directories=source_directories() if reload else []))
 
             startup = [*on_startup, *application.startup]
-            await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
+            with working_with(client, owns_process=True):
+                await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
 
     try:
         application = discover(tasks, queues=queues)

@@ -1,0 +1,178 @@
+"""`App`: the tasks of one application, with what they have in common."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
+from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+
+from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
+from timeball.client.handlers.executors import RunIn, is_async
+from timeball.client.messages import NAME_RULE, QUEUE_NAME
+from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
+from timeball.client.tasks.definition import Options, Task
+from timeball.client.tasks.names import qualified_name
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class RunSettings(TypedDict, total=False):
+    """The arguments of `@task` that say how the function runs. `Task` takes each by this name."""
+
+    run_in: RunIn | None
+    check_result: bool
+
+
+class TaskDefaults(RunSettings, JobKeywords, total=False):
+    """The arguments of `@task` for which an app can have defaults."""
+
+
+class TaskKeywords(RunSettings, CreateKeywords, total=False):
+    """The arguments of `@app.task`, besides the task's names."""
+
+
+_CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
+
+
+class App:
+    """The tasks of one application: ``app = App("shop", queue="shop")``, then ``@app.task``.
+
+    An app has no connection. Its tasks use the current client; see `configure`.
+
+    Args:
+        name: Identifies the application in the cluster. Keep it the same across deployments.
+        middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
+        create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
+            the client's own. In a blocking call it may await nothing except `call_next`.
+        **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout_ms`.
+            `run_in` applies only to the functions that can run there.
+
+    Attributes:
+        name: The app's name.
+
+    Raises:
+        TypeError: A default is unknown, or makes sense only for one task, as `schedule` does.
+        ValueError: The name is invalid.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        middleware: Sequence[HandlerMiddleware] = (),
+        create_middleware: Sequence[CreateMiddleware] = (),
+        **defaults: Unpack[TaskDefaults],
+    ) -> None:
+        if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
+            raise ValueError(f"the name of an app must be {NAME_RULE}, got {name!r}")
+        for setting in defaults.keys() & _CONNECTION:
+            raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
+        self.name = name
+        self.middleware = tuple(middleware)
+        self.create_middleware = tuple(create_middleware)
+        allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]
+        self._defaults = job_fields(_without_none(defaults), allowed, f"app {name!r}")
+        self._tasks: dict[str, Task[..., Any]] = {}
+        self._owners: dict[str, tuple[Task[..., Any], object]] = {}
+        """For each name and alias, its task and the import that defined it."""
+
+    def __repr__(self) -> str:
+        return f"<app {self.name!r} of {len(self._tasks)} tasks>"
+
+    @property
+    def tasks(self) -> Mapping[str, Task[..., Any]]:
+        """The tasks that have been defined so far, by name."""
+        return MappingProxyType(self._tasks)
+
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        aliases: Sequence[str] = (),
+        **options: Unpack[TaskKeywords],
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+    def task(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        aliases: Sequence[str] = (),
+        **options: Unpack[TaskKeywords],
+    ) -> Any:
+        """Turn a function into a task of this app: ``@app.task``, or ``@app.task(queue=…)``.
+
+        Args:
+            function: A plain or async function whose parameters can be passed by name.
+            name: The name stored in each job. Default: `MODULE.FUNCTION`.
+            aliases: Earlier names of the task, whose jobs its workers also run.
+            **options: As for `task`. Each replaces the app's default, and None removes it.
+
+        Raises:
+            TypeError: The function cannot be a task, or an option is unknown.
+            ValueError: Another task of the app has this name or one of the aliases.
+        """
+        define = partial(self._define, name, aliases, options)
+        return define if function is None else define(function)
+
+    def _define(
+        self,
+        name: str | None,
+        aliases: Sequence[str],
+        given: Mapping[str, Any],
+        function: Callable[..., Any],
+    ) -> Task[..., Any]:
+        if not callable(function):
+            raise TypeError(f"expected a function, got {function!r}; write @app.task(name=...)")
+        defaults = dict(self._defaults)
+        if (defaults.get("run_in") == "loop") != is_async(function):
+            defaults.pop("run_in", None)
+        options = _without_none({**defaults, **given})
+        settings = {key: options.pop(key) for key in RunSettings.__annotations__ if key in options}
+        task = Task(
+            function,
+            name=name or qualified_name(function, self.name),
+            aliases=aliases,
+            app=self,
+            options=cast("Options", options),
+            **settings,
+        )
+        self._register(task)
+        return task
+
+    def _register(self, task: Task[..., Any]) -> None:
+        names, origin = (task.name, *task.aliases), _import_of(task)
+        for name in names:
+            other, other_origin = self._owners.get(name, (None, None))
+            if other is not None and (origin is other_origin or not _is_same(other, task)):
+                raise ValueError(
+                    f"two tasks of app {self.name!r} have the name or alias {name!r}: "
+                    f"{_describe(other)} and {_describe(task)}; rename one, or give it name=..."
+                )
+        self._owners.update(dict.fromkeys(names, (task, origin)))
+        self._tasks[task.name] = task
+
+
+def _without_none(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _import_of(task: Task[..., Any]) -> object:
+    """Identify one run of the task's module. A reload defines its tasks again, which is allowed."""
+    return getattr(inspect.unwrap(task.function), "__globals__", {}).get("__spec__")
+
+
+def _is_same(one: Task[..., Any], other: Task[..., Any]) -> bool:
+    return qualified_name(one.function, "") == qualified_name(other.function, "")
+
+
+def _describe(task: Task[..., Any]) -> str:
+    return f"{task.__module__}.{task.__qualname__}"

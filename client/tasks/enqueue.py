@@ -1,0 +1,116 @@
+"""The methods of `Task` that use the current client: `enqueue` and its relatives."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterable, Mapping
+from typing import Any, Generic, ParamSpec, TypeVar, overload
+
+from timeball.client.current import current_client, current_sync_client
+from timeball.client.messages import Recurring
+from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
+from timeball.client.times import Duration
+
+P = ParamSpec("P")
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+CallArguments = Mapping[str, Any] | tuple[Any, ...]
+"""The arguments of one call: a dict of keyword arguments, or a tuple of positional ones."""
+
+
+class EnqueueMethods(Generic[P, R]):
+    """A base of `Task`. Each method passes the current client to a method that takes one."""
+
+    @overload
+    def enqueue(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> SyncTaskJob[T]: ...
+    @overload
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> SyncTaskJob[R]: ...
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Create a job that calls the function once with these arguments, also if it is periodic.
+
+        It uses `current_sync_client`, and blocks until the cluster has stored the job. It also
+        works in an event loop, but blocks that loop; there, prefer `aenqueue`.
+
+        Raises:
+            TypeError: The arguments do not match the function's signature, or `with_options` has
+                set a recurring schedule.
+            InvalidRequest: An argument does not match its annotation, or would not arrive
+                unchanged.
+            TimeballError: As for `Client.create`.
+        """
+        return _once(self).submit(current_sync_client(), *args, **kwargs)
+
+    @overload
+    async def aenqueue(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> TaskJob[T]: ...
+    @overload
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[R]: ...
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Like `enqueue`, for async code. It uses `current_client`."""
+        return await _once(self).submit(current_client(), *args, **kwargs)
+
+    @overload
+    def enqueue_many(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], calls: Iterable[CallArguments], /
+    ) -> JobsOf[SyncTaskJob[T]]: ...
+    @overload
+    def enqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[SyncTaskJob[R]]: ...
+    def enqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
+        """Enqueue one job per call, in batches. See `submit_many` for the calls and the result."""
+        return _once(self).submit_many(current_sync_client(), calls)
+
+    @overload
+    async def aenqueue_many(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], calls: Iterable[CallArguments], /
+    ) -> JobsOf[TaskJob[T]]: ...
+    @overload
+    async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[TaskJob[R]]: ...
+    async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
+        """Like `enqueue_many`, for async code."""
+        return await _once(self).submit_many(current_client(), calls)
+
+    @overload
+    def get_result(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        execution_id: str,
+        /,
+        *,
+        wait_ms: Duration | None = None,
+    ) -> T: ...
+    @overload
+    def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
+    def get_result(self: Any, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
+        """Wait for an execution and return its result: `result` with the current client."""
+        return self.result(current_sync_client(), execution_id, wait_ms=wait_ms)
+
+    @overload
+    async def aget_result(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]],
+        execution_id: str,
+        /,
+        *,
+        wait_ms: Duration | None = None,
+    ) -> T: ...
+    @overload
+    async def aget_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
+    async def aget_result(
+        self: Any, execution_id: str, /, *, wait_ms: Duration | None = None
+    ) -> Any:
+        """Like `get_result`, for async code."""
+        return await self.result(current_client(), execution_id, wait_ms=wait_ms)
+
+
+def _once(task: Any) -> Any:
+    """Return the task without the recurring schedule of its decorator."""
+    schedule = task.options.get("schedule")
+    if not isinstance(schedule, Recurring):
+        return task
+    if schedule is not task.declared_options.get("schedule"):
+        raise TypeError(
+            f"{task.name}: enqueue runs a task once, so its schedule cannot recur; for a recurring "
+            "job, use @task(schedule=...), or with_options(schedule=...).submit(client, ...)"
+        )
+    return task.with_options(schedule=None)
