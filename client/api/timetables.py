@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Unpack
 
@@ -16,6 +17,21 @@ from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
 from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.flow import Call, Repeat, encode_request
+
+log = logging.getLogger("timeball.client")
+
+
+def _warn_of_dropped_options(name: str, payload: Any, given: Mapping[str, Any]) -> None:
+    """Warn if the payload is a task's `envelope`, and the put lacks options that the task has."""
+    options = getattr(payload, "task_options", {})
+    missing = (key for key in JobKeywords.__annotations__ if key not in given)
+    dropped = [key for key in missing if options.get(key) is not None]
+    if dropped:
+        log.warning(
+            "put_job(%r) does not apply these options of task %r: %s; pass them too, or use the "
+            "task's put_schedule",
+            *(name, payload.task, ", ".join(dropped)),
+        )
 
 
 class TimetableCalls(JobCalls):
@@ -102,6 +118,7 @@ class TimetableCalls(JobCalls):
             Overloaded: The cluster is at a limit.
         """
         fields = job_fields(options, JobKeywords.__annotations__, "put_job()")
+        _warn_of_dropped_options(name, payload, options)
         for field, value in fields.items():
             if field.endswith("_ms") and value is not None:
                 fields[field] = duration_ms(value, field)

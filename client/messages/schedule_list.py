@@ -103,6 +103,13 @@ class ScheduleChecked(Answer, frozen=True):
 
 
 ModuleName = Annotated[str, Meta(max_length=255)]
+ANY_MODULE = "*"
+"""As `APP/*` among a declaration's `modules`, it asks for the app's modules that declare jobs."""
+
+
+def app_module(app: str, module: str) -> str:
+    """Return how a module is named as the owner of an app's jobs."""
+    return f"{app}/{module}"
 
 
 class DeclaredJob(Request, frozen=True):
@@ -158,6 +165,8 @@ class DeclarationResult(Answer, frozen=True, omit_defaults=True):
     detail: str = ""
     job: JobCreated | None = None
     """With `submit`: the job, as a create would describe it."""
+    module: str = ""
+    """With `APP/*` among the `modules`: the module that declared the job."""
 
 
 class SchedulesDeclared(Answer, frozen=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import date, tzinfo
-from typing import TYPE_CHECKING, Annotated, TypedDict, Unpack
+from typing import TYPE_CHECKING, Annotated, TypedDict, Unpack, cast
 
 import msgspec
 from msgspec import Meta
@@ -74,6 +74,10 @@ class WindowExcluded(Request, frozen=True, tag_field="type", tag="window"):
         def __init__(self, expression: str, time_zone: str | tzinfo | None = None) -> None: ...
 
 
+UNSTATED_OVERLAP = cast("Overlap", b"allow".decode())
+"""The default of `overlap`. It equals "allow", but `is` tells it from one that a caller wrote."""
+
+
 class Recurring(Request, frozen=True, kw_only=True):
     """Options of all recurring schedules: bounds, jitter, exclusions, catch-up and overlap.
 
@@ -95,7 +99,7 @@ class Recurring(Request, frozen=True, kw_only=True):
     """Occurrences that were missed longer ago than this are not run. None: no limit."""
     catch_up_limit: Annotated[int, Meta(ge=1, le=10_000)] = 1_000
     """With `catch_up="all"`, only this many of the latest missed occurrences run, oldest first."""
-    overlap: Overlap = "allow"
+    overlap: Overlap = UNSTATED_OVERLAP
     pause_on_failure: bool = False
     """Pause the schedule when one of its executions becomes a dead letter."""
 

@@ -13,6 +13,7 @@ from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fi
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
+from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
 
@@ -136,6 +137,8 @@ class App:
         if (defaults.get("run_in") == "loop") != is_async(function):
             defaults.pop("run_in", None)
         options = _without_none({**defaults, **given})
+        if "schedule" in options:
+            options["schedule"] = without_pile_up(options["schedule"])
         settings = {key: options.pop(key) for key in RunSettings.__annotations__ if key in options}
         task = Task(
             function,

@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -15,11 +15,22 @@ from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
-from timeball.client.messages import DeclaredJob, JobCreated, JobPut, NewJob, ScheduleDeclaration
+from timeball.client.messages import (
+    DeclaredJob,
+    JobCreated,
+    JobPut,
+    NewJob,
+    Recurring,
+    ScheduleDeclaration,
+)
+from timeball.client.messages.schedule_list import app_module
+from timeball.client.messages.schedules import UNSTATED_OVERLAP
 from timeball.client.older_servers import lacks_route
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request
+
+S = TypeVar("S")
 
 DECLARABLE = frozenset({"schedule", *JobKeywords.__annotations__})
 """The options that a declared job can have."""
@@ -29,20 +40,41 @@ _IDENTITY = ("queue", "schedule", "partition_key", "concurrency_key")
 """A submit that changes one of these options, or `requires`, asks for a job of its own."""
 
 
-def name_of(queue: str, task: str) -> str:
+def undeclarable(options: Mapping[str, Any]) -> str:
+    """Return an option that a recurring job cannot have, or "". A debounce merges only enqueues."""
+    given = {name for name, value in options.items() if value is not None}
+    return min(given - DECLARABLE - {"debounce"}, default="")
+
+
+def without_pile_up(schedule: S) -> S:
+    """Make a recurring schedule skip runs while one is unfinished, unless it states an overlap."""
+    if isinstance(schedule, Recurring) and schedule.overlap is UNSTATED_OVERLAP:
+        return replace(schedule, overlap="skip")
+    return schedule
+
+
+def owner_module(task: Any, module: str) -> str:
+    """Return the name under which `module` declares a task's jobs. An app has its own names."""
+    return module if task.app is None else app_module(task.app.name, module)
+
+
+def name_of(queue: str, task: str, hash_chars: int = 8) -> str:
     """Return `QUEUE.TASK`. If that is no valid job name, shorten it and append a hash."""
     name = f"{queue}.{task}"
     valid = re.sub(r"[^A-Za-z0-9_.-]", "_", name)
     if valid == name and len(name) <= _MAX_NAME:
         return name
-    return f"{valid[: _MAX_NAME - 9]}-{_hash(name.encode(errors='replace'))[:8]}"
+    suffix = digest(name.encode(errors="replace"))[:hash_chars]
+    return f"{valid[: _MAX_NAME - 1 - hash_chars]}-{suffix}"
 
 
-def declared_job(module: str, call: Envelope, given: Mapping[str, Any]) -> DeclaredJob:
-    """Declare a call with a decorator's options. Raises InvalidRequest, TypeError or ValueError."""
+def declared_job(
+    module: str, call: Envelope, given: Mapping[str, Any], name: str = ""
+) -> DeclaredJob:
+    """Declare a call with a task's options. Raises InvalidRequest, TypeError or ValueError."""
     job = _definition(call, given)
     content = msgspec.msgpack.encode((module, encode_request(job)))
-    return DeclaredJob(name_of(job.queue, call.task), module, _hash(content), job)
+    return DeclaredJob(name or name_of(job.queue, call.task), module, digest(content), job)
 
 
 async def submit_declared(
@@ -94,5 +126,6 @@ def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:
     return normalized(JobPut(payload=payload, **options))
 
 
-def _hash(content: bytes) -> str:
+def digest(content: bytes) -> str:
+    """Return a hash of 16 hexadecimal digits."""
     return hashlib.blake2b(content, digest_size=8).hexdigest()

@@ -19,6 +19,7 @@ from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     declared_job,
+    owner_module,
     submit_declared,
     with_periodic_warning,
 )
@@ -34,6 +35,7 @@ from timeball.client.tasks.results import (
     result_of,
     wait_limit,
 )
+from timeball.client.tasks.schedules import ScheduleMethods
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
     describe_outputs,
@@ -71,7 +73,7 @@ def _use_enqueue(task: Task[..., Any]) -> NoReturn:
     )
 
 
-class Task(EnqueueMethods[P, R]):
+class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
     In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
@@ -114,6 +116,7 @@ class Task(EnqueueMethods[P, R]):
         self.__qualname__ = getattr(function, "__qualname__", self.name)
         self.declared_options = self.options
         """The options of the decorator. A copy made by `with_options` keeps them."""
+        self.declared_schedules = []
         for recording in _recordings:
             recording.append(self)
 
@@ -181,7 +184,7 @@ class Task(EnqueueMethods[P, R]):
                 f"{self.name}: the first argument must be a Client or a SyncClient, got "
                 f"{type(client).__name__}; write {self.name}.submit(client, ...)"
             )
-        payload = self.envelope(*args, **kwargs)
+        payload = self._envelope(args, kwargs)
         if "schedule" in self.declared_options and (declared := self._declaration(payload)):
             create = partial(self._submit_declared, client, declared, payload)
             return self._bound(client, create, is_declared=True)
@@ -308,7 +311,15 @@ class Task(EnqueueMethods[P, R]):
         return Step(self.name, job, parents, self._result_type)
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
-        """Return the payload for a call with these arguments. Validates them like `submit`."""
+        """Return the payload for a call with these arguments. Validates them like `submit`.
+
+        A payload has none of the task's options. For a recurring job, `put_schedule` keeps them.
+        """
+        call = self._envelope(args, kwargs)
+        vars(call)["task_options"] = self.options  # for the warning of `put_job`
+        return call
+
+    def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
         if (simple := self._simple.encode(args, kwargs)) is not None:
             return Envelope(self.name, simple)
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
@@ -333,7 +344,7 @@ class Task(EnqueueMethods[P, R]):
         recurs = all(isinstance(o.get("schedule"), Recurring) for o in (given, self.options))
         if recurs and not call.args and given.keys() <= DECLARABLE:
             with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
-                return declared_job(self.__module__, call, given)
+                return declared_job(owner_module(self, self.__module__), call, given)
         return None
 
     def _submit_declared(
@@ -347,11 +358,10 @@ class Task(EnqueueMethods[P, R]):
         return run_sync(submit_declared(client.stepped, declared, job, request_id))
 
     def _envelope_of_call(self, call: CallArguments) -> Envelope:
-        envelope: Callable[..., Envelope] = self.envelope
         if isinstance(call, tuple):
-            return envelope(*call)
+            return self._envelope(call, {})
         if isinstance(call, Mapping):
-            return envelope(**call)
+            return self._envelope((), dict(call))
         raise TypeError(
             f"{self.name}: a call is a dict of keyword arguments or a tuple of positional "
             f"arguments, got {type(call).__name__}; for one argument write (value,)"

@@ -111,6 +111,6 @@ def _once(task: Any) -> Any:
     if schedule is not task.declared_options.get("schedule"):
         raise TypeError(
             f"{task.name}: enqueue runs a task once, so its schedule cannot recur; for a recurring "
-            "job, use @task(schedule=...), or with_options(schedule=...).submit(client, ...)"
+            "job, use @task(schedule=...), declare_schedule or put_schedule"
         )
     return task.with_options(schedule=None)

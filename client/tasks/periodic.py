@@ -1,16 +1,30 @@
-"""Turns tasks with `@task(schedule=…)` into the declaration that is sent to the cluster."""
+"""Turns the schedules that tasks declare into the declaration that is sent to the cluster."""
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import MAX_BATCH, DeclaredJob, Recurring, ScheduleDeclaration
-from timeball.client.tasks.declared_job import DECLARABLE, declared_job, name_of
+from timeball.client.messages.schedule_list import ANY_MODULE, app_module
+from timeball.client.tasks.declared_job import (
+    DECLARABLE,
+    declared_job,
+    name_of,
+    owner_module,
+    undeclarable,
+)
 from timeball.client.tasks.definition import Task
+from timeball.client.tasks.envelope import Envelope
+from timeball.client.tasks.schedules import DeclaredSchedule
 
 _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 
@@ -18,52 +32,115 @@ _FIELD = re.compile(r"jobs\[(\d+)\]\.(?:job\.)?")
 class InvalidSchedule(ValueError):
     """The job of a periodic task cannot be declared as it is written."""
 
-    def __init__(self, task: Task[..., Any], detail: str) -> None:
-        super().__init__(f"the periodic task {task.name!r} is invalid: {detail}")
+    def __init__(self, task: Task[..., Any], detail: str, name: str = "") -> None:
+        what = f"the schedule {name!r} of task" if name else "the periodic task"
+        super().__init__(f"{what} {task.name!r} is invalid: {detail}")
         self.task = task
 
 
+class _Entry(NamedTuple):
+    """One schedule. It may be declared as any of `forms`: the current one, or one per alias."""
+
+    task: Task[..., Any]
+    label: str
+    forms: tuple[DeclaredJob, ...]
+
+
 class PeriodicTasks:
-    """The periodic ones among a worker's tasks, and the request that declares them.
+    """The schedules of a worker's tasks, and the request that declares them.
 
     `modules` are those that the tasks were found in, besides the modules that define them.
     """
 
     def __init__(self, tasks: Sequence[Task[..., Any]], modules: Iterable[str] = ()) -> None:
-        self.tasks: list[Task[..., Any]] = []
         self.skipped: list[str] = []
         """Why tasks that have a schedule are not declared."""
-        jobs: dict[str, DeclaredJob] = {}
-        for task in filter(_is_periodic, tasks):
-            if reason := _why_not_declared(task):
-                self.skipped.append(f"task {task.name!r} is not scheduled by workers: {reason}")
-            elif task.queue == _queue_of(task) and job_name(task) not in jobs:
-                self.tasks.append(task)
-                jobs[job_name(task)] = _declared_job(task)
+        entries: dict[str, _Entry] = {}
+        for entry in (entry for task in tasks for entry in self._entries_of(task)):
+            first = entries.setdefault(entry.forms[0].name, entry)
+            if (first.task.name, first.label) != (entry.task.name, entry.label):
+                detail = f"task {first.task.name!r} has a schedule of the same name"
+                raise InvalidSchedule(entry.task, detail, entry.label)
+        self._entries = list(entries.values())
+
+        declaring = {each.module for task in tasks for each in task.declared_schedules}
         # Every script is `__main__`, so that name identifies no program.
-        names = sorted({*modules, *(task.__module__ for task in tasks)} - {"__main__"})
+        names = sorted({*modules, *declaring, *(task.__module__ for task in tasks)} - {"__main__"})
+        apps = {task.app for task in tasks if task.app is not None}
         defined = [task for name in names for task in _tasks_in(name)]
-        others = {job_name(task) for task in filter(_is_periodic, defined)} - jobs.keys()
+        defined += [task for app in apps for task in app.tasks.values()]
+        self._apps = sorted({app.name for app in apps})
+        names += [app_module(app, name) for app in self._apps for name in names]
+        own = {job.name for entry in self._entries for job in entry.forms}
+        others = {name for task in defined for name in _job_names(task)} - own
         queues = {queue for task in (*tasks, *defined) for queue in (task.queue, _queue_of(task))}
         self.request = ScheduleDeclaration(
-            tuple(jobs.values()),
+            tuple(entry.forms[0] for entry in self._entries),
             tuple(names[:MAX_BATCH]),
             tuple(sorted(others)),
             queues=tuple(sorted(queues)),
         )
 
+    def _entries_of(self, task: Task[..., Any]) -> Iterator[_Entry]:
+        if task.queue != _queue_of(task):
+            return
+        if _is_periodic(task):
+            if reason := _why_not_declared(task):
+                self.skipped.append(f"task {task.name!r} is not scheduled by workers: {reason}")
+            else:
+                yield _Entry(task, "", tuple(_own_job(task, name) for name in _names(task)))
+        for each in task.declared_schedules:
+            yield _Entry(task, each.name, (_declared_job(task, each),))
+
+    async def resolve(self, client: Client) -> ScheduleDeclaration:
+        """Return the request, adapted to what earlier versions of the code have declared.
+
+        A renamed task keeps the job of its alias, which would otherwise run beside a new one. An
+        app vouches for its modules that have been deleted, but not for those that this process
+        merely has not imported.
+        """
+        renamed = [entry for entry in self._entries if len(entry.forms) > 1]
+        if not (renamed or self._apps):
+            return self.request
+        probe = replace(
+            self.request,
+            jobs=tuple({job.name: job for each in renamed for job in each.forms}.values()),
+            modules=tuple(app_module(app, ANY_MODULE) for app in self._apps),
+            dry_run=True,
+        )
+        try:
+            results = await client.declare_schedules(probe)
+        except InvalidRequest:
+            return self.request  # which is rejected too, with the position of the invalid job
+        ranks = {each.name: (not each.job_id, each.status != "ended") for each in results}
+        jobs = [min(e.forms, key=lambda job: ranks.get(job.name, ())) for e in self._entries]
+        modules = {each.module for each in results if each.module}
+        known = sorted(name for name in modules if not _is_unimported(name.rpartition("/")[2]))
+        vouched = tuple(dict.fromkeys((*known, *self.request.modules)))
+        return replace(self.request, jobs=tuple(jobs), modules=vouched[:MAX_BATCH])
+
     def blame(self, error: TimeballError) -> InvalidSchedule | None:
         """Return a rejection of the request as the error of the task that it names, if any."""
         for item in error.errors:
             if found := _FIELD.match(item.field):
-                detail = f"{item.field[found.end() :]}: {item.detail}"
-                return InvalidSchedule(self.tasks[int(found[1])], detail)
+                task, label, _ = self._entries[int(found[1])]
+                return InvalidSchedule(task, f"{item.field[found.end() :]}: {item.detail}", label)
         return None
 
 
 def job_name(task: Task[..., Any]) -> str:
     """Return the name of a periodic task's job."""
     return name_of(_queue_of(task), task.name)
+
+
+def _job_names(task: Task[..., Any]) -> Iterator[str]:
+    if _is_periodic(task):
+        yield from (name_of(_queue_of(task), name) for name in _names(task))
+    yield from (each.name for each in task.declared_schedules)
+
+
+def _names(task: Task[..., Any]) -> tuple[str, ...]:
+    return task.name, *task.aliases
 
 
 def _queue_of(task: Task[..., Any]) -> str:
@@ -79,20 +156,43 @@ def _tasks_in(module: str) -> list[Task[..., Any]]:
     return [value for value in values if issubclass(type(value), Task)]
 
 
+def _is_unimported(module: str) -> bool:
+    """Whether a module exists, or may, but has not been imported. This imports nothing."""
+    if module == "__main__":
+        return True  # it may be another script
+    if module in sys.modules:
+        return False
+    top, *parts = module.split(".")
+    try:
+        spec = find_spec(top)
+    except ValueError:  # a module that was made in code
+        return True
+    for part in parts:
+        path = spec and spec.submodule_search_locations
+        spec = PathFinder.find_spec(f"{spec.name}.{part}", path) if spec and path else None
+    return spec is not None
+
+
 def _why_not_declared(task: Task[..., Any]) -> str:
     """Such a task's schedule is a default for `submit`, as it was before workers declared jobs."""
     try:
         task.envelope()
     except TypeError:
-        return "it needs arguments; give its parameters defaults"
-    given = {name for name, value in task.declared_options.items() if value is not None}
-    if extra := given - DECLARABLE:
-        return f"{min(extra)} applies only to submitted jobs; remove it"
+        return "it needs arguments; give its parameters defaults, or use declare_schedule"
+    if extra := undeclarable(task.declared_options):
+        return f"{extra} applies only to submitted jobs; remove it"
     return ""
 
 
-def _declared_job(task: Task[..., Any]) -> DeclaredJob:
+def _own_job(task: Task[..., Any], name: str) -> DeclaredJob:
+    """Declare the schedule in a task's decorator, as a call of `name`."""
+    options = {key: value for key, value in task.declared_options.items() if key in DECLARABLE}
+    return _declared_job(task, DeclaredSchedule("", task.__module__, Envelope(name), options))
+
+
+def _declared_job(task: Task[..., Any], schedule: DeclaredSchedule) -> DeclaredJob:
+    module = owner_module(task, schedule.module)
     try:
-        return declared_job(task.__module__, task.envelope(), task.declared_options)
+        return declared_job(module, schedule.call, schedule.options, schedule.name)
     except (InvalidRequest, TypeError, ValueError) as error:
-        raise InvalidSchedule(task, str(error)) from error
+        raise InvalidSchedule(task, str(error), schedule.name) from error

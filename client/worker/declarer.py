@@ -55,10 +55,13 @@ class Declarer:
             return
         for reason in periodic.skipped:
             log.warning("%s", reason)
-        request = replace(periodic.request, force=self.force)
+        request, resolved = periodic.request, False
         delay_s: float = FIRST_RETRY_S
         while request.jobs or request.modules:
             try:
+                if not resolved:
+                    request = replace(await periodic.resolve(self._client), force=self.force)
+                    resolved = True
                 results = await self._client.declare_schedules(request)
             except TimeballError as error:
                 if request.jobs:
@@ -67,7 +70,8 @@ class Declarer:
                 delay_s = min(2 * delay_s, INTERVAL_S)
             else:
                 self._log_results(results)
-                request, delay_s, self._last_error = periodic.request, FIRST_RETRY_S, ""
+                request = replace(request, force=False)
+                delay_s, self._last_error = FIRST_RETRY_S, ""
                 await asyncio.sleep(INTERVAL_S)
 
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:

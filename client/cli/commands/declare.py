@@ -32,7 +32,7 @@ def declare(
     dry_run: bool,
     queues: tuple[str, ...] = (),
 ) -> None:
-    """Make the cluster's periodic jobs match the @task(schedule=...) of these modules now.
+    """Make the cluster's periodic jobs match the schedules that these modules declare, now.
 
     Workers declare their tasks themselves, but never remove a job, and wait before they return to
     an earlier schedule. This command does both. It also undoes edits and cancellations, but not
@@ -41,7 +41,8 @@ def declare(
 
     async def send(client: Client) -> list[DeclarationResult]:
         with located_errors(periodic):
-            request = replace(periodic.request, force=True, prune=prune, dry_run=dry_run)
+            request = await periodic.resolve(client)
+            request = replace(request, force=True, prune=prune, dry_run=dry_run)
             own = (*(request.queues or ()), *queues)
             return await client.declare_schedules(replace(request, queues=own))
 

@@ -40,7 +40,7 @@ def located_errors(periodic: PeriodicTasks) -> Iterator[None]:
 
 async def check_schedules(connection: ConnectionSettings, periodic: PeriodicTasks) -> None:
     """Have the cluster validate the schedules. If it cannot now, the worker logs errors later."""
-    if periodic.tasks:
+    if periodic.request.jobs:
         async with Client(connection, timeout_ms=_CHECK_MS) as client:
             with suppress(TimeballError), located_errors(periodic):
                 await client.declare_schedules(replace(periodic.request, dry_run=True))

@@ -18,6 +18,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TimeballError
 from timeball.client.messages import DeclarationResult, DeclarationStatus, DeclaredJob
+from timeball.client.messages.schedule_list import ANY_MODULE
 from timeball.client.schedule_rules import owner_conflict
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -132,12 +133,12 @@ class CodeReconciler:
     def _leave_submitted(self, name: str, description: str) -> Step | None:
         """Return the step if the task has a submitted job. `description` is the declared one."""
         standing_in = None
-        for job, has_arguments in self._submitted.get(name, ()):
+        for job, other_arguments in self._submitted.get(name, ()):
             step = _leave(name, "submitted", job)
             same_times = step.result.description == description
-            if same_times and not has_arguments:
+            if same_times and not other_arguments:
                 return step
-            if same_times or not has_arguments:
+            if same_times or not other_arguments:
                 standing_in = standing_in or job
         if standing_in is None:
             return None
@@ -171,6 +172,8 @@ class CodeReconciler:
     def plan_undeclared(self, module: str) -> list[Step]:
         """Plan the jobs that a module declared before and does not declare now."""
         steps, visible = [], self._call.visible
+        if module.endswith(f"/{ANY_MODULE}"):
+            return self._list_app(module.removesuffix(ANY_MODULE))
         declarations = self._state.declarations.of_module(module)
         declarations = [each for each in declarations if visible is None or visible(each.queue)]
         own = self._own_queues(declarations)
@@ -192,6 +195,18 @@ class CodeReconciler:
                     detail = f"{module} no longer declares it, but its job still runs"
                     steps.append(_leave(known.name, "undeclared", job, detail))
         return steps
+
+    def _list_app(self, prefix: str) -> list[Step]:
+        """Name one declaration of each module of an app. The caller knows which modules exist."""
+        visible = self._call.visible
+        names = {
+            known.module: known.name
+            for known in self._state.declarations
+            if known.module.startswith(prefix)
+            and known.name not in self._names
+            and (visible is None or visible(known.queue))
+        }
+        return [Step(DeclarationResult(names[m], "undeclared", module=m)) for m in sorted(names)]
 
     def _own_queues(self, of_module: list[Declaration]) -> set[str]:
         """Return the queues in which a module's name means this program, and not another."""

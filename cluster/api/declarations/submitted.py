@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -18,7 +19,7 @@ class _Call(msgspec.Struct):
     """A task's payload, without headers such as a trace context."""
 
     task: str
-    args: dict[str, msgspec.Raw] = {}
+    args: dict[str, Any] = {}
 
 
 _decoder = msgspec.msgpack.Decoder(_Call)
@@ -27,15 +28,19 @@ _decoder = msgspec.msgpack.Decoder(_Call)
 async def find_submitted(
     services: Services, declarations: Iterable[DeclaredJob]
 ) -> dict[str, list[tuple[Job, bool]]]:
-    """By declared name: the ownerless jobs that call its task, and whether they pass arguments.
+    """By declared name: the ownerless jobs that call its task, and whether their arguments differ.
 
-    The payload is read because a job from before feature level 4 has no task name.
+    For a declaration with arguments, only jobs with the same ones count: a task may have a schedule
+    for each of many values. The payload is read because a job from before feature level 4 has no
+    task name.
     """
-    names: dict[tuple[str, str], str] = {}
+    names: dict[tuple[str, str], list[tuple[str, object]]] = {}
     for declared in declarations:
         await services.time_slice.begin()
-        task = called_task(decode_value(declared.job.payload, "payload"))
-        names[declared.job.queue, task] = declared.name
+        payload = decode_value(declared.job.payload, "payload")
+        arguments = payload.get("args") if isinstance(payload, dict) else None
+        key = declared.job.queue, called_task(payload)
+        names.setdefault(key, []).append((declared.name, arguments))
     queues = {queue for queue, _ in names}
     found: dict[str, list[tuple[Job, bool]]] = {}
     if not names:
@@ -47,6 +52,7 @@ async def find_submitted(
             call = _decoder.decode(job.payload)
         except msgspec.DecodeError:
             continue
-        if name := names.get((job.queue, call.task)):
-            found.setdefault(name, []).append((job, bool(call.args)))
+        for name, arguments in names.get((job.queue, call.task), ()):
+            if not arguments or arguments == call.args:
+                found.setdefault(name, []).append((job, bool(call.args) and not arguments))
     return found
