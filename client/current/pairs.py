@@ -39,19 +39,15 @@ class LoopPair(Pair):
     Args:
         client: The client. Its own loop is the one that is running now, if any.
         is_worker: Its own loop runs jobs, so a blocking wait for a result there may never end.
-        prefers_own_loop: Other threads are known not to block that loop.
     """
 
-    def __init__(
-        self, client: Client, *, is_worker: bool = False, prefers_own_loop: bool = False
-    ) -> None:
+    def __init__(self, client: Client, *, is_worker: bool = False) -> None:
         super().__init__(ClientProxy(self._perform), client)
         self._loop = _running_loop()
         self._own = None if self._loop is None else ProxyTarget(client)
         self._pid = os.getpid()
         self._background = PerProcess(lambda: _background_target(client))
         self._is_worker = is_worker
-        self._prefers_own_loop = prefers_own_loop
 
     @property
     def client(self) -> Client:
@@ -59,12 +55,17 @@ class LoopPair(Pair):
             return self._client
         return ThreadedClient(self.sync_client)
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the client's own loop is running."""
+        return self._loop is not None and self._loop.is_running()
+
     def _perform(self, request: Request) -> Any:
         is_direct = bool(self._client.direct_urls)
         if self._own is not None and os.getpid() == self._pid:
             if _running_loop() is self._loop:
                 self._check_may_block(request, is_direct)
-            elif self._prefers_own_loop or not is_direct:
+            elif not is_direct:
                 return self._own.perform(request)
         return self._background.get().perform(request)
 

@@ -62,7 +62,7 @@ class Configuration:
 
 _in_task: ContextVar[Pair | None] = ContextVar("timeball_client", default=None)
 _overrides: list[Pair] = []
-_workers: list[Pair] = []
+_workers: list[LoopPair] = []
 _configured: Configuration | None = None
 _of_django: Configuration | None = None
 _of_environment = Configuration(None)
@@ -152,7 +152,7 @@ def use_client(
 
 def set_for_tasks(client: Client) -> None:
     """Make a worker's client current in this context, which its handlers inherit."""
-    _in_task.set(LoopPair(client, is_worker=True, prefers_own_loop=True))
+    _in_task.set(LoopPair(client, is_worker=True))
 
 
 @contextmanager
@@ -162,13 +162,36 @@ def working_with(client: Client, *, owns_process: bool = False) -> Iterator[None
         yield
 
 
-def configuration() -> Configuration | None:
-    """Return what the application has set with `configure` or in its Django settings."""
-    return _configured or _django_configuration()
+def configured_connection(given: ConnectionSettings) -> ConnectionSettings | None:
+    """Return the cluster set by `configure`, unless `given` has more than the environment's.
+
+    `configure` overrides the environment for `enqueue`, so it must for the workers of those jobs.
+    """
+    if _configured is None:
+        return None
+    if not given.is_default:
+        try:
+            if given.as_environment() != resolve(None).as_environment():
+                return None
+        except ValueError:  # the environment alone names no cluster
+            return None
+    return _configured.connection()
+
+
+def configured_middleware() -> Sequence[CreateMiddleware]:
+    """Return the middleware set by `configure`, for the client that a worker creates."""
+    return () if _configured is None else _configured.options.get("middleware", ())
+
+
+def worker_client(*where: Any) -> Client:
+    """Create a worker's client from the arguments of `resolve`, or else from `configure`."""
+    if _configured is not None and all(each is None for each in where):
+        where = _configured.where
+    return Client(resolve(*where), middleware=configured_middleware())
 
 
 @contextmanager
-def _listed(pairs: list[Pair], pair: Pair) -> Iterator[None]:
+def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
     pairs.append(pair)
     try:
         yield
@@ -181,10 +204,11 @@ def _current() -> Pair:
         return pair
     for pair in _overrides[-1:]:
         return pair
-    if (configured := configuration()) is not None:
+    if (configured := _configured or _django_configuration()) is not None:
         return configured.pair()
-    for pair in _workers[-1:]:
-        return pair
+    for worker in _workers[::-1]:
+        if worker.is_running:
+            return worker
     return _of_environment.pair()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
@@ -46,6 +47,7 @@ class App:
 
     Args:
         name: Identifies the application in the cluster. Keep it the same across deployments.
+        include: The names of modules with tasks of the app, which its workers import.
         middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
             the client's own. In a blocking call it may await nothing except `call_next`.
@@ -64,6 +66,7 @@ class App:
         self,
         name: str,
         *,
+        include: Sequence[str] = (),
         middleware: Sequence[HandlerMiddleware] = (),
         create_middleware: Sequence[CreateMiddleware] = (),
         **defaults: Unpack[TaskDefaults],
@@ -72,7 +75,12 @@ class App:
             raise ValueError(f"the name of an app must be {NAME_RULE}, got {name!r}")
         for setting in defaults.keys() & _CONNECTION:
             raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
+        if isinstance(include, str):
+            raise TypeError(f"app {name!r}: include takes a list, such as [{include!r}]")
         self.name = name
+        self.include = tuple(include)
+        self.module: str = sys._getframe(1).f_globals.get("__name__", "")
+        """Where the app was created. A worker looks for start-up and shutdown hooks there too."""
         self.middleware = tuple(middleware)
         self.create_middleware = tuple(create_middleware)
         allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]

@@ -15,6 +15,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
+from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
@@ -188,7 +189,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         if "schedule" in self.declared_options and (declared := self._declaration(payload)):
             create = partial(self._submit_declared, client, declared, payload)
             return self._bound(client, create, is_declared=True)
-        return self._bound(client, partial(client.create, payload=payload, **self.options))
+        create = partial(creator(self.app, client).create, payload=payload, **self.options)
+        return self._bound(client, create)
 
     @overload
     def submit_many(
@@ -227,7 +229,7 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
             except (TypeError, InvalidRequest) as error:
                 error.add_note(f"In calls[{index}]; nothing was submitted.")
                 raise
-        return self._bound(client, partial(client.create_many, jobs))
+        return self._bound(client, partial(creator(self.app, client).create_many, jobs))
 
     @overload
     def result(
@@ -352,10 +354,13 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
     ) -> Any:
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         request_id = options.pop("request_id", None)
-        job = NewJob(payload=call, **options)
-        if isinstance(client, Client):
-            return submit_declared(client, declared, job, request_id)
-        return run_sync(submit_declared(client.stepped, declared, job, request_id))
+
+        def create(job: NewJob) -> Any:
+            if isinstance(client, Client):
+                return submit_declared(client, declared, job, request_id)
+            return run_sync(submit_declared(client.stepped, declared, job, request_id))
+
+        return around_create(self.app, client, create, NewJob(payload=call, **options))
 
     def _envelope_of_call(self, call: CallArguments) -> Envelope:
         if isinstance(call, tuple):

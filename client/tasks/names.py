@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from timeball.client.messages import MAX_TASK_NAME
+from timeball.client.workflows.inputs import record_aliases
 
 _SCRIPTS = ("__main__", "__mp_main__")
 
@@ -24,12 +25,14 @@ def qualified_name(function: Callable[..., object], app: str) -> str:
 
 
 def checked_aliases(name: str, aliases: Sequence[str]) -> tuple[str, ...]:
-    """Return a task's other names. Raises TypeError or ValueError."""
+    """Return a task's aliases, and record them for workflows. Raises TypeError or ValueError."""
     if isinstance(aliases, str):
         raise TypeError(f"task {name!r}: aliases takes a list, such as [{aliases!r}]")
     for alias in aliases:
         if not isinstance(alias, str) or not alias:
             raise ValueError(f"task {name!r}: an alias must be a task name, got {alias!r}")
+    if aliases:
+        record_aliases((name, *aliases))
     return tuple(alias for alias in dict.fromkeys(aliases) if alias != name)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from importlib import import_module
 from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext
@@ -11,6 +12,7 @@ from timeball.client.handlers.executors import (
     check_importable,
 )
 from timeball.client.messages import MAX_CLAIMED_TASKS, MAX_TASK_NAME
+from timeball.client.tasks.app import App
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of
 
@@ -21,6 +23,21 @@ class UnknownTask(Exception):
     A worker gets such a job only if it was created before all nodes ran release 0.4.0. The attempt
     fails and is retried by the retry policy, because a newer worker may have the task.
     """
+
+
+def tasks_in(given: Sequence[Task[..., Any] | App] | App) -> list[Task[..., Any]]:
+    """Replace each app with its tasks, after importing the modules that it includes."""
+    tasks: list[Task[..., Any]] = []
+    for each in [given] if isinstance(given, App) else given:
+        if not isinstance(each, App):
+            tasks.append(each)
+            continue
+        for module in each.include:
+            import_module(module)
+        if not each.tasks:
+            raise ValueError(f"app {each.name!r} has no tasks: list their modules in include=[...]")
+        tasks += each.tasks.values()
+    return tasks
 
 
 class TaskRoute:

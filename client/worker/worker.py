@@ -22,12 +22,14 @@ from typing import Any, NoReturn, Self, get_args
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
 from timeball.client.api.job_keywords import as_tags
-from timeball.client.current.selection import set_for_tasks, working_with
+from timeball.client.current.selection import set_for_tasks, worker_client, working_with
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
 from timeball.client.middleware import HandlerMiddleware
-from timeball.client.tasks import Task, TaskRoute
+from timeball.client.tasks import App, Task, TaskRoute
+from timeball.client.tasks.app_middleware import handler_middleware
+from timeball.client.tasks.routing import tasks_in
 from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.runner import Route
@@ -48,10 +50,10 @@ class Worker:
 
     Args:
         client: An asynchronous `Client`, also for handlers that are plain functions. If it is
-            omitted, the worker creates and closes its own.
+            omitted, the worker creates and closes its own, by default as `configure` says.
         queue: The queue that `handler` serves.
         handler: A plain or async function that takes an `ExecutionContext`.
-        tasks: Functions decorated with `@task`. Jobs of other tasks are left to other workers.
+        tasks: Tasks, and apps for all their tasks. Jobs of other tasks are left to other workers.
             The worker creates or updates the jobs of those that have a `schedule`.
         concurrency: How many handlers of a queue run at once: one number, or a number per queue
             name.
@@ -88,7 +90,7 @@ class Worker:
         queue: str | None = None,
         handler: Handler | None = None,
         *,
-        tasks: Sequence[Task[..., Any]] = (),
+        tasks: Sequence[Task[..., Any] | App] | App = (),
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         prefetch: int | None = None,
         run_in: RunIn | None = None,
@@ -109,7 +111,7 @@ class Worker:
     ) -> None:
         owns_client = client is None
         if client is None:
-            client = Client(urls, api_key=api_key, api_key_file=api_key_file, ca_file=ca_file)
+            client = worker_client(urls, api_key, api_key_file, ca_file)
         elif any(given is not None for given in (urls, api_key, api_key_file, ca_file)):
             raise TypeError(
                 "with a client, pass urls, api_key, api_key_file and ca_file to Client, not Worker"
@@ -170,15 +172,18 @@ class Worker:
 
     def serve_tasks(
         self,
-        tasks: Sequence[Task[..., Any]],
+        tasks: Sequence[Task[..., Any] | App] | App,
         *,
         concurrency: int | Mapping[str, int] = CONCURRENCY,
         prefetch: int | None = None,
     ) -> Self:
         """Add tasks and their queues, and return this worker. See `Worker` for the arguments."""
-        for queue, route in TaskRoute.by_queue(tasks).items():
+        served = tasks_in(tasks)
+        for queue, route in TaskRoute.by_queue(served).items():
             self._add(queue, route, _task_name, concurrency, prefetch, route.claimable)
-        self._declarer.tasks += tasks
+        middleware = [*self._options.middleware, *handler_middleware(served)]
+        self._options = self._options._replace(middleware=middleware)
+        self._declarer.tasks += served
         return self
 
     def _add(

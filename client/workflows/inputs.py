@@ -39,6 +39,17 @@ def base_name(task: str) -> str:
     return re.sub(r"\A[.-]|[^A-Za-z0-9_.-]", "_", task[-64:])
 
 
+_renamed: dict[str, set[str]] = {}
+"""For the base name of a task or of an alias, all base names of that task."""
+
+
+def record_aliases(names: Iterable[str]) -> None:
+    """Let `outputs_of` find the steps of a task that was renamed while their workflow ran."""
+    bases = set(map(base_name, names))
+    for base in bases:
+        _renamed.setdefault(base, set()).update(bases)
+
+
 def as_ranges(positions: Iterable[int]) -> list[tuple[int, int]]:
     """Merge consecutive positions into half-open ranges."""
     ranges: list[tuple[int, int]] = []
@@ -68,7 +79,8 @@ def select(
             if isinstance(wanted, int):
                 selected[name] = direct[wanted]
             elif isinstance(wanted, Added):
-                selected[name] = [one for one in added[wanted.of] if _task_of(one) == wanted.task]
+                tasks = _renamed.get(wanted.task, {wanted.task})
+                selected[name] = [one for one in added[wanted.of] if _task_of(one) in tasks]
             else:
                 selected[name] = [direct[at] for bounds in wanted for at in range(*bounds)]
     except (IndexError, msgspec.ValidationError):

@@ -10,6 +10,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, run_sync, then
+from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
     MAX_DELAY_MS,
@@ -114,6 +115,22 @@ class Workflow(Generic[T_co]):
 
     def __repr__(self) -> str:
         return f"<workflow {self.name!r} of {len(self.steps)} steps>"
+
+    def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
+        """Start one run: `submit` with `current_sync_client`."""
+        return self.submit(current_sync_client(), idempotency_key=idempotency_key)
+
+    async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
+        """Like `enqueue`, for async code. It uses `current_client`."""
+        return await self.submit(current_client(), idempotency_key=idempotency_key)
+
+    def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
+        """Wait for a run and return its result: `result` with the current client."""
+        return self.result(current_sync_client(), workflow_id, wait_ms=wait_ms)
+
+    async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
+        """Like `get_result`, for async code."""
+        return await self.result(current_client(), workflow_id, wait_ms=wait_ms)
 
     @overload
     def submit(

@@ -110,7 +110,7 @@ INTERNAL = {
     f"{CLIENT}.errors": "PROBLEM_PREFIX ACCESS_ERRORS from_problem",
     f"{CLIENT}.fencing.postgres": "Connection AsyncConnection Cursor",
     f"{CLIENT}.middleware": "Given Made around_create_many chain",
-    "App": "create_middleware middleware",
+    "App": "create_middleware include middleware module",
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import signal
 import subprocess
@@ -115,7 +116,19 @@ def test_a_users_program_is_type_checked_against_the_installed_package(
     reported = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
     wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
     assert reported == wanted, done.stdout
-    assert len(wanted) == 19
+    assert len(wanted) == 26
+
+
+def test_pyright_agrees_about_the_users_program(installed: Path, tmp_path: Path) -> None:
+    """A package that it could not resolve would be an error, and would hide the wanted ones."""
+    text = Path(__file__).with_name("user_program.txt").read_text("utf-8")
+    (tmp_path / "program.py").write_text(text, "utf-8")
+    pyright = ROOT / "node_modules/.bin/pyright"
+    assert pyright.exists(), "pyright is not installed: run `make node_modules`"
+    done = run(pyright, "--outputjson", "--pythonpath", installed, "program.py", cwd=tmp_path)
+    errors = [x for x in json.loads(done.stdout)["generalDiagnostics"] if x["severity"] == "error"]
+    wanted = {n for n, line in enumerate(text.splitlines()) if line.endswith("# error")}
+    assert {error["range"]["start"]["line"] for error in errors} == wanted, done.stdout
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:

@@ -175,7 +175,8 @@ def worker(**options: Any) -> None:
     """Run Python tasks, or a command or a URL for each execution.
 
     Each MODULE, such as myapp.tasks, is imported from the current directory. The worker runs the
-    functions that it decorates with @task, and creates or updates the jobs of periodic ones.
+    functions that it decorates with @task and the tasks of its apps, and creates or updates the
+    jobs of periodic ones. MODULE:APP selects one app.
 
     With --exec or --http, the job's payload is passed as JSON, on standard input or as the request
     body. Details of the execution are passed in the environment variables TIMEBALL_EXECUTION_ID,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import logging
 import os
 import sys
@@ -12,8 +13,9 @@ from types import ModuleType
 from typing import Any, TypeAlias
 
 from timeball.client.api.connection import ConnectionSettings
+from timeball.client.current.selection import configured_connection
 from timeball.client.logs import printable
-from timeball.client.tasks import Task
+from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.worker.hosting import django_project
 from timeball.client.worker.hosting.hooks import Hook, kinds_of
@@ -21,8 +23,8 @@ from timeball.client.worker.hosting.locations import location_of_function, summa
 
 log = logging.getLogger("timeball.worker")
 
-Source: TypeAlias = "Task[..., Any] | str | django_project.InstalledApps"
-"""A task, the name of a module, or the apps of a Django project."""
+Source: TypeAlias = "Task[..., Any] | App | str | django_project.InstalledApps"
+"""A task, an app, the name of a module, `MODULE:APP`, or the apps of a Django project."""
 
 _broken_settings: dict[str, BaseException] = {}
 """Why Django could not be set up. A second `django.setup()` would hide the cause."""
@@ -43,12 +45,18 @@ class Application:
     startup: list[Hook] = field(default_factory=list)
     shutdown: list[Hook] = field(default_factory=list)
     modules: list[str] = field(default_factory=list)
+    apps: list[App] = field(default_factory=list)
     django_tasks: list[Any] = field(default_factory=list)
     connection: Callable[[], ConnectionSettings] | None = None
     """Reads the cluster in the settings of a Django project."""
 
     def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
-        """Return `given` if it names a cluster, or else the project's."""
+        """Return `given` if it names a cluster, or else the application's or the project's."""
+        try:
+            if (configured := configured_connection(given)) is not None:
+                return configured
+        except (TypeError, ValueError) as error:
+            raise WorkerStartError(f"configure(): {error}") from error
         return self.connection() if given.is_default and self.connection else given
 
     def tasks_of(self, queues: Sequence[str]) -> list[Task[..., Any]]:
@@ -69,36 +77,72 @@ def discover(
 
     A module contributes the tasks and hooks among its attributes, and those of its submodules
     that have been imported. In a Django project these include Django's tasks, which are also
-    served in `queues` if their backend allows any queue.
+    served in `queues` if their backend allows any queue. An app, also among those attributes,
+    contributes its tasks, and the hooks in its modules.
     """
     found = Application()
     alias = None
     for source in sources:
         if isinstance(source, Task):
             found.tasks.append(source)
+        elif isinstance(source, App):
+            found.apps.append(source)
         elif isinstance(source, django_project.InstalledApps):
             alias = source.backend
             for name in django_project.tasks_modules():
                 _collect(import_module(name), found)
+        elif isinstance(source, str) and ":" in source:
+            found.apps.append(_import_app(source))
         elif isinstance(source, str):
             module = _import_in_project(source)
-            if not (_collect(module, found) or allow_empty or alias or _has_hooks(module)):
+            has_tasks = _collect(module, found) or _collect_tasks_module(module, found)
+            if not (has_tasks or allow_empty or alias or _has_hooks(module)):
                 raise WorkerStartError(
                     f"module {module.__name__!r} ({getattr(module, '__file__', None) or 'no file'})"
                     " has no tasks: decorate a function with @task, or name the module that does"
                 )
         else:
-            raise TypeError(f"expected a task or the name of a module, got {source!r}")
+            raise TypeError(f"expected a task, an app or the name of a module, got {source!r}")
+    _add_apps(found)
     found.tasks = _distinct(found.tasks)
     if django_project.is_ready():
         _add_django(found, alias, queues)
     if not (found.tasks or allow_empty):
         hint = ", and make timeball.client.django.TimeballBackend a backend in TASKS"
+        for app in found.apps:
+            raise WorkerStartError(
+                f"app {app.name!r} has no tasks: list their modules in App(..., include=[...])"
+            )
         raise WorkerStartError(
             "there are no tasks to run: decorate a function with @task"
             + hint * bool(found.django_tasks)
         )
     return found
+
+
+def _import_app(reference: str) -> App:
+    module, _, name = reference.partition(":")
+    app = getattr(_import_in_project(module), name, None)
+    if not isinstance(app, App):
+        raise WorkerStartError(
+            f"{reference!r} is not a module name or an App: write the module as in an import "
+            "statement, such as myapp.tasks"
+        )
+    return app
+
+
+def _add_apps(found: Application) -> None:
+    """Import the modules that the apps include, and add the apps' tasks and hooks."""
+    found.apps = list(dict.fromkeys(found.apps))
+    for app in found.apps:
+        for name in app.include:
+            _import_in_project(name)
+    for app in found.apps:
+        tasks = app.tasks.values()
+        found.tasks += tasks
+        for name in dict.fromkeys((app.module, *app.include, *(each.__module__ for each in tasks))):
+            if name in sys.modules:
+                _collect_hooks(sys.modules[name], found)
 
 
 def _import_in_project(name: str) -> ModuleType:
@@ -205,8 +249,8 @@ def _has_hooks(module: ModuleType) -> bool:
 
 
 def _collect(root: ModuleType, found: Application) -> bool:
-    """Add a module's tasks and hooks, and return whether it has a task."""
-    before = len(found.tasks) + len(found.django_tasks)
+    """Add a module's tasks, apps and hooks, and return whether it has a task or an app."""
+    before = len(found.tasks) + len(found.django_tasks) + len(found.apps)
     for name, module in list(sys.modules.items()):
         if module is None or not _is_within(name, root.__name__):
             continue
@@ -214,13 +258,28 @@ def _collect(root: ModuleType, found: Application) -> bool:
         for value in list(vars(module).values()):
             if issubclass(type(value), Task):  # `isinstance` would evaluate a lazy proxy
                 found.tasks.append(value)
+            elif issubclass(type(value), App):
+                found.apps.append(value)
             elif django_project.is_django_task(value):
                 found.django_tasks.append(value)
-            for kind in kinds_of(value):
-                hooks = found.startup if kind == "startup" else found.shutdown
-                if value not in hooks:
-                    hooks.append(value)
-    return len(found.tasks) + len(found.django_tasks) > before
+        _collect_hooks(module, found)
+    return len(found.tasks) + len(found.django_tasks) + len(found.apps) > before
+
+
+def _collect_tasks_module(package: ModuleType, found: Application) -> bool:
+    """Collect `PACKAGE.tasks`, if there is such a module."""
+    name = f"{package.__name__}.tasks"
+    if not hasattr(package, "__path__") or importlib.util.find_spec(name) is None:
+        return False
+    return _collect(_import_in_project(name), found)
+
+
+def _collect_hooks(module: ModuleType, found: Application) -> None:
+    for value in list(vars(module).values()):
+        for kind in kinds_of(value):
+            hooks = found.startup if kind == "startup" else found.shutdown
+            if value not in hooks:
+                hooks.append(value)
 
 
 def _distinct(tasks: Iterable[Task[..., Any]]) -> list[Task[..., Any]]:

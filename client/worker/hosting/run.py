@@ -11,12 +11,12 @@ from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.current.selection import working_with
+from timeball.client.current.selection import configured_middleware, working_with
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogFormat
 from timeball.client.middleware import HandlerMiddleware
-from timeball.client.tasks import Task
+from timeball.client.tasks import App, Task
 from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.hosting.console import configure_logging, log_banner, settle_logging
 from timeball.client.worker.hosting.discovery import (
@@ -43,7 +43,7 @@ RECYCLE_DRAINS, MIN_RECYCLE_DRAIN_MS = 20, 10_000
 
 
 def run_worker(
-    tasks: Sequence[Source],
+    tasks: Sequence[Source] | App,
     *,
     queues: Sequence[str] = (),
     concurrency: int | Mapping[str, int] = CONCURRENCY,
@@ -79,7 +79,7 @@ def run_worker(
     and must reach this same call.
 
     Args:
-        tasks: Tasks, and names of modules whose tasks and hooks are used.
+        tasks: Tasks, apps, and names of modules whose tasks and hooks are used.
         queues: Serve only these queues. Default: those of all tasks.
         concurrency: Jobs at a time per queue and process: one number, or one per queue name. The
             name "*" stands for the other queues.
@@ -133,7 +133,7 @@ def run_worker(
     process = WorkerProcess(parent, limits)
 
     async def work() -> None:
-        async with Client(connection) as client:
+        async with Client(connection, middleware=configured_middleware()) as client:
             try:
                 worker = HostedWorker(
                     client,
@@ -161,7 +161,7 @@ def run_worker(
                 await process.run(worker, startup, [*on_shutdown, *application.shutdown], ready)
 
     try:
-        application = discover(tasks, queues=queues)
+        application = discover([tasks] if isinstance(tasks, App) else tasks, queues=queues)
         connection = application.choose_cluster(connection)
         served = application.tasks_of(queues)
         periodic = periodic_tasks(served, application.modules)

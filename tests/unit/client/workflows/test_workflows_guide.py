@@ -4,7 +4,7 @@ import ast
 import re
 
 from support.building import ROOT
-from timeball.client import Task, Worker
+from timeball.client import Task, Worker, use_client
 
 
 def test_examples_of_the_workflows_guide_run(timeball_sync_cluster, capsys):
@@ -18,8 +18,11 @@ def test_examples_of_the_workflows_guide_run(timeball_sync_cluster, capsys):
             if isinstance(statement, ast.ImportFrom | ast.FunctionDef):
                 exec(ast.unparse(statement), names)
     tasks = [value for value in names.values() if isinstance(value, Task)]
-    with cluster.working(
-        lambda client: Worker(client, tasks=tasks, lease_ms=120_000, wait_ms=60_000)
+    with (
+        use_client(client),
+        cluster.working(
+            lambda client: Worker(client, tasks=tasks, lease_ms=120_000, wait_ms=60_000)
+        ),
     ):
         for block in blocks:
             exec(block, names)

@@ -1,0 +1,106 @@
+"""Applies an app's middleware to its tasks, whichever client or worker they are used with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any
+
+from msgspec.structs import asdict
+
+from timeball.client.api.client import Client
+from timeball.client.api.job_keywords import CreateKeywords
+from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import JobCreated, NewJob
+from timeball.client.middleware import (
+    CreateMiddleware,
+    Handle,
+    HandlerMiddleware,
+    around_create_many,
+    chain,
+)
+
+
+def creator(app: Any, client: Client | SyncClient) -> Any:
+    """Return what creates the jobs of an app's tasks: `client`, inside the app's middleware."""
+    if app is None or not app.create_middleware:
+        return client
+    return _Creator(app.create_middleware, client)
+
+
+def around_create(
+    app: Any, client: Client | SyncClient, create: Callable[[NewJob], Any], job: NewJob
+) -> Any:
+    """Call `create(job)` inside the app's middleware. Both are awaited if `client` is async."""
+    return _Creator(app.create_middleware if app else (), client).around(create, job)
+
+
+class _Creator:
+    """Has the `create` and `create_many` of its client, blocking or async as they are."""
+
+    def __init__(self, middleware: Sequence[CreateMiddleware], client: Client | SyncClient) -> None:
+        self._middleware = middleware
+        self._client = client
+
+    def create(self, *, request_id: str | None = None, **fields: Any) -> Any:
+        def send(job: NewJob) -> Any:
+            given = {k: v for k, v in asdict(job).items() if k in CreateKeywords.__annotations__}
+            return self._client.create(payload=job.payload, request_id=request_id, **given)
+
+        return self.around(send, NewJob(**{k: v for k, v in fields.items() if v is not None}))
+
+    def create_many(self, jobs: Sequence[NewJob]) -> Any:
+        batch_forms = around_create_many(self._middleware)
+        if len(batch_forms) < len(self._middleware):
+            return self._finish(self._one_by_one(jobs))
+        return self._finish(self._through(batch_forms, self._client.create_many, jobs))
+
+    def around(self, create: Callable[[NewJob], Any], job: NewJob) -> Any:
+        return self._finish(self._through(self._middleware, create, job))
+
+    async def _one_by_one(self, jobs: Sequence[NewJob]) -> list[JobCreated]:
+        """Send batches of one, so that a refused job is a result, as in any other batch."""
+
+        async def send(job: NewJob) -> JobCreated:
+            created: list[JobCreated] = await self._through((), self._client.create_many, [job])
+            return created[0]
+
+        results: list[JobCreated] = []
+        for job in jobs:
+            try:
+                results.append(await chain(self._middleware, send)(job))
+            except TimeballError as error:
+                error.add_note(f"The first {len(results)} jobs were already submitted.")
+                raise
+        return results
+
+    async def _through(
+        self, middleware: Sequence[Any], call: Callable[[Any], Any], given: object
+    ) -> Any:
+        async def last(given: object) -> Any:
+            return await call(given) if isinstance(self._client, Client) else call(given)
+
+        return await chain(middleware, last)(given)
+
+    def _finish(self, calls: Coroutine[Any, Any, Any]) -> Any:
+        return calls if isinstance(self._client, Client) else run_sync(calls)
+
+
+def handler_middleware(tasks: Iterable[Any]) -> list[HandlerMiddleware]:
+    """Return what a worker of these tasks must add to its middleware: nothing, or a dispatcher."""
+    chains = {
+        (task.queue, name): task.app.middleware
+        for task in tasks
+        if task.app is not None and task.app.middleware
+        for name in (task.name, *task.aliases)
+    }
+
+    async def dispatch(context: ExecutionContext, call_next: Handle) -> object:
+        try:
+            middleware = chains[context.queue, context.payload["task"]]
+        except (KeyError, TypeError):
+            middleware = ()
+        return await chain(middleware, call_next)(context)
+
+    return [dispatch] if chains else []
