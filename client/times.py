@@ -202,7 +202,7 @@ def _schedule(value: Any, field: str) -> Any:
 _CONVERTERS: dict[str, _Convert] = {
     **dict.fromkeys(INSTANT_FIELDS, instant),
     **dict.fromkeys(SCHEDULE_FIELDS, _nested),
-    **dict.fromkeys(("retry", "idempotency", "rate_limit", "jobs", "items"), _nested),
+    **dict.fromkeys(("retry", "idempotency", "debounce", "rate_limit", "jobs", "items"), _nested),
     "schedule": _schedule,
     "expression": _expression,
     "dates": _date,

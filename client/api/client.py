@@ -149,6 +149,7 @@ class Client(
             timeout_ms: Time limit of each attempt. Default: none.
             idempotency_key: Creates with the same key make only one job.
             idempotency: The scope and lifetime of that key, and how a duplicate is treated.
+            debounce: Merges creates with one key into a job that runs after the last of them.
             concurrency_key: Groups jobs for the queue's `max_concurrency_per_key`.
             requires: Tags that a worker must have to receive the job.
             tags: Labels for finding the job with `jobs`.

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from timeball.client.messages import Duration, Idempotency, NewJob, Retry, Schedule, Time
+from timeball.client.messages import Debounce, Duration, Idempotency, NewJob, Retry, Schedule, Time
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
 
@@ -36,6 +36,7 @@ class CreateKeywords(JobKeywords, total=False):
     idempotency_key: str | None
     idempotency: Idempotency | None
     expires_at: Time | None
+    debounce: Debounce | None
 
 
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(NewJob)}

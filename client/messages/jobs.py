@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 
 import msgspec
@@ -23,7 +24,7 @@ from timeball.client.messages.base import (
     RequestId,
     Time,
 )
-from timeball.client.messages.options import JobOptionKeywords, JobOptions
+from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
 
@@ -52,13 +53,48 @@ class Idempotency(Request, frozen=True):
         ) -> None: ...
 
 
+ArgumentPath = Annotated[str, Meta(min_length=1, max_length=MAX_TAG)]
+
+
+class Debounce(Request, frozen=True):
+    """Merges submits into one job, which runs `delay_ms` after the last one, with its payload.
+
+    Submits are merged if they have the same queue, task, concurrency key and `key`, and the same
+    values of the arguments that `per` names, such as "product_id" or "product.id". For a job that
+    is not a task call, `per` names fields of the payload. `delay_ms` is required. The job is due at
+    most `max_wait_ms` after the first submit; without it, steady submits postpone the job
+    indefinitely. Once a worker has the job, a submit starts another, which runs after it has ended.
+    """
+
+    key: Annotated[str, Meta(max_length=255)] = ""
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None = None
+    max_wait_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    per: ArgumentPath | Annotated[tuple[ArgumentPath, ...], Meta(max_length=MAX_TAGS)] = ()
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            key: str = ...,
+            delay_ms: Duration = ...,
+            max_wait_ms: Duration | None = ...,
+            per: str | Sequence[str] = ...,
+        ) -> None: ...
+
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """`per` as a tuple."""
+        return (self.per,) if isinstance(self.per, str) else tuple(self.per)
+
+
 class NewJob(JobOptions, frozen=True, omit_defaults=True):
     """A job to create. Without a schedule it is due immediately.
 
     `priority` is 0 to 9; higher runs first. Jobs with different `partition_key`s share their queue
     fairly. `timeout_ms` limits each attempt. `idempotency` overrides the defaults for
     `idempotency_key`. `expires_at` is only for one-time jobs: an ISO 8601 timestamp with an offset,
-    or epoch milliseconds. If `expires_after_ms` is also set, the earlier time applies.
+    or epoch milliseconds. If `expires_after_ms` is also set, the earlier time applies. A job with
+    `debounce` has no schedule and no expiry.
     """
 
     queue: NamedQueue = "default"
@@ -71,6 +107,7 @@ class NewJob(JobOptions, frozen=True, omit_defaults=True):
     idempotency_key: Key | None = None
     idempotency: Idempotency | None = None
     expires_at: Instant | None = None
+    debounce: Debounce | None = None
 
     if TYPE_CHECKING:
 
@@ -86,6 +123,7 @@ class NewJob(JobOptions, frozen=True, omit_defaults=True):
             idempotency_key: str | None = ...,
             idempotency: Idempotency | None = ...,
             expires_at: Time | None = ...,
+            debounce: Debounce | None = ...,
             **options: Unpack[JobOptionKeywords],
         ) -> None: ...
 
@@ -109,6 +147,8 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """The job's zero-based position in the batch. Set only in a minimal response."""
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    merged: bool = False
+    """Whether the request was merged into a debounced job that an earlier request had created."""
 
 
 class JobsCreated(Answer, frozen=True):
@@ -189,6 +229,9 @@ class JobView(Answer, frozen=True):
     """The number of steps, if each occurrence starts a workflow."""
     steps: dict[str, Any] | None = None
     """Those steps, each in the form of a `NewStep`. Lists leave them out."""
+    debounce: Debounce | None = None
+    waits_for: str | None = None
+    """The job with the same debounce key that must end first. Lists leave it out."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -17,6 +17,7 @@ from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
+from timeball.client.tasks.debounce import check_debounce
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     declared_job,
@@ -109,6 +110,7 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
                 "return a list instead of yielding"
             )
         self._parameters = Parameters(function, self.name)
+        check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
@@ -141,6 +143,7 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
 
     def with_options(self, **options: Unpack[Options]) -> Task[P, R]:
         """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``."""
+        check_debounce(options.get("debounce"), self._parameters.signature, self.name)
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})

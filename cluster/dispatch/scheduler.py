@@ -187,7 +187,7 @@ class Scheduler(SchedulerHooks):
                 instant = [
                     item
                     for item in self._wheel.at(due_ms)
-                    if type(item) is Execution and (item.job.recurrence is None or _is_next(item))
+                    if type(item) is Execution and _may_lease_ahead(item)
                 ]
                 if instant:
                     yield instant
@@ -209,7 +209,7 @@ class Scheduler(SchedulerHooks):
                 continue
             due_ms = execution.due_ms
             if due_ms <= now_ms:
-                if self._has_expired(execution, now_ms):
+                if self._is_withheld(execution, now_ms):
                     continue
                 if execution.job.recurrence is None or not self._is_held_back(execution, now_ms):
                     due.append(execution)
@@ -218,9 +218,15 @@ class Scheduler(SchedulerHooks):
         if due:
             self._make_ready(due)
 
-    def _has_expired(self, execution: Execution, now_ms: int) -> bool:
-        """Whether a due execution has expired. If it expires later, a timer is set for that."""
-        return execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)
+    def _is_withheld(self, execution: Execution, now_ms: int) -> bool:
+        """Whether a due execution has expired, or waits for another with its debounce key.
+
+        If it expires later, a timer is set for that. The state touches it when the other one ends.
+        """
+        if execution.job.options is NO_OPTIONS:
+            return False
+        blocker = self._state.debounce_blocker(execution)
+        return blocker is not None or self.expirer.watch(execution, now_ms)
 
     def _is_held_back(self, execution: Execution, now_ms: int) -> bool:
         """Whether a due occurrence must wait for the overlap rule or the catch-up rule.
@@ -298,7 +304,7 @@ class Scheduler(SchedulerHooks):
             if type(item) is Execution:
                 assert item.state is _SCHEDULED, "a timer fired for an unscheduled execution"
                 assert item.due_ms <= now_ms, "never early"
-                if self._has_expired(item, now_ms):
+                if self._is_withheld(item, now_ms):
                     del self._places[item]
                 elif item.job.recurrence is None:
                     due.append(item)
@@ -457,9 +463,12 @@ class Scheduler(SchedulerHooks):
             self._wakeup = self._timers.call_later(delay_ms, self._tick)
 
 
-def _is_next(occurrence: Execution) -> bool:
-    """Whether a worker may have an occurrence once it is due."""
-    return occurrence.job.options.workflow is None and not waits(occurrence)
+def _may_lease_ahead(execution: Execution) -> bool:
+    """Whether a worker may have an execution once it is due, whatever is submitted until then."""
+    job = execution.job
+    if job.recurrence is None:
+        return job.options is NO_OPTIONS or job.options.debounce is None
+    return job.options.workflow is None and not waits(execution)
 
 
 def _items(buckets: Iterable[tuple[int, Sequence[Item]]]) -> Iterator[Item]:

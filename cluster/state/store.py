@@ -13,6 +13,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.api_keys import ApiKeys
+from timeball.cluster.state.indexes.debounce import DebounceLines
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
@@ -129,6 +130,7 @@ class Store:
         """Leased and running executions by token, that is, in the order of their grants."""
         self.retrying: dict[Execution, None] = {}
         """The pending executions that have used an attempt."""
+        self.debounced = DebounceLines()
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.recurring = RecurringJobs()
@@ -324,7 +326,7 @@ class Store:
 
     def share_options(self, options: Options) -> Options:
         """Intern the options of a task's job, unless they probably differ from job to job."""
-        if not options.task or options.concurrency_key or options.expires_ms:
+        if not options.task or options.concurrency_key or options.expires_ms or options.debounce:
             return options
         if len(self._options) >= _OPTIONS_SHARED:
             self._options.clear()

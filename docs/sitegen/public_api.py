@@ -39,7 +39,7 @@ PAGES = {
         "Schedules and job options",
         {
             CLIENT: "At After Every Cron Union EveryRule CronRule AtRule DatesExcluded "
-            "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency",
+            "WindowExcluded Schedule Timetable ScheduleWarning Retry Idempotency Debounce",
             MESSAGES: "Recurring JobOptions Duration Time",
         },
     ),

@@ -35,7 +35,7 @@ def test_newer_job_option_is_stored_only_when_it_is_set():
     released = ("", (), ("a",), 0, 0)
     assert definitions.Options(tags=("a",)).stored() == released
     assert Later(tags=("a",)).stored() == released
-    assert Later(tags=("a",), owner="me").stored() == (*released, "", None, "me")
+    assert Later(tags=("a",), owner="me").stored() == (*released, "", None, None, "me")
 
 
 def test_every_newer_job_option_has_a_feature_level():

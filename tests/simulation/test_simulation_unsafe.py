@@ -46,6 +46,8 @@ OF_TASKS_AND_WORKFLOWS = {
     "stale-completion-adds-follow-ups": (14, "follow-ups"),
     "step-result-lost-with-its-job": (3, "step_inputs"),
     "expired-step-strands-its-workflow": (4, "workflow_stuck"),
+    "submit-merges-into-a-leased-job": (5, "debounce_lost"),
+    "merge-keeps-the-due-time": (5, "debounce_early"),
 }
 """The seed and the broken rule of the faults that need a full run. The others use a basic one."""
 FIRST_SEED |= {name: seed for name, (seed, _) in OF_TASKS_AND_WORKFLOWS.items()}

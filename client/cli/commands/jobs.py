@@ -18,6 +18,7 @@ from timeball.client.cli.commands.timetables import (
     trigger,
 )
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options.debounce import debounce_options, describe_debounce
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.idempotency import describe_key, key_options
@@ -30,6 +31,7 @@ from timeball.client.cli.options.schedule import (
     schedule_options,
 )
 from timeball.client.messages import (
+    Debounce,
     JobChanged,
     JobCreated,
     JobView,
@@ -75,6 +77,7 @@ def job() -> None:
 @retry_options
 @_attempt_timeout
 @key_options
+@debounce_options
 @click.option(
     "--concurrency-key",
     default="",
@@ -91,6 +94,7 @@ def create(
     retry_changes: dict[str, Any],
     attempt_timeout_ms: int | None,
     idempotency: dict[str, Any],
+    debounce: Debounce | None,
     options: dict[str, Any],
     **definition: Any,
 ) -> None:
@@ -101,6 +105,10 @@ def create(
         timeout_ms=attempt_timeout_ms,
         **options,
     )
+    if debounce is not None:
+        if name is not None or schedule is not None:
+            raise click.UsageError("--debounce cannot be combined with a schedule or --name")
+        definition["debounce"] = debounce
     if name is not None:
         _put(cli, name, schedule, idempotency, definition)
         return
@@ -248,7 +256,7 @@ def _created(created: JobCreated) -> str:
     return output.key_values(
         [
             ("job", created.job_id),
-            ("status", created.status),
+            ("status", "merged" if created.merged else created.status),
             ("execution", created.execution_id),
             ("next fires", created.next_fires),
         ]
@@ -272,6 +280,7 @@ def _format_details(view: JobView) -> str:
             *describe_retry(view.retry),
             ("attempt timeout", f"{view.timeout_ms} ms" if view.timeout_ms else None),
             *describe_key(view),
+            *describe_debounce(view),
             *describe_job_options(view),
             ("created", view.created_at),
             ("next fires", view.next_fires),

@@ -52,6 +52,8 @@ _FORMATS: dict[str, Format] = {
     "application/problem+msgpack": "msgpack",
 }
 _crc32: Final = zlib.crc32
+_MAP_16: Final = 0xDE
+_SHORT_MAPS: Final = [bytes([0x80 + size]) for size in range(16)]
 _ANY = ("*/*", "application/*")
 
 _msgpack: Final = msgspec.msgpack.Encoder()
@@ -196,4 +198,9 @@ def extend_checksum(checksum: int, part: Any) -> int:
 
     Every create pays for this, and it only has to notice a request id that is reused by mistake.
     """
-    return _crc32(_canonical.encode(part), checksum) or 1
+    encoded = _canonical.encode(part)
+    # msgspec sizes a struct's map header for all its fields, including those that it omits. The
+    # shortest header keeps stored checksums valid when a request type gains a field.
+    if encoded[0] == _MAP_16 and encoded[1] == 0 and encoded[2] < len(_SHORT_MAPS):
+        encoded = _SHORT_MAPS[encoded[2]] + encoded[3:]
+    return _crc32(encoded, checksum) or 1

@@ -61,7 +61,7 @@ from timeball.cluster.api.views.jobs import JOB_STATES, job_size, job_view
 from timeball.cluster.api.views.scheduled_steps import render_steps
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import JobsCreated
@@ -74,10 +74,11 @@ MAX_OPERATION_BYTES: Final = 256 * 1024
 _JobCreated: Final = messages.JobCreated
 _PREFIXES: Final = tuple(f"jobs[{place}]." for place in range(messages.MAX_BATCH))
 _CREATED: Final = CreateStatus.CREATED
+_MERGED: Final = CreateStatus.MERGED
 _REQUEST_REUSED: Final = CreateStatus.REQUEST_REUSED
 _JOBS_PER_CLOCK_CHECK: Final = 16
 """Cheap jobs that are parsed, or rendered, between two checks of the time slice."""
-_EXISTING: Final = frozenset({CreateStatus.CREATED, CreateStatus.DUPLICATE})
+_EXISTING: Final = frozenset({CreateStatus.CREATED, CreateStatus.DUPLICATE, _MERGED})
 
 
 class _PendingBatch:
@@ -131,7 +132,8 @@ class _PendingCreate(Deferred):
         201: Reply(messages.JobCreated, "The job was created.", ("Location",)),
         200: Reply(
             messages.JobCreated,
-            "The idempotency key or request id was used before: the job that was created then.",
+            "The job that was created with this idempotency key or request id, or the debounced"
+            " job that the request was merged into.",
             ("Location",),
         ),
     },
@@ -243,20 +245,23 @@ def _render_created(
 ) -> messages.JobCreated:
     job, nominal_ms = created.job, created.nominal_ms
     # A duplicate may refer to an earlier job, whose schedule has a different anchor.
-    stored = services.state.job(job) if recurs else None
+    stored = services.state.job(job) if recurs or services.state.has_debounced else None
     if stored is not None and stored.timetable is not None:
         fires = render_first_fires(stored.timetable, nominal_ms)
+    elif stored is not None and stored.options.debounce is not None:
+        fires = [render_timestamp(one.due_ms) for one in services.state.executions_of(stored)]
     else:
         fires = [render_timestamp(nominal_ms)]
-    job_id = str(job)
+    job_id, status = str(job), created.status
     return _JobCreated(
-        "created" if created.status is _CREATED else "duplicate",
+        "created" if status is _CREATED or status is _MERGED else "duplicate",
         job_id,
         encode_execution_id(job_id, nominal_ms),
         fires,
         None,
         place,
         warnings or [],
+        status is _MERGED,
     )
 
 
@@ -396,4 +401,11 @@ def _render_job(call: Call, job: Job, executions: list[Execution], etag: str) ->
     view = job_view(job, executions, state.key_of(job), request.response_format, now_ms)
     if job.options.workflow is not None:
         view = replace(view, steps=render_steps(job.options.workflow, request.response_format))
+    elif (
+        job.options.debounce is not None
+        and job.state is JobState.ACTIVE
+        and state.job(job.id) is job
+    ):
+        blocker = state.debounce_blocker(executions[0])
+        view = replace(view, waits_for=None if blocker is None else str(blocker.job.id))
     return with_etag(request, view, etag, state.level)

@@ -13,6 +13,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.api.job_errors import conflict_at
+from timeball.cluster.api.parsing.debounce import NO_EXPIRY
 from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions
@@ -62,6 +63,10 @@ def parse_changed_options(
             raise conflict_at("expires_at", _ONE_RUN)
         first_ms = job.planned_ms if plan is None else plan.first_ms
         changed["expires_ms"] = _parse_expiry(body.expires_at, first_ms, "")
+    if job.options.debounce is not None:
+        for name, field in (("expires_ms", "expires_at"), ("expires_after_ms", "expires_after_ms")):
+            if changed.get(name):
+                raise conflict_at(field, NO_EXPIRY)
     timetable = job.timetable if plan is None else plan.timetable
     _check_jitter(timetable, changed.get("expires_after_ms", job.options.expires_after_ms), "")
     return changed
@@ -77,6 +82,8 @@ def weight_of_options(options: definitions.Options | None) -> int:
     if options is None:
         return 0
     texts = (options.concurrency_key, options.task, *options.requires, *options.tags)
+    if options.debounce is not None:
+        texts = (*texts, options.debounce.key, *options.debounce.per)
     return sum(4 * len(text) + 2 for text in texts)
 
 

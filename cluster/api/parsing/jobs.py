@@ -17,6 +17,7 @@ from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
 from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.job_errors import no_such_job
+from timeball.cluster.api.parsing.debounce import parse_debounce
 from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
 from timeball.cluster.api.parsing.tasks import TaskNamer, called_task, check_task, with_task
@@ -53,8 +54,7 @@ _Fields: TypeAlias = tuple[
 ]
 """The fields of `messages.NewJob` by position. Compiled code reads a tuple faster than a struct."""
 _FIRST_OPTION: Final = 10
-"""The fields of `messages.JobOptions` start here. Only `job_options` knows them one by one, and
-all their defaults are false."""
+"""`debounce` and the fields of `messages.JobOptions` start here. All their defaults are false."""
 
 
 @mypyc_attr(acyclic=True)
@@ -147,7 +147,7 @@ class JobParser:
         called = called_task(value)
         options = None
         if expires_at is not None or _has_options(all_fields):
-            options = self._parse_options(spec, plan, called, prefix)
+            options = self._parse_options(spec, plan, value, called, prefix)
         payload = pack_value(value, "payload", prefix)
         if self.checksum:
             # The headers of a task's call, such as its trace context, differ between attempts.
@@ -186,11 +186,13 @@ class JobParser:
         return ParsedJob(job, weight, recurs, plan.over, warnings)
 
     def _parse_options(
-        self, spec: messages.NewJob, plan: SchedulePlan, called: str, prefix: str
+        self, spec: messages.NewJob, plan: SchedulePlan, value: Any, called: str, prefix: str
     ) -> definitions.Options | None:
         """Convert the optional settings, except a task that the payload names too."""
         check_task(spec.task, called, prefix)
         options = parse_options(spec, plan, prefix)
+        if spec.debounce is not None:
+            options = replace(options, debounce=parse_debounce(spec, value, called, prefix))
         if spec.task and not called:
             self._tasks().require_room(spec.queue, spec.task, prefix)
             return with_task(options, spec.task)

@@ -23,7 +23,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.schema.definitions import At, Dates, RetryPolicy
+from timeball.cluster.state.schema.definitions import At, Dates, Debounce, RetryPolicy
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
@@ -97,7 +97,13 @@ def job_view(
         expires_at=render_expiry(options.expires_ms),
         expires_after_ms=options.expires_after_ms or None,
         step_count=0 if options.workflow is None else options.workflow.step_count,
+        debounce=None if options.debounce is None else _debounce_view(options.debounce),
     )
+
+
+def _debounce_view(debounce: Debounce) -> messages.Debounce:
+    max_wait_ms = debounce.max_wait_ms or None
+    return messages.Debounce(debounce.key, debounce.delay_ms, max_wait_ms, debounce.per)
 
 
 def _key_view(key: IdempotencyKey) -> messages.KeyView:
@@ -177,5 +183,10 @@ def _next_fires(job: Job, executions: list[Execution], now_ms: int, count: int) 
 
 
 def _first_due_ms(execution: Execution) -> int:
-    """The nominal time of a one-shot job, unless a repair of log time has made it due earlier."""
+    """The nominal time of a one-shot job, unless a repair of log time has made it due earlier.
+
+    The nominal time of a debounced job is that of its first submit, so its due time counts.
+    """
+    if execution.job.options.debounce is not None and not execution.token:
+        return execution.due_ms
     return min(execution.nominal_ms, execution.due_ms)

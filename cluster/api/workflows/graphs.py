@@ -194,6 +194,12 @@ class _Builder:
         if spec.idempotency_key is not None or spec.idempotency is not None:
             detail = "not allowed for a step: give the workflow an idempotency key"
             raise InvalidRequest.at(f"{prefix}idempotency_key", detail)
+        if spec.debounce is not None:
+            detail = (
+                "not allowed for a step, whose run belongs to one workflow: remove it, for a task"
+                " with with_options(debounce=None), or submit the job as a follow-up"
+            )
+            raise InvalidRequest.at(f"{prefix}debounce", detail)
         if spec.when == "failure" and not parents:
             detail = "a step that runs on failure needs `after`: name the steps that it handles"
             raise InvalidRequest.at(f"{prefix}when", detail)

@@ -52,6 +52,9 @@ def replay_dead(store: Store, execution: Execution) -> ItemResult:
     job.state = JobState.ACTIVE
     execution.attempts_used = 0
     execution.reason = ""
+    if job.options.debounce is not None:
+        execution.sequence = store.number_occurrence()  # it joins the end of its line
+        store.debounced.add(execution)
     reschedule(store, execution, TransitionEvent.REPLAY, store.log_time_ms)
     store.counters.replayed += 1
     return ItemResult.ACCEPTED

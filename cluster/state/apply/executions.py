@@ -70,6 +70,8 @@ def add_execution(
     store.events.add(_CREATED, 0, job.queue, job.id, nominal_ms, 0, 0, execution.due_ms, "", "")
     if job.options is not NO_OPTIONS:
         store.events.note_task(job)
+        if job.options.debounce is not None:
+            store.debounced.add(execution)
         if expires_by(execution, execution.due_ms):
             skip_as_expired(store, execution, TransitionEvent.SKIP)
     return execution
@@ -138,6 +140,10 @@ def finish(
     execution.finished_ms = store.log_time_ms
     if job.recurrence is not None:
         _leave_line(store, job, job.recurrence, execution)
+    elif store.debounced.count and job.options.debounce is not None:
+        unblocked = store.debounced.remove(execution)
+        if unblocked is not None and unblocked.state is _SCHEDULED:
+            store.touched.append(unblocked)
     execution.size = execution_bytes(execution)
     if target is _DEAD:
         store.memory.dead += execution.size

@@ -100,6 +100,8 @@ def _change(store: Store, job: Job, change: Change, new_options: Options) -> Cha
         return Changed(ChangeStatus.INVALID, job.id, job.version)
     if (options.workflow is None) != (job.options.workflow is None):
         return Changed(ChangeStatus.FIXED, job.id, job.version)
+    if options.debounce != job.options.debounce:
+        return Changed(ChangeStatus.INVALID, job.id, job.version)
     requires = options.requires
     counts = store.queues[job.queue]
     if requires != job.options.requires and not counts.can_add_requirements(requires, store.level):
@@ -152,7 +154,9 @@ def _definition(store: Store, job: Job, change: Change) -> Definition | None:
 def _changed_options(before: Options, change: Change) -> Options:
     """Apply a partial change to a job's options. All other options keep their values."""
     if change.options is not None:
-        return replace(change.options, concurrency_key=before.concurrency_key)
+        return replace(
+            change.options, concurrency_key=before.concurrency_key, debounce=before.debounce
+        )
     return replace(
         before,
         requires=before.requires if change.requires is None else change.requires,

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
 from timeball.cluster.state.apply.executions import (
     add_execution,
     finish,
@@ -20,6 +21,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
     IdempotencyKey,
     KeyName,
+    MergedKey,
     key_name,
     short_fingerprint,
 )
@@ -70,7 +72,7 @@ _Fields: TypeAlias = tuple[
 ]
 """The fields of `NewJob` by position. Compiled code reads a tuple faster than a struct."""
 
-_REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE)
+_REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE, CreateStatus.MERGED)
 
 
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
@@ -115,6 +117,13 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
     policy = _validate(store, fields)
     if policy is None:
         return _INVALID
+    waiting = _merge_target(store, queue, options)
+    if waiting is not None:
+        refused = refusal_of_merge(store, waiting, new, policy)
+        if refused is not None:
+            return Created(refused, 0, 0, queue=queue)
+        _merge(store, waiting, new, policy)
+        return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
     no_capacity = budget.capacity_refusal(store, queue, () if options is None else options.requires)
     if no_capacity is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
@@ -131,13 +140,38 @@ def create(store: Store, new: NewJob, name: str = "") -> Created:
 def create_accepted(store: Store, new: NewJob) -> Execution:
     """Create a step's or follow-up's job, which was checked earlier and cannot be refused now."""
     fields: _Fields = astuple(new)
-    _, _, first_ms, delay_ms, _, _, _, retry, _, _, _, _, _ = fields
+    queue, _, first_ms, delay_ms, _, _, _, retry, _, _, _, options, _ = fields
     policy = shared_policy(store, retry)
     assert policy is not None
+    waiting = _merge_target(store, queue, options)
+    if waiting is not None:
+        _merge(store, waiting, new, policy)
+        return waiting
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
     job = _add_job(store, fields, policy, nominal_ms, "", _size_of(fields, policy))
     assert isinstance(job.executions, Execution)
     return job.executions
+
+
+def _merge_target(store: Store, queue: str, options: Options | None) -> Execution | None:
+    if options is None or not store.debounced.count or options.debounce is None:
+        return None
+    return store.debounced.find_open(queue, options)
+
+
+def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -> None:
+    """Merge a debounced submit. Its idempotency key then stands for the job that covers it."""
+    merge(store, waiting, new, policy)
+    if new.idempotency_key:
+        record = IdempotencyKey(
+            name_of_key(new),
+            store.log_time_ms,
+            short_fingerprint(new.fingerprint),
+            store.number_job(),
+            waiting.nominal_ms,
+            _window_ms(store, new.key_rule or DEFAULT_KEY_RULE),
+        )
+        store.keys.add(MergedKey(record, waiting.job.id))
 
 
 def is_valid_one_shot(store: Store, new: NewJob) -> bool:
@@ -179,17 +213,21 @@ def _known(store: Store, new: NewJob, known: IdempotencyKey) -> Created:
     """Return the result of a create whose idempotency key is already held."""
     status = status_of_repeat(new, known.fingerprint)
     if status is CreateStatus.KEY_REUSED:
-        return Created(status, 0, 0, known.job)
+        return Created(status, 0, 0, known.covering_job())
     if status is CreateStatus.REJECTED:
         store.counters.rejected += 1
     else:
         store.counters.duplicates += 1
-    return Created(status, known.job, _first_nominal(store, known))
+    return Created(status, known.covering_job(), _first_nominal(store, known))
+
+
+def _window_ms(store: Store, rule: KeyRule) -> int:
+    # A window of 0 would mean UNTIL_ENDED.
+    return rule.window_ms or store.settings.idempotency_window_ms or 1
 
 
 def _hold_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal_ms: int) -> None:
-    # A window of 0 would mean UNTIL_ENDED.
-    window_ms = rule.window_ms or store.settings.idempotency_window_ms or 1
+    window_ms = _window_ms(store, rule)
     record = IdempotencyKey(
         key_name(job.idempotency_key, job.queue, within_queue=rule.within_queue),
         job.created_ms,
@@ -209,7 +247,7 @@ def _hold_key(store: Store, job: Job, fingerprint: bytes, rule: KeyRule, nominal
 
 def _first_nominal(store: Store, known: IdempotencyKey) -> int:
     """Return the first nominal time of a key's job; for a one-shot job, the current one."""
-    job = store.jobs.get(known.job)
+    job = store.jobs.get(known.covering_job())
     if job is None or job.recurrence is not None:
         return known.nominal_ms
     return job.planned_ms
@@ -263,6 +301,8 @@ def _add_job(
         due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
         store.touched.append(job)
         store.events.of_job(job, EventKind.JOB_CREATED)
+    elif options is not None and options.debounce is not None:
+        due_ms = debounced_due_ms(options.debounce, nominal_ms, nominal_ms)
     store.add_job(job)
     add_execution(store, job, nominal_ms, due_ms, job.id)
     if (first_ms or delay_ms) and timetable is None and store.level >= feature_levels.TIME_REPAIR:
@@ -303,6 +343,10 @@ def _validate(store: Store, fields: _Fields) -> RetryPolicy | None:
         key and is_valid_key_rule(key_rule, store.settings.idempotency_max_window_ms)
     ):
         return None
+    if options is not None and options.debounce is not None:
+        until_ended = key_rule is not None and key_rule.until_ended
+        if first_ms or delay_ms or timetable is not None or until_ended:
+            return None
     within_limits = (
         0 < len(queue) <= limits.MAX_QUEUE_CHARS
         and len(payload) <= limits.MAX_PAYLOAD_BYTES

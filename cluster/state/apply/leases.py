@@ -139,6 +139,8 @@ def _lease(
         not _can_run(operation, options) or expires_by(execution, now_ms)
     ):
         return False
+    if store.debounced.count and _is_debouncing(store, execution):
+        return False
     claimed_ms = execution.due_ms
     if claimed_ms <= now_ms:
         claimed_ms = now_ms
@@ -161,6 +163,13 @@ def _lease(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
+
+
+def _is_debouncing(store: Store, execution: Execution) -> bool:
+    """A debounced job waits for its turn. It is never leased ahead, as a submit may still come."""
+    if execution.job.options.debounce is None:
+        return False
+    return execution.due_ms > store.log_time_ms or store.debounced.blocker_of(execution) is not None
 
 
 def _can_run(operation: Claim, options: Options) -> bool:

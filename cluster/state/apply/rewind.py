@@ -73,6 +73,8 @@ def _delay_while_ahead(execution: Execution, now_ms: int, from_ms: int) -> int:
         return -1
     if job.delay_ms >= 0:
         return job.delay_ms if execution.nominal_ms - job.delay_ms > now_ms else -1
+    if job.options.debounce is not None:  # its last submit was no later than the present
+        return job.options.debounce.delay_ms
     # Feature level 1 did not record whether a delay or a timestamp was given. A time counts as a
     # delay if it is closer to the wrong log time than that log time is to the present.
     since_ms = from_ms if job.version > 1 and execution.nominal_ms >= from_ms else job.created_ms

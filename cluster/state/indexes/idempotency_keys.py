@@ -61,9 +61,33 @@ class IdempotencyKey:
         self.nominal_ms = nominal_ms
         self.window_ms = window_ms
 
+    def covering_job(self) -> int:
+        """Return the job that a repeat of the submit gets."""
+        return self.job
+
     def holds(self, now_ms: int) -> bool:
         """Return whether the key is within its window or has none."""
         return self.since_ms + self.window_ms > now_ms or self.window_ms == UNTIL_ENDED
+
+
+@mypyc_attr(acyclic=True)
+class MergedKey(IdempotencyKey):
+    """The key of a submit that was merged into a debounced job.
+
+    Its `job` is an unused id, which only gives the key its place in the order of creation.
+    """
+
+    __slots__ = ("_merged_into",)
+
+    def __init__(self, key: IdempotencyKey, merged_into: int) -> None:
+        super().__init__(
+            key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+        )
+        self._merged_into = merged_into
+
+    def covering_job(self) -> int:
+        """Return the job that the submit was merged into."""
+        return self._merged_into
 
 
 def key_name(key: str, queue: str, *, within_queue: bool) -> KeyName:

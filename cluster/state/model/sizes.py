@@ -36,6 +36,8 @@ OUTCOME_BYTES: Final = 200
 """One entry of a schedule's history."""
 _ATTEMPT: Final = 200
 _SCHEDULE: Final = 1_500
+_DEBOUNCE: Final = 450
+"""The setting, and the job's line in the index."""
 _STRUCT: Final = 120
 _STRING: Final = 60
 _NUMBER: Final = 40
@@ -131,6 +133,9 @@ def definition_bytes(
         workflow = options.workflow
         if workflow is not None:
             size += _STRUCT + len(workflow.steps) + _strings_bytes(workflow.queues)
+        debounce = options.debounce
+        if debounce is not None:
+            size += _DEBOUNCE + string_bytes(debounce.key) + _strings_bytes(debounce.per)
     return size if timetable is None else size + _timetable_bytes(timetable)
 
 

@@ -37,6 +37,8 @@ class CreateStatus(enum.IntEnum):
     """These four are as in `ChangeStatus`."""
     REQUEST_REUSED = 13
     """The request id is known with another checksum. This is the operation's only result."""
+    MERGED = 14
+    """The submit was merged into the job that waits with its debounce key, which is returned."""
 
 
 @mypyc_attr(acyclic=True)

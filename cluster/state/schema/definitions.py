@@ -116,8 +116,27 @@ class StoredWorkflow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     queues: tuple[str, ...]
 
 
+class Debounce(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Merges the submits that have the same queue, concurrency key and `digest` into one job.
+
+    The job is due `delay_ms` after the last submit, and at most `max_wait_ms` (0: no limit) after
+    the first. `digest` covers the task, `key` and the values that `per` names; the state only
+    stores those two for display.
+    """
+
+    digest: bytes
+    delay_ms: int
+    max_wait_ms: int = 0
+    key: str = ""
+    per: tuple[str, ...] = ()
+
+
 _FIRST_LEVEL_OPTIONS = 5
-OPTION_LEVELS: dict[str, int] = {"task": feature_levels.TASKS, "workflow": feature_levels.WORKFLOWS}
+OPTION_LEVELS: dict[str, int] = {
+    "task": feature_levels.TASKS,
+    "workflow": feature_levels.WORKFLOWS,
+    "debounce": feature_levels.DEBOUNCE,
+}
 """The feature level of each field of `Options` that was added after level 1."""
 
 
@@ -138,6 +157,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_after_ms: int = 0
     task: str = ""
     workflow: StoredWorkflow | None = None
+    debounce: Debounce | None = None
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

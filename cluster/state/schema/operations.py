@@ -636,6 +636,10 @@ class SucceedWithFollowUps(Operation, frozen=True, tag=37):
     jobs: Sequence[NewJob] = ()
     steps: GraphPart | None = None
 
+    def required_level(self) -> int:
+        """Return the highest level that the operation or one of the jobs needs."""
+        return max([self.LEVEL, *(job.required_level() for job in self.jobs)])
+
     def item_count(self) -> int:
         """Count the success, the jobs and the steps."""
         return 1 + len(self.jobs) + (0 if self.steps is None else self.steps.item_count())

@@ -15,6 +15,7 @@ from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
     Dates,
+    Debounce,
     Every,
     KeyRule,
     Options,
@@ -50,6 +51,9 @@ def is_valid_options(options: Options) -> bool:
         and len(workflow.steps) <= limits.MAX_STORED_STEPS_BYTES
     ):
         return False
+    debounce = options.debounce
+    if debounce is not None and not _is_valid_debounce(debounce, options):
+        return False
     return (
         len(options.concurrency_key) <= limits.MAX_KEY_CHARS
         and len(options.task) <= limits.MAX_TASK_CHARS
@@ -57,6 +61,19 @@ def is_valid_options(options: Options) -> bool:
         and _are_tags(options.tags)
         and 0 <= options.expires_ms <= limits.MAX_TIME_MS
         and 0 <= options.expires_after_ms <= limits.MAX_DURATION_MS
+    )
+
+
+def _is_valid_debounce(debounce: Debounce, options: Options) -> bool:
+    return (
+        not (options.expires_ms or options.expires_after_ms)
+        and options.workflow is None
+        and len(debounce.digest) <= limits.MAX_FINGERPRINT_BYTES
+        and 0 <= debounce.delay_ms <= limits.MAX_DURATION_MS
+        and 0 <= debounce.max_wait_ms <= limits.MAX_DURATION_MS
+        and len(debounce.key) <= limits.MAX_KEY_CHARS
+        and len(debounce.per) <= limits.MAX_TAGS
+        and all(len(path) <= limits.MAX_TAG_CHARS for path in debounce.per)
     )
 
 

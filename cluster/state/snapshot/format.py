@@ -88,6 +88,7 @@ class KeyRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     job: int
     nominal_ms: int
     window_ms: int
+    merged_into: int = 0  # feature level 6
 
 
 class CreatedRecord(msgspec.Struct, frozen=True, gc=False):

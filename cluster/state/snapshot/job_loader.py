@@ -100,6 +100,8 @@ class JobLoader:
             job.executions = occurrence = self._execution(job, execution)
             if job.state is _ACTIVE and occurrence.state in TERMINAL:
                 self._refuse_idle(job)
+            if job.options.debounce is not None and occurrence.state not in TERMINAL:
+                self._store.debounced.add(occurrence)
             self._hold_key(job)
         else:
             self._recurring.append(job)

@@ -21,6 +21,7 @@ from timeball.cluster.state.indexes.dedup import (
 )
 from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
+    MergedKey,
     key_name,
     window_class,
 )
@@ -303,16 +304,17 @@ class SnapshotLoader(JobLoader):
             refuse("an idempotency key is out of order")
         self._past(record.since_ms)
         self._last_key = place
-        name, since_ms, fingerprint, job_id, nominal_ms, window_ms = msgspec.structs.astuple(record)
+        name, since_ms, fingerprint, job_id, nominal_ms, window_ms, merged_into = (
+            msgspec.structs.astuple(record)
+        )
         job = self._store.jobs.get(job_id)
         if job is not None:
             # Hold the same text as the job where they are equal, as after a create.
             within_queue = isinstance(name, tuple)
             of_job = key_name(job.idempotency_key, job.queue, within_queue=within_queue)
             name = of_job if name == of_job else name
-        self._store.keys.add(
-            IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
-        )
+        key = IdempotencyKey(name, since_ms, fingerprint, job_id, nominal_ms, window_ms)
+        self._store.keys.add(MergedKey(key, merged_into) if merged_into else key)
 
     def _past(self, since_ms: int) -> None:
         if since_ms > self._store.log_time_ms:

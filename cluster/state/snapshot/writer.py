@@ -24,7 +24,11 @@ from typing import Any, Final
 
 import msgspec
 
-from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
+from timeball.cluster.state.indexes.idempotency_keys import (
+    IdempotencyKey,
+    IdempotencyKeys,
+    MergedKey,
+)
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -70,7 +74,8 @@ def _held_key(record: IdempotencyKey | None) -> tuple[bool, int, int] | None:
 
 
 def _key_fields(key: IdempotencyKey) -> tuple[Any, ...]:
-    return key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+    fields = key.name, key.since_ms, key.fingerprint, key.job, key.nominal_ms, key.window_ms
+    return (*fields, key.covering_job()) if isinstance(key, MergedKey) else fields
 
 
 def _place(ended: Execution | EndedJob) -> tuple[int, int, int]:

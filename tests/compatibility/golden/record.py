@@ -29,6 +29,7 @@ from timeball.cluster.state.schema.definitions import (
     At,
     Cron,
     Dates,
+    Debounce,
     Every,
     KeyRule,
     Options,
@@ -474,6 +475,10 @@ class Recorder:
 
     def job(self) -> NewJob:
         rng = self.rng
+        if self.machine.level >= feature_levels.DEBOUNCE and rng.random() < 0.2:
+            options = Options(debounce=Debounce(b"digest", 2_000, rng.choice([0, 5_000])))
+            key = rng.choice(["", f"d{rng.randrange(25)}"])
+            return NewJob("mail", blob(rng, 0, 20), idempotency_key=key, options=options)
         recurring = rng.random() < 0.2
         return NewJob(
             rng.choice(["mail", "bills", "é"]),

@@ -116,8 +116,8 @@ RULES = (
     Mutant(
         "never-watches-expiry",
         "The leader skips a due execution that expires before it is claimed.",
-        f"{SCHEDULER}::Scheduler._has_expired",
-        "execution.job.options is not NO_OPTIONS and self.expirer.watch(execution, now_ms)",
+        f"{SCHEDULER}::Scheduler._is_withheld",
+        "self.expirer.watch(execution, now_ms)",
         "False",
         ["test_unclaimed_job_is_skipped_exactly_at_its_expiry"],
     ),

@@ -42,7 +42,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 ADMINISTERED = "administered"
 """The queue of the administrator's jobs, which no other client touches."""
-SEPARATE = (ADMINISTERED, *STEP_QUEUES)
+DEBOUNCED = "debounced"
+SEPARATE = (ADMINISTERED, DEBOUNCED, *STEP_QUEUES)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
 """From this long after the end, workers use short polls, so none waits at an empty queue."""

@@ -59,6 +59,8 @@ TIMEKEEPERS = (0, 2, 4)
 """How many recurring jobs exist throughout a run."""
 
 SHORT_RETENTION_EVERY = 4
+DEBOUNCER_SEEDS = 5
+"""Seeds with this remainder of 8 have a client that submits debounced jobs."""
 
 QUIET_MS = 2_000
 """No fault starts before this time."""
@@ -97,6 +99,7 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether the run has only workflows, keeps few ended records, and does little per entry."""
     early_pauses: bool = False
     """Whether one more timekeeper pauses each of its jobs before the first run."""
+    debouncer: bool = False
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
@@ -114,6 +117,7 @@ def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
     if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
         nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
         return replace(chosen, **nobody_else, composers=2, short_retention=True)
+    chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS)
     return replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True, composers=1)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from mutants.dispatch import task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import flow_rules
-from mutants.state import idempotency_rules, workflow_rules
+from mutants.state import debounce_rules, idempotency_rules, workflow_rules
 
 ROOT = Path(__file__).parents[3]
 _OTHERS = (
@@ -27,11 +27,14 @@ _OTHERS = (
     "stale-completion-adds-follow-ups",
     "step-result-lost-with-its-job",
     "expired-step-strands-its-workflow",
+    "submit-merges-into-a-leased-job",
+    "merge-keeps-the-due-time",
 )
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
     for mutant in (
         *timetable_rules.RULES,
+        *debounce_rules.RULES,
         *flow_rules.RULES,
         *idempotency_rules.RULES,
         *task_rules.RULES,

@@ -25,6 +25,7 @@ from support.sim.checks.timetables import judge_timetables
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients import SEPARATE, Client, Environment, Submitter, Worker
+from support.sim.debounce import Debouncer
 from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
@@ -117,7 +118,7 @@ class Simulation:
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[
-            Submitter | Timekeeper | Operator | Administrator | Composer | Scheduler
+            Submitter | Timekeeper | Operator | Administrator | Composer | Scheduler | Debouncer
         ] = []
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
@@ -191,6 +192,9 @@ class Simulation:
         if plan.administrator:
             rng = random.Random(f"{plan.seed}/administrator")
             self._submitters.append(Administrator(self._around, "administrator", rng))
+        if plan.debouncer:
+            rng = random.Random(f"{plan.seed}/debouncer")
+            self._submitters.append(Debouncer(self._around, "debouncer", rng))
         if plan.composers:
             self._start_workflows()
         self._auditor.process.start(self._audit())
@@ -262,6 +266,9 @@ class Simulation:
             self._consensus_checker.violations += judge_timetables(
                 self.events, final, skewed=self._skewed
             )
+            for submitter in self._submitters:
+                if isinstance(submitter, Debouncer):
+                    self._consensus_checker.violations += submitter.judge()
             if self.plan.composers:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process

@@ -76,6 +76,7 @@ def is_valid_step(store: Store, graph: Graph, step: StepDefinition) -> bool:
         and (not after or (min(after) >= 0 and max(after) < len(graph.steps)))
         and (len(after) < 2 or len(set(after)) == len(after))
         and not job.idempotency_key
+        and (job.options is None or job.options.debounce is None)
         and is_valid_one_shot(store, job)
     )
 

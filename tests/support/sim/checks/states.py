@@ -1,4 +1,4 @@
-"""Checks the timetables in every node's state after each entry that it applies."""
+"""Checks the timetables and debounced jobs in every node's state after each entry."""
 
 from __future__ import annotations
 
@@ -17,6 +17,10 @@ MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 def find_violations(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`."""
     yield from _leased_at_a_time(state, index, touched)
+    settings = [one.job.options.debounce for one in state.leased.values()]
+    keys = [debounce.key for debounce in settings if debounce is not None]
+    if len(keys) > len(set(keys)):
+        yield f"debounce_overlap: jobs with the keys {keys} are leased"
     for record in touched:
         if isinstance(record, Execution) and _made_in_a_pause(state, record):
             yield (

@@ -68,6 +68,18 @@ def test_create_command_sends_the_given_options(kit) -> None:
     assert (body["retry"]["max_attempts"], body["timeout_ms"]) == (2, 120_000)
 
 
+def test_job_commands_send_and_show_the_debounce_options(kit) -> None:
+    debounce = {"key": "k", "delay_ms": 5_000, "max_wait_ms": 60_000, "per": ["id"]}
+    words = "job create --debounce 5s --debounce-key k --debounce-max-wait 1m --debounce-per id"
+    with kit.serving() as peer:
+        peer.then("/v1/jobs", kit.Answer(200, {**CREATED, "merged": True}))
+        peer.then("/v1/jobs/7", kit.Answer(200, {**JOB, "debounce": debounce}))
+        assert "merged" in call(*words.split(), url=peer.url).stdout
+        assert peer.seen[0].body["debounce"] == debounce
+        shown = call("job", "get", "7", url=peer.url).stdout
+    assert "5s after the last submit, at most 1m after the first" in shown
+
+
 def test_create_command_sends_the_idempotency_key_options(kit) -> None:
     with kit.serving() as peer:
         peer.then("/v1/jobs", *[kit.Answer(201, CREATED)] * 2)
@@ -86,6 +98,8 @@ def test_create_command_sends_the_idempotency_key_options(kit) -> None:
     ("words", "why"),
     [
         ("--key-window 1h", "require --key"),
+        ("--debounce-key k", "require --debounce"),
+        ("--debounce 1s --every 1h", "cannot be combined with a schedule"),
         ("--key k --key-window 1h --key-until job_ends", "mutually exclusive"),
         ("--key k --key-window 0s", "greater than 0"),
         ("--key k --name n --every 1h", "--name and --key are mutually exclusive"),

@@ -1,0 +1,68 @@
+"""Merges a debounced submit into the job that waits with its key (decision 0039).
+
+The job keeps its id and its nominal time, which is that of the first submit, so every submit names
+the same execution. Only the due time moves.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import NOT_RECORDED, Execution
+from timeball.cluster.state.model.sizes import definition_bytes
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.create_result import CreateStatus
+from timeball.cluster.state.schema.definitions import Debounce, NewJob, RetryPolicy
+from timeball.cluster.state.store import Store
+
+
+def debounced_due_ms(debounce: Debounce, first_ms: int, last_ms: int) -> int:
+    """Return when a job is due whose first and last submits came at these times."""
+    due_ms = last_ms + debounce.delay_ms
+    if debounce.max_wait_ms:
+        due_ms = min(due_ms, first_ms + debounce.max_wait_ms)
+    return min(due_ms, limits.MAX_TIME_MS)
+
+
+def refusal_of_merge(
+    store: Store, execution: Execution, new: NewJob, policy: RetryPolicy
+) -> CreateStatus | None:
+    """Return why a submit is refused. It adds no job, so it needs room only for what grows."""
+    job, options = execution.job, new.options
+    assert options is not None
+    if is_draining(store, job.queue):
+        return CreateStatus.DRAINING
+    if not store.queues[job.queue].can_add_requirements(options.requires, store.level):
+        return CreateStatus.TOO_MANY_REQUIREMENTS
+    key = job.idempotency_key
+    growth = definition_bytes(new.payload, new.partition_key, key, policy, options, None) - job.size
+    refusal = budget.refusal(store, job.queue, 0, growth) if growth > 0 else None
+    return None if refusal is None else CreateStatus[refusal.name]
+
+
+def merge(store: Store, execution: Execution, new: NewJob, policy: RetryPolicy) -> None:
+    """Give a job that was never leased the submit's definition, and start its delay again."""
+    job, options = execution.job, new.options
+    assert options is not None
+    assert options.debounce is not None
+    store.will_change(execution)
+    store.pending.discard(execution.due_ms, execution)
+    execution.due_ms = debounced_due_ms(options.debounce, job.created_ms, store.log_time_ms)
+    store.pending.add(execution.due_ms, execution)
+    store.touched.append(execution)
+    counts = store.queues[job.queue]
+    counts.count_options(job.options, -1)
+    counts.count_options(options, 1)
+    job.version += 1
+    job.payload = new.payload
+    job.retry = policy
+    job.priority = new.priority
+    job.partition_key = new.partition_key
+    job.timeout_ms = new.timeout_ms
+    job.options = options
+    job.delay_ms = NOT_RECORDED  # an edit may have set it
+    store.recharge_job(job)
+    store.events.of_job(job, EventKind.JOB_UPDATED)
