@@ -192,7 +192,8 @@ class JobParser:
         check_task(spec.task, called, prefix)
         options = parse_options(spec, plan, prefix)
         if spec.debounce is not None:
-            options = replace(options, debounce=parse_debounce(spec, value, called, prefix))
+            debounce = parse_debounce(spec, value, called, prefix, self._services.state.level)
+            options = replace(options, debounce=debounce)
         if spec.task and not called:
             self._tasks().require_room(spec.queue, spec.task, prefix)
             return with_task(options, spec.task)

@@ -37,6 +37,7 @@ from schemathesis.specs.openapi.checks import (
 
 from timeball.client.messages import Problem
 from timeball.cluster.api.openapi import build
+from timeball.cluster.api.parsing.debounce import NO_EXPIRY
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -68,7 +69,7 @@ OWN_RULES = (
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
-    "workflow",
+    *("workflow", "debounce"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
@@ -359,7 +360,7 @@ def check_problem(response: schemathesis.Response, *, positive: bool) -> None:
         for error in problem.errors if positive else ():
             if re.fullmatch(FRACTION, error.detail) or error.detail == BESIDE_STEPS:
                 continue
-            if error.detail.endswith("is declared twice"):
+            if error.detail.endswith("is declared twice") or error.detail == NO_EXPIRY:
                 continue
             exchange = (problem, response.request.headers, response.request.body)
             assert re.search(rf"(^|\.)({'|'.join(OWN_RULES)})\b", error.field), (

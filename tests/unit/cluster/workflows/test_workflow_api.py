@@ -363,6 +363,19 @@ async def test_workflow_below_its_feature_level_gets_an_error_that_says_to_upgra
 
 
 @virtual
+async def test_debounced_job_or_follow_up_below_its_feature_level_is_refused():
+    cluster = Cluster("abc")
+    cluster.levels["c"] = 5
+    await cluster.start()
+    job = {"debounce": {"key": "k", "delay_ms": 5}}
+    reply = await cluster.ask(ADMIN, "POST", "/v1/jobs", job)
+    assert (reply.status, "at level 5: upgrade every node" in reply.body["detail"]) == (409, True)
+    await cluster.admin("POST", "/v1/jobs", {})
+    report = await cluster.report((await cluster.claim())[0], jobs=[job])
+    assert (report["verdict"], report["refusal"]) == ("stale", reply.body["detail"])
+
+
+@virtual
 async def test_step_result_beyond_the_memory_budget_is_rejected_with_the_cause():
     cluster = await Cluster().start()
     await cluster.create(CHAIN)
