@@ -160,6 +160,14 @@ groups:
         annotations:
           summary: "{{ $value }} recurring jobs are parked after a scheduling error."
           description: "timeball job explain shows the error. Update the job, or fix the cause and resume it. Other jobs are unaffected."
+      - alert: TimeballScheduleUnhealthy
+        expr: max by (job, schedule) (timeball_unhealthy_schedule) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The schedule {{ $labels.schedule }} has been late, failing or blocked for 10 minutes."
+          description: "timeball schedule list --health unhealthy shows the cause."
       - alert: TimeballZoneDataDiffers
         expr: count by (job) (count by (job, version) (timeball_zone_data_info)) > 1
         for: 1h

@@ -226,6 +226,7 @@ class TimetableCalls(JobCalls):
         tag: str | None = None,
         state: messages.ScheduleState | None = None,
         search: str | None = None,
+        health: messages.HealthFilter | None = None,
         outcomes: int = 1,
         page_size: int = 100,
         consistency: Consistency = "applied",
@@ -233,11 +234,11 @@ class TimetableCalls(JobCalls):
     ) -> AsyncIterator[messages.ScheduleView]:
         """Iterate, by name, over the recurring jobs that have not ended. Unnamed ones come last.
 
-        `search` is part of a name, in any letter case. Each job comes with a description, its next
-        run and its latest `outcomes` (0 to 100).
+        `search` is part of a name, in any letter case. Each job comes with a description, its
+        health, its next run and its latest `outcomes` (0 to 100).
         """
         query: dict[str, Time | None] = {"queue": queue, "tag": tag, "state": state}
-        query |= {"search": search, "outcomes": outcomes, "limit": page_size}
+        query |= {"search": search, "health": health, "outcomes": outcomes, "limit": page_size}
         path = "/v1/schedules"
         async for page in self._pages(path, messages.ScheduleList, query, consistency, min_index):
             for schedule in page.schedules:

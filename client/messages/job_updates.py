@@ -162,6 +162,18 @@ class FateView(Answer, frozen=True):
     state: ExecutionStateName | None
 
 
+HealthStatus = Literal["healthy", "late", "failing", "blocked", "paused"]
+
+
+class ScheduleHealth(Answer, frozen=True):
+    """Whether a recurring job runs as it should."""
+
+    status: HealthStatus
+    cause: str
+    """Why it is not healthy, in English. The wording may change between releases."""
+    last_success_at: str | None
+
+
 class JobExplained(Answer, frozen=True):
     """The past outcomes of a recurring job, newest first, and its upcoming occurrences."""
 
@@ -177,6 +189,8 @@ class JobExplained(Answer, frozen=True):
     """Set if the archive could not supply the executions that have left memory."""
     description: str = ""
     """The schedule in English. The wording may change between releases."""
+    health: ScheduleHealth | None = None
+    """None once the job has ended, and from nodes before release 0.7.0."""
 
 
 class SchedulePreview(Request, frozen=True, kw_only=True):

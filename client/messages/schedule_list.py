@@ -16,7 +16,7 @@ from timeball.client.messages.base import (
     QueueName,
     Request,
 )
-from timeball.client.messages.job_updates import FateView, JobPut
+from timeball.client.messages.job_updates import FateView, HealthStatus, JobPut, ScheduleHealth
 from timeball.client.messages.jobs import JobCreated, JobView
 from timeball.client.messages.options import MAX_TAG
 
@@ -28,6 +28,8 @@ MAX_OWNER = MAX_TAG - len(OWNER_TAG)
 MAX_KEPT_NAMES = 10 * MAX_BATCH
 
 ScheduleState = Literal["active", "paused", "parked"]
+HealthFilter = Literal[HealthStatus, "unhealthy"]
+"""A health status, or "unhealthy" for any of late, failing and blocked."""
 
 
 def owner_of(tags: Iterable[str]) -> str:
@@ -49,6 +51,8 @@ class ScheduleView(Answer, frozen=True):
     recent: list[FateView]
     """The outcomes of the latest occurrences that have come due, newest first."""
     job: JobView
+    health: ScheduleHealth | None = None
+    """None from nodes before release 0.7.0."""
 
 
 class ScheduleList(Answer, frozen=True):

@@ -25,7 +25,9 @@ from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
+from timeball.cluster.schedule_health import Health, ScheduleJudge
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import AnyOperation
 
 Propose = Callable[[AnyOperation], Promise[Any]]
@@ -89,6 +91,11 @@ class Services:
     def now_ms(self) -> int:
         """Return the current time, but never less than log time, even if the clock steps back."""
         return max(self.wall_clock_ms(), self.state.log_time_ms)
+
+    def schedule_health(self, job: Job) -> Health:
+        """Judge a recurring job by what this node knows now."""
+        dispatcher = self.dispatcher if self.serving() else None
+        return ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
 
     async def wait_until_caught_up(self) -> None:
         """Wait until the state is no older than before a restart. Raises Unavailable."""

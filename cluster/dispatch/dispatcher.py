@@ -159,6 +159,11 @@ class Dispatcher:
         counts = sets.by_task()
         return {task: counts[task] for task in sorted(scheduler.workers.unserved(queue, counts))}
 
+    def lacks_worker(self, queue: str, task: str) -> bool:
+        """Return whether this leader knows that no current worker takes a task of a queue."""
+        scheduler = self._scheduler
+        return scheduler is not None and bool(scheduler.workers.unserved(queue, [task]))
+
     def oldest_due_ms(self, queue: str) -> int | None:
         """Return the earliest due time among a queue's unclaimed due executions, or None."""
         return None if self._scheduler is None else self._scheduler.ready.oldest_due_ms(queue)

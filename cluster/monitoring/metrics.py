@@ -26,6 +26,7 @@ from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.memory_metrics import memory_metrics
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
+from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
 from timeball.cluster.monitoring.task_activity import TaskActivity
 from timeball.cluster.monitoring.workflow_metrics import workflow_metrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
@@ -161,6 +162,7 @@ class Metrics:
         self.dispatch = DispatchInstruments(self.registry, self._activity)
         self.registry.register(_NodeCollector(node))
         self.registry.register(self._totals)
+        self._schedules = ScheduleMetrics()
 
     async def scrape(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
@@ -169,10 +171,11 @@ class Metrics:
         dispatcher = node.group.dispatcher if node.group.serving else None
         queues = QueueMetrics(node.group.state, dispatcher, node.wall_clock_ms())
         await queues.read()
+        await self._schedules.read(node.group.state, dispatcher, node.wall_clock_ms())
         self._activity.assign_labels(node.group.state.queues, node.group.state.queue_names)
         activity = await self._activity.render()
         activity += await self.dispatch.tasks.render(node.group.state.queues)
-        return generate_latest(self.registry) + generate_latest(queues) + activity
+        return b"".join(map(generate_latest, (self.registry, queues, self._schedules))) + activity
 
     def clock_stepped(self, step_ms: int) -> None:
         """Log and count a step of the wall clock (negative: backwards)."""

@@ -109,6 +109,12 @@ CASES = [
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),
     Case({**OLD_BACKLOG, **PAUSED}, 24 * 60, "TimeballQueuePaused", MAIL),
     Case(everywhere("timeball_parked_timetables", 1), 0, "TimeballTimetableParked"),
+    Case(
+        {on("a", "timeball_unhealthy_schedule", 'schedule="digest",health="blocked"'): 1},
+        10,
+        "TimeballScheduleUnhealthy",
+        'schedule="digest"',
+    ),
     Case({on("b", "timeball_zone_data_info", 'version="2026b"'): 1}, 60, "TimeballZoneDataDiffers"),
 ]
 

@@ -20,6 +20,7 @@ from timeball.client.cli.options.schedule import (
 )
 from timeball.client.messages import (
     OWNER_TAG,
+    HealthFilter,
     Schedule,
     SchedulePreviewed,
     ScheduleState,
@@ -43,11 +44,16 @@ for _command in (apply, import_crontab, export, declare):
 @click.option(
     "--state", type=click.Choice(get_args(ScheduleState)), help="Only jobs in this state."
 )
+@click.option(
+    "--health",
+    type=click.Choice(get_args(HealthFilter)),
+    help="Only jobs of this health; unhealthy means late, failing or blocked.",
+)
 @click.option("--search", help="Only jobs whose name contains this text.")
 @limit_option(1_000, "rows", 1_000_000)
 @with_client
 def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
-    """List recurring jobs by name, each with its next run and its last outcome."""
+    """List recurring jobs by name, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
     views = cli.collect(Client.schedules, limit + 1, tag=tag, **filters)
     cli.show(views[:limit], lambda: _listed(views[:limit]))
@@ -62,13 +68,14 @@ def _listed(views: list[ScheduleView]) -> str:
             view.job_id,
             view.job.queue,
             view.owner,
+            view.health and view.health.status,
             view.next_at if view.state == "active" else view.state,
             _last_outcome(view),
         )
         for view in views
     ]
-    headings = ("name", "job", "queue", "owner", "next run", "last outcome")
-    return output.table(headings, rows, notes=[[_summary(view)] for view in views])
+    headings = ("name", "job", "queue", "owner", "health", "next run", "last outcome")
+    return output.table(headings, rows, notes=[[_summary(view), *_cause(view)] for view in views])
 
 
 def _summary(view: ScheduleView) -> str:
@@ -77,6 +84,13 @@ def _summary(view: ScheduleView) -> str:
     if view.job.step_count:
         what = f"a workflow of {view.job.step_count:,} steps"
     return f"{view.description}: {what}" if what else view.description
+
+
+def _cause(view: ScheduleView) -> list[str]:
+    if (health := view.health) is None or health.status == "healthy":
+        return []
+    success = f"Last success: {health.last_success_at or 'none'}"
+    return [f"{health.cause.rstrip('.')}. {success}" if health.cause else success]
 
 
 def _last_outcome(view: ScheduleView) -> str | None:

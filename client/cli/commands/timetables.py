@@ -153,11 +153,14 @@ def _backfilled(response: JobBackfilled) -> str:
 
 
 def _explained(response: JobExplained) -> str:
+    health = response.health
     head = output.key_values(
         [
             ("job", response.job_id),
             ("name", response.timetable.name),
             ("state", response.state),
+            ("health", health and ": ".join(filter(None, (health.status, health.cause)))),
+            ("last success", health and health.last_success_at),
             ("schedule", describe(response.schedule)),
             ("version", response.version),
             *describe_timetable(response.timetable),

@@ -26,7 +26,6 @@ endpoints = Endpoints("cluster")
 
 MAX_FINDINGS = 100
 CHECKED_QUEUES = 1_000
-CHECKED_SCHEDULES = 200
 _HOUR_MS = 3_600_000
 
 
@@ -56,17 +55,19 @@ async def list_findings(call: Call) -> HandlerResult:
 async def _check_jobs(call: Call) -> list[Finding]:
     services = call.services
 
-    async def read(handler: Any, **query: int) -> Any:
+    async def read(handler: Any, **query: int | str) -> Any:
         await services.time_slice.wait_for_turn()
         as_text = {name: str(value) for name, value in query.items()}
         return (await handler(Call(services, call.request, as_text, None))).message
 
     queues = await read(list_queues, limit=CHECKED_QUEUES)
     now_ms = services.now_ms()
-    schedules = await read(list_schedules, limit=CHECKED_SCHEDULES, fires=0, outcomes=3)
+    schedules = await read(
+        list_schedules, health="unhealthy", limit=MAX_FINDINGS, fires=0, outcomes=0
+    )
     dead = await read(group_dead, limit=3, died_after=now_ms - _HOUR_MS)
     return [
         *rules.check_queues(queues, now_ms),
-        *rules.check_schedules(schedules, now_ms),
+        *rules.check_schedules(schedules),
         *rules.check_dead_letters(dead),
     ]

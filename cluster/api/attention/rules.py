@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import datetime
 from functools import partial
 
 from timeball.client import messages
@@ -16,7 +15,6 @@ LONG_WAIT_MS = 30_000
 """A shorter wait is ordinary queueing."""
 LAGGING_ENTRIES = 5_000
 """A follower is always slightly behind, so a smaller lag means nothing."""
-_UNFINISHED = ("scheduled", "retry", "leased", "running")
 
 
 def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
@@ -103,36 +101,23 @@ def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
             title = f"Queue {queue.name} is {'stuck' if reason.stuck else 'behind'}"
             yield found(severity, title, f"{reason.text}. {backlog}")
     if page.cursor is not None:
-        yield _partly_checked(len(page.queues), "queues")
+        title = f"Only the first {len(page.queues):,} queues were checked"
+        yield Finding("info", title, "", "queues")
 
 
-def check_schedules(page: messages.ScheduleList, now_ms: int) -> Iterator[Finding]:
-    """Find schedules that have stopped, or whose last run failed or was missed."""
-
-    def ago(timestamp: str) -> str:
-        then_ms = round(datetime.fromisoformat(timestamp).timestamp() * 1_000)
-        return f"{format_duration(max(now_ms - then_ms, 0))} ago"
-
-    for schedule in page.schedules:
-        found = partial(Finding, subject="schedules", id=schedule.job_id)
-        name, status = f"Schedule {schedule.name or schedule.job_id}", schedule.job.timetable
-        last = next((each for each in schedule.recent if each.state not in _UNFINISHED), None)
-        if status and status.parked:
-            yield found("critical", f"{name} has stopped", status.parked)
-        elif status and status.paused:
-            if status.paused.reason == "failure":
-                since = f"Paused {ago(status.paused.since_at)}."
-                yield found("critical", f"{name} was paused by a failure", since)
-        elif last and last.state == "dead":
-            yield found("critical", f"{name} failed in its last run", f"Due {ago(last.last_at)}.")
-        elif last and last.fate == "missed":
-            yield found("warning", f"{name} missed its last run", f"Due {ago(last.last_at)}.")
-    if page.cursor is not None:
-        yield _partly_checked(len(page.schedules), "schedules")
-
-
-def _partly_checked(count: int, subject: str) -> Finding:
-    return Finding("info", f"Only the first {count:,} {subject} were checked", "", subject)
+def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:
+    """Report the schedules that are late, failing or blocked; those with one cause together."""
+    groups: dict[tuple[str, str], list[messages.ScheduleView]] = {}
+    for schedule in unhealthy.schedules:
+        assert schedule.health is not None
+        groups.setdefault((schedule.health.status, schedule.health.cause), []).append(schedule)
+    for (status, cause), (first, *others) in groups.items():
+        more = f"and {len(others):,} more are" if others else "is"
+        title = f"Schedule {first.name or first.job_id} {more} {status}"
+        severity: Severity = "warning" if status == "late" else "critical"
+        yield Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", first.job_id)
+    if unhealthy.cursor is not None:
+        yield Finding("info", "Not all schedules were checked", "", "schedules")
 
 
 def check_dead_letters(last_hour: messages.DeadGroups) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ from timeball.cluster.api.query import parse_number, parse_timestamp_parameter
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.jobs import job_state, timetable_view
-from timeball.cluster.api.views.schedules import NEXT_FIRES, render_timetable
+from timeball.cluster.api.views.schedules import NEXT_FIRES, health_view, render_timetable
 from timeball.cluster.api.views.timetable_history import fire_view, history_views, upcoming_fires
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.schedule.errors import TimetableError
@@ -44,6 +44,7 @@ FIRES = range(101)
     id="explainJob",
     summary="Explain a recurring job's past and upcoming runs",
     permission=permissions.READ_OR_SUBMIT,
+    prefers_leader=True,
     parameters=(
         LIMIT,
         Parameter("before", messages.Instant, "Only the outcomes of times before this one."),
@@ -82,8 +83,9 @@ async def explain_job(call: Call) -> HandlerResult:
         history = history_status(call, str(error))
     now_ms = services.now_ms()
     executions = services.state.executions_of(job)
-    timetable, upcoming = timetable_view(recurrence, executions), []
+    timetable, upcoming, health = timetable_view(recurrence, executions), [], None
     if job.state is JobState.ACTIVE:
+        health = health_view(services.schedule_health(job))
         try:
             upcoming = [fire_view(fire) for fire in upcoming_fires(job, recurrence, now_ms, fires)]
         except TimetableError as error:
@@ -101,6 +103,7 @@ async def explain_job(call: Call) -> HandlerResult:
             applied_index=services.applied_index,
             history=history,
             description=describe_timetable(recurrence.timetable),
+            health=health,
         )
     )
 

@@ -23,7 +23,9 @@ from timeball.cluster.api.query import (
 from timeball.cluster.api.spec import Endpoints, Parameter, Reply
 from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.jobs import job_size, job_view
+from timeball.cluster.api.views.schedules import health_view
 from timeball.cluster.api.views.timetable_history import history_views
+from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import MAX_SCANNED, is_visible
@@ -45,10 +47,12 @@ _ENTRY_BYTES = 100
     id="listSchedules",
     summary="List the recurring jobs that have not ended, by name",
     permission=permissions.READ,
+    prefers_leader=True,
     parameters=(
         QUEUE,
         TAG,
         Parameter("state", messages.ScheduleState, "Filter by state."),
+        Parameter("health", messages.HealthFilter, "`unhealthy` is late, failing or blocked."),
         Parameter("search", str, "Only jobs whose name contains this text, in any letter case."),
         Parameter(
             "fires", _Count, "Number of upcoming runs in each job's `next_fires`.", default=1
@@ -97,6 +101,8 @@ def _parse_filter(call: Call) -> Callable[[Job], bool]:
     queue, tag = parse_queue_filter(call.query), parse_tag_filter(call.query)
     state = parse_choice(call.query, "state", _STATES)
     search = call.query.get("search", "").lower()
+    health = parse_choice(call.query, "health", get_args(messages.HealthFilter))
+    statuses = UNHEALTHY if health == "unhealthy" else (health,)
     call.require_access(queue)
 
     def wanted(job: Job) -> bool:
@@ -106,6 +112,7 @@ def _parse_filter(call: Call) -> Callable[[Job], bool]:
             and (tag is None or tag in job.options.tags)
             and state in (None, _state_of(job))
             and search in job.recurrence.name.lower()
+            and (health is None or call.services.schedule_health(job).status in statuses)
         )
 
     return wanted
@@ -132,4 +139,5 @@ def _schedule_view(call: Call, job: Job, fires: int, outcomes: int) -> messages.
         next_at=view.next_fires[0] if view.next_fires else None,
         recent=[fate for fate in past if fate.fate != "planned"][:outcomes],
         job=view,
+        health=health_view(call.services.schedule_health(job)),
     )

@@ -8,12 +8,19 @@ from typing import Any, cast
 from timeball.client import messages
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.schedule.timetable import TimetableError, next_fires
+from timeball.cluster.schedule_health import Health
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.schema import definitions
 
 NEXT_FIRES = 5
 """How many upcoming times a view shows."""
+
+
+def health_view(health: Health) -> messages.ScheduleHealth:
+    """Render the health of a recurring job."""
+    succeeded_at = render_timestamp(health.succeeded_ms) if health.succeeded_ms else None
+    return messages.ScheduleHealth(health.status, health.cause, succeeded_at)
 
 
 def render_timetable(timetable: definitions.Timetable) -> messages.Timetable:

@@ -177,6 +177,11 @@ def finish(
 def _leave_line(store: Store, job: Job, recurrence: Recurrence, execution: Execution) -> None:
     """Remove an ended occurrence from its job's line, which may unblock the next."""
     del recurrence.live[execution.nominal_ms]
+    if store.level >= feature_levels.SCHEDULE_HEALTH:
+        if execution.state is _SUCCEEDED:
+            recurrence.succeeded_ms, recurrence.failures = store.log_time_ms, 0
+        elif execution.state is _DEAD:
+            recurrence.failures += 1
     if execution.state is not _DEAD:  # which may be replayed
         recurrence.begun.pop(execution.nominal_ms, None)
     _touch_first_in_line(store, job)

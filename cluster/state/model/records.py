@@ -328,6 +328,8 @@ RecurrenceRecord: Any = layout(
     ("asked", "dict[int, Origin]"),
     ("begun", "dict[int, Definition]"),
     ("ran_early", "list[tuple[int, int]]", []),  # feature level 2
+    ("succeeded_ms", "int", 0),  # feature level 6
+    ("failures", "int", 0),
 )
 _recurrence_fields: Any = attrgetter(*RecurrenceRecord.__struct_fields__)
 
@@ -372,13 +374,19 @@ class Recurrence:
     """The old definitions of kept executions that started before an edit, by nominal time."""
     ran_early: list[tuple[int, int]] = field(default_factory=list)
     """Sorted ranges of future times that ran while log time was ahead (see `rewind`)."""
+    succeeded_ms: int = 0
+    """The log time at which a run last succeeded (0: none has since feature level 6)."""
+    failures: int = 0
+    """Runs that have died since then."""
     size: int = 0
     """The bytes that the schedule is charged for, with its job; 0 once it has ended."""
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields of a `RecurrenceRecord`, without trailing defaults."""
         fields: tuple[Any, ...] = _recurrence_fields(self)
-        return fields if self.ran_early else fields[:-1]
+        if self.succeeded_ms or self.failures:
+            return fields
+        return fields[:-2] if self.ran_early else fields[:-3]
 
     @property
     def moves(self) -> bool:
@@ -515,6 +523,7 @@ class Job:
         if recurrence is not None:
             recurrence.paused_ms = min(recurrence.paused_ms, now_ms)
             recurrence.skip_to_ms = min(recurrence.skip_to_ms, now_ms)
+            recurrence.succeeded_ms = min(recurrence.succeeded_ms, now_ms)
 
     @property
     def timetable(self) -> Timetable | None:

@@ -42,3 +42,4 @@ REPORTED_TIMEOUTS: Final = 5
 REQUEST_CHECKSUMS: Final = 5
 
 DEBOUNCE: Final = 6
+SCHEDULE_HEALTH: Final = 6  # the last success, and the failures since

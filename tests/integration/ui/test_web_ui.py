@@ -158,6 +158,8 @@ async def test_schedule_page_opens_by_name_and_shows_why_a_run_failed(admin, cli
     async with Worker(client, "audit", fail):
         await admin.go("schedules/audit.yearly")
         await admin.shows("Its last attempt failed.")
+        await admin.go("schedules?health=unhealthy")
+        await admin.shows("Its last run failed: OSError")
 
 
 async def test_empty_search_result_explains_what_the_filters_excluded(admin):

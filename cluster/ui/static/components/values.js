@@ -11,10 +11,16 @@ import { toast } from "./actions.js";
 
 /** @type {[Tone, string[]][]} */
 const TONES = [
-  ["good", ["succeeded", "completed", "active", "leader"]],
+  ["good", ["succeeded", "completed", "active", "leader", "healthy"]],
   ["busy", ["running", "leased", "open"]],
-  ["warning", ["retry", "paused", "draining", "missed", "quiet", "terminating", "candidate"]],
-  ["bad", ["dead", "failed", "lease_expired", "timed_out", "parked", "unreachable"]],
+  [
+    "warning",
+    ["retry", "paused", "late", "draining", "missed", "quiet", "terminating", "candidate"],
+  ],
+  [
+    "bad",
+    ["dead", "failed", "lease_expired", "timed_out", "parked", "unreachable", "failing", "blocked"],
+  ],
 ];
 
 /** @param {string} state */

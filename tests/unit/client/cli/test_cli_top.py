@@ -25,12 +25,13 @@ async def overview():
 
     async with VirtualCluster() as cluster:
         client = cluster.client()
-        for number in range(30):
-            await client.put_job(f"job-{number}", queue=f"q{number}", schedule=Cron("0 3 * * *"))
         for _ in range(12):
             await client.create(queue="abandoned")
         async with Worker(client, tasks=[send], name="日本語" * 20):
             await cluster.advance(seconds=45)
+            for number in range(30):
+                nightly = Cron("0 3 * * *")
+                await client.put_job(f"job-{number}", queue=f"q{number}", schedule=nightly)
             return await read_overview(client)
 
 
@@ -41,10 +42,10 @@ def text_of(*arguments):
 def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
     text = text_of(overview, 120, 30)
     lines = [" ".join(line.split()) for line in text.splitlines()]
-    assert lines[2:4] == [
+    assert lines[2:3] == [
         "! Queue abandoned is stuck. No worker is claiming. 12 due, the oldest for 45.0 s.",
-        "! Schedule mail.send failed in its last run. Due 5.0 s ago.",
     ]
+    assert lines[3].startswith("! Schedule mail.send is failing. Its last 4 runs failed: 日本語")
     assert lines[5].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")
     heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST PENDING STATE")
     assert lines[heading + 1] == "abandoned 12 0 0 45s 12 active"

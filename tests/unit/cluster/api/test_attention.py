@@ -50,7 +50,7 @@ async def test_a_failed_schedule_and_its_dead_letter_are_listed_until_they_are_o
     (lease,) = (await client.claim(worker="w", wait_ms=20_000)).executions
     await client.fail([Failure(lease.execution_id, lease.token, "OSError")])
     (failed,) = [one for one in (await client.findings()).findings if one.subject == "schedules"]
-    assert (failed.title, failed.id) == ("Schedule sync failed in its last run", job.job_id)
+    assert (failed.title, failed.id) == ("Schedule sync is failing", job.job_id)
     dead = ("warning", "1 dead letter in the last hour", "default: OSError (1)")
     assert await findings_about(client, "dead") == [dead]
 
@@ -59,17 +59,17 @@ async def test_a_failed_schedule_and_its_dead_letter_are_listed_until_they_are_o
     assert await findings_about(client, "schedules") + await findings_about(client, "dead") == []
 
 
-async def test_the_list_and_the_number_of_checked_schedules_are_bounded(cluster):
+async def test_the_list_is_bounded(cluster):
     client = cluster.client()
-    await client.create_many([NewJob(schedule=Cron("0 3 1 1 *"))] * 201)
-    partly = ("info", "Only the first 200 schedules were checked", "")
-    assert await findings_about(client, "schedules") == [partly]
     before = (await client.findings()).total
     await client.create_many([NewJob(f"q{number}") for number in range(120)])
     await cluster.advance(seconds=31)
     listed = await client.findings()
     assert (len(listed.findings), listed.total) == (100, before + 120)
     assert {one.severity for one in listed.findings} == {"critical"}
+    await client.create_many([NewJob(schedule=Cron("0 3 1 1 *"))] * 150)
+    await cluster.advance(seconds=31)
+    assert (await client.findings()).total == before + 120 + 2  # one cause, and that more are left
 
 
 @virtual

@@ -26,11 +26,19 @@ import { outcomeStrip, STRIP_LENGTH } from "./outcomes.js";
 
 const PAGE_SIZE = 50;
 const MAX_FIRES = 100;
-const STATES = { "": "Any", active: "Active", paused: "Paused", parked: "Parked" };
+const HEALTH = {
+  "": "Any",
+  unhealthy: "Needs attention",
+  healthy: "Healthy",
+  late: "Late",
+  failing: "Failing",
+  blocked: "Blocked",
+  paused: "Paused",
+};
 
 /** @param {import("../../lib/router.js").Route} route */
-export function SchedulesPage({ query: { search, queue, state, cursor } }) {
-  const filter = { search, queue, state, cursor, limit: PAGE_SIZE };
+export function SchedulesPage({ query: { search, queue, state, health, cursor } }) {
+  const filter = { search, queue, state, health, cursor, limit: PAGE_SIZE };
   /** @type {Polled<Api.ScheduleList>} */
   const polled = usePoll(
     () => get("v1/schedules", { ...filter, outcomes: STRIP_LENGTH }),
@@ -39,7 +47,7 @@ export function SchedulesPage({ query: { search, queue, state, cursor } }) {
   );
   return html`
     <${PageHeader} title="Schedules" />
-    ${filterForm([field("Name", "search", search), field("Queue", "queue", queue), choice("State", "state", state, STATES)])}
+    ${filterForm([field("Name", "search", search), field("Queue", "queue", queue), choice("Health", "health", health, HEALTH)])}
     <div class="card">${loaded(polled, (list) => [scheduleTable(list.schedules), pager(list.cursor)])}</div>
     ${Boolean(polled.data?.schedules.length) && html`<${NextDay} filter=${filter} />`}`;
 }
@@ -47,6 +55,15 @@ export function SchedulesPage({ query: { search, queue, state, cursor } }) {
 /** @param {Api.ScheduleView} schedule */
 function scheduleLink({ job_id, name }) {
   return link("schedules", job_id, name ?? `Job ${job_id}`);
+}
+
+/** @param {Api.ScheduleView} schedule */
+function healthCell({ health, state }) {
+  if (!health) return badge(state);
+  const at = health.last_success_at;
+  return html`${badge(health.status)}
+    ${" "}<span class="muted">${at ? ["succeeded ", ago(at)] : "no success yet"}</span>
+    ${health.cause && html`<small>${health.cause}</small>`}`;
 }
 
 /** @param {Api.ScheduleView[]} schedules */
@@ -70,7 +87,7 @@ function scheduleTable(schedules) {
       cell: ({ job }) => html`${job.task}<small>${job.queue}</small>`,
     },
     { title: "Recent runs", kind: "optional", cell: (one) => outcomeStrip(one.recent) },
-    { title: "State", cell: (one) => badge(one.state) },
+    { title: "Health", kind: "wrap below health", cell: healthCell },
     {
       title: "Next run",
       cell: ({ next_at }) =>

@@ -3,7 +3,7 @@
 import { dialogButton } from "../../components/actions.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
-import { badge, jsonBlock, link, timestamp } from "../../components/values.js";
+import { ago, badge, jsonBlock, link, timestamp, toneOf } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -38,7 +38,7 @@ export function SchedulePage({ id, query }) {
   const { data } = polled;
   return html`
     <${PageHeader} title=${data?.job.timetable?.name ?? `Job ${id}`} parent=${["schedules", "Schedules"]}
-      status=${data && badge(scheduleState(data.job))} subtitle=${data?.explained.description}>
+      status=${data && badge(data.explained.health?.status ?? scheduleState(data.job))} subtitle=${data?.explained.description}>
       ${
         data?.job.state === "active" &&
         can("submit") && [
@@ -66,9 +66,12 @@ function scheduleState({ state, timetable }) {
 function details({ job, explained, schedule }, at) {
   const { paused, parked, runs, skipped, missed, coalesced } = explained.timetable;
   const past = explained.past.filter(({ fate }) => fate !== "planned");
+  const { health } = explained;
+  const trouble = !parked && health?.status !== "paused" && health?.cause;
   const all = html`<a href=${href("executions", "", { job: job.job_id })}>Search all runs</a>`;
   return html`
     ${parked && notice("bad", html`<strong>The schedule has stopped.</strong> ${parked}. Edit or resume it.`)}
+    ${trouble && notice(toneOf(health.status) === "bad" ? "bad" : "warning", trouble)}
     ${paused && notice("warning", html`<strong>Paused since ${dateTime(paused.since_at)}.</strong> ${paused.reason && `Reason: ${paused.reason}`}`)}
     <div class="card body">
       ${facts([
@@ -86,6 +89,7 @@ function details({ job, explained, schedule }, at) {
         ["Jitter", schedule.jitter_ms ? duration(schedule.jitter_ms) : null],
         ["Until", schedule.until && dateTime(schedule.until)],
         ["Managed by", ownerOf(job)],
+        ["Last success", health && (health.last_success_at ? ago(health.last_success_at) : "None")],
         ["Runs", count(runs)],
         ["Times without a run", count(skipped + missed + coalesced)],
       ])}

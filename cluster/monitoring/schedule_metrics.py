@@ -1,0 +1,93 @@
+"""The leader's metrics of the health of recurring jobs, with bounded labels and work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, get_args
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from timeball.client.messages import owner_of
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.schedule_health import UNHEALTHY, Health, ScheduleJudge, Status
+from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+
+LABELLED_SCHEDULES: Final = 100
+JUDGED_PER_SCRAPE: Final = 10_000
+_SLICE: Final = 50
+
+
+@dataclass
+class _Survey:
+    """One pass over the recurring jobs, which may take several scrapes."""
+
+    after: str = ""
+    counts: Counter[str] = field(default_factory=Counter)
+    unhealthy: dict[str, str] = field(default_factory=dict)
+    succeeded_ms: dict[str, int] = field(default_factory=dict)
+
+    def add(self, job: Job, health: Health) -> None:
+        assert job.recurrence is not None
+        self.after, name = listing_key(job), job.recurrence.name
+        self.counts[health.status] += 1
+        if health.status in UNHEALTHY and len(self.unhealthy) < LABELLED_SCHEDULES:
+            self.unhealthy[name or f"job {job.id}"] = health.status
+        # The schedules that a program puts for each of its users would take all the labels.
+        listed = name and not owner_of(job.options.tags).startswith("task:")
+        if listed and len(self.succeeded_ms) < LABELLED_SCHEDULES:
+            self.succeeded_ms[name] = health.succeeded_ms
+
+
+class ScheduleMetrics(Collector):
+    """Reports the last complete survey, or the first one so far."""
+
+    def __init__(self) -> None:
+        self._running = self._shown = _Survey()
+        self._lock = asyncio.Lock()
+        self._leading = False
+
+    async def read(self, state: StateMachine, dispatcher: Dispatcher | None, now_ms: int) -> None:
+        """Continue the survey. `dispatcher` is None on a node that does not serve."""
+        async with self._lock:
+            self._leading = dispatcher is not None
+            if dispatcher is None:
+                self._running = self._shown = _Survey()
+                return
+            judge, survey = ScheduleJudge(state, dispatcher, now_ms), self._running
+            for _ in range(JUDGED_PER_SCRAPE // _SLICE):
+                jobs = state.recurring.after(survey.after, _SLICE)
+                for job in jobs:
+                    survey.add(job, judge.health_of(job))
+                if len(jobs) < _SLICE:
+                    self._running, self._shown = _Survey(), survey
+                    return
+                await asyncio.sleep(0)
+
+    def collect(self) -> Iterator[Metric]:
+        """The families of what was read."""
+        if not self._leading:
+            return
+        counts = _gauge("schedules", "Recurring jobs by health", "health")
+        for status in get_args(Status):
+            counts.add_metric([status], self._shown.counts[status])
+        yield counts
+        text = f"1 for each of the first {LABELLED_SCHEDULES} late, failing or blocked schedules"
+        unhealthy = _gauge("unhealthy_schedule", text, "schedule", "health")
+        for name, status in self._shown.unhealthy.items():
+            unhealthy.add_metric([name, status], 1)
+        yield unhealthy
+        text = f"When each of the first {LABELLED_SCHEDULES} named schedules last succeeded, or 0"
+        successes = _gauge("schedule_last_success_timestamp_seconds", text, "schedule")
+        for name, succeeded_ms in self._shown.succeeded_ms.items():
+            successes.add_metric([name], succeeded_ms / 1_000)
+        yield successes
+
+
+def _gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(f"timeball_{name}", f"{text} (leader only)", labels=labels)

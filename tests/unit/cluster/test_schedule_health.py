@@ -1,0 +1,146 @@
+"""The health of schedules, as the API and the metrics report it, in virtual time."""
+
+import asyncio
+
+import pytest
+from prometheus_client import generate_latest
+
+from timeball.client import Cron, Every, NewJob, Retry, Worker, Workflow, task
+from timeball.client.testing import VirtualCluster
+from timeball.cluster.monitoring import schedule_metrics
+
+ONCE, MINUTELY = Retry(max_attempts=1), Cron("* * * * *")
+CALL = {"task": "digest", "args": {}}
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster(start="2026-03-02T09:00:50Z") as cluster:
+        cluster.api = cluster.client()
+        yield cluster
+
+
+@pytest.fixture
+def digest():
+    @task
+    async def digest():
+        await asyncio.sleep(digest.takes_s)
+        if digest.error:
+            raise digest.error
+
+    digest.takes_s, digest.error = 0, None
+    return digest
+
+
+async def health(cluster, **advance):
+    await cluster.advance(**advance or {"seconds": 0})
+    (view,) = [each async for each in cluster.api.schedules()]
+    assert (await cluster.api.explain_job(view.job_id)).health == view.health
+    return view.health.status, view.health.cause
+
+
+async def last_success(cluster):
+    return [each.health.last_success_at async for each in cluster.api.schedules()]
+
+
+async def test_schedule_without_a_worker_is_blocked_before_its_first_run(cluster, digest):
+    await cluster.api.put_job("nightly", schedule=Cron("0 3 * * *"), payload=CALL)
+    assert await health(cluster, seconds=29) == ("healthy", "")
+    blocked = ("blocked", "No worker has the task digest in queue default")
+    assert await health(cluster, seconds=2) == blocked
+    async with Worker(cluster.client(), tasks=[digest]):
+        assert await health(cluster, seconds=1) == ("healthy", "")
+    assert await last_success(cluster) == [None]
+
+
+async def test_schedule_that_has_worked_is_blocked_only_once_a_run_waits(cluster, digest):
+    job = await cluster.api.put_job("sync", schedule=MINUTELY, payload=CALL)
+    async with Worker(cluster.client(), tasks=[digest]):
+        await cluster.advance(seconds=11)
+    assert await health(cluster, seconds=80) == ("healthy", "")
+    assert (await health(cluster, seconds=10))[0] == "blocked"
+    await cluster.api.pause_queue("default")
+    assert await health(cluster) == ("blocked", "Queue default is paused")
+    await cluster.api.pause_job(job.job_id, reason="maintenance")
+    assert await health(cluster) == ("paused", "maintenance")
+    assert await last_success(cluster) == ["2026-03-02T09:01:00.000Z"]
+
+
+async def test_schedule_fails_until_its_next_success(cluster, digest):
+    retry = Retry(max_attempts=2, initial_ms=20_000, jitter_pct=0)
+    await cluster.api.put_job("sync", schedule=MINUTELY, payload=CALL, retry=retry)
+    digest.error = OSError("disk full\nand more")
+    async with Worker(cluster.client(), tasks=[digest]):
+        retried = "A run is being retried after attempt 1 failed: OSError: disk full"
+        assert await health(cluster, seconds=15) == ("failing", retried)
+        failed = "Its last 2 runs failed: OSError: disk full"
+        assert await health(cluster, seconds=80) == ("failing", failed)
+        await cluster.api.purge_matching(queue="default")
+        assert await health(cluster) == ("failing", "Its last 2 runs failed")
+        digest.error = None
+        assert await health(cluster, seconds=60) == ("healthy", "")
+
+
+async def test_pause_by_a_failure_counts_as_failing(cluster, digest):
+    schedule = Cron("* * * * *", pause_on_failure=True)
+    await cluster.api.put_job("sync", schedule=schedule, payload=CALL, retry=ONCE)
+    digest.error = OSError()
+    async with Worker(cluster.client(), tasks=[digest]):
+        cause = "It was paused by a failure. Its last run failed: OSError"
+        assert await health(cluster, seconds=15) == ("failing", cause)
+
+
+@pytest.mark.parametrize(
+    ("overlap", "cause"),
+    [
+        ("skip", "holds up later ones"),
+        ("buffer_one", "holds up later ones"),
+        ("allow", "the workers of queue default are busy"),
+    ],
+)
+async def test_long_run_makes_the_following_ones_late(cluster, digest, overlap, cause):
+    await cluster.api.put_job("sync", schedule=Cron("* * * * *", overlap=overlap), payload=CALL)
+    digest.takes_s = 110
+    async with Worker(cluster.client(), tasks=[digest], concurrency=1, prefetch=0):
+        assert await health(cluster, seconds=60) == ("healthy", "")
+        status, text = await health(cluster, seconds=45)
+        assert status == "late"
+        assert text.endswith(cause)
+
+
+async def test_runs_that_expire_without_a_worker_do_not_hide_it(cluster, digest):
+    await cluster.api.put_job("sync", schedule=MINUTELY, payload=CALL, expires_after_ms=1_000)
+    async with Worker(cluster.client(), tasks=[digest]):
+        await cluster.advance(seconds=11)
+    assert (await health(cluster, seconds=90))[0] == "blocked"
+    async with Worker(cluster.client(), tasks=[digest]):
+        expired = "Its last run expired before a worker started it"
+        assert await health(cluster, seconds=1) == ("late", expired)
+
+
+async def test_scheduled_workflow_is_blocked_by_a_step_without_a_worker(cluster, digest):
+    steps = Workflow(digest.with_options(queue="mail").step()).steps
+    await cluster.api.put_job("flow", schedule=Cron("1 * * * *"), steps=steps)
+    assert await health(cluster, seconds=35) == ("healthy", "")
+    blocked = ("blocked", "No worker has the task digest in queue mail")
+    assert await health(cluster, seconds=10) == blocked
+
+
+async def test_list_and_metrics_select_unhealthy_schedules_within_bounds(cluster, monkeypatch):
+    monkeypatch.setattr(schedule_metrics, "JUDGED_PER_SCRAPE", 100)
+    paused = await cluster.api.put_job("resting", schedule=Every(3_600_000))
+    await cluster.api.pause_job(paused.job_id)
+    await cluster.api.create_many([NewJob(schedule=Cron("0 3 * * *"))] * 150)
+    await cluster.advance(seconds=31)
+    assert [each.name async for each in cluster.api.schedules(health="paused")] == ["resting"]
+    assert len([each async for each in cluster.api.schedules(health="unhealthy")]) == 150
+
+    group, metrics = cluster._node.group, schedule_metrics.ScheduleMetrics()
+    blocked = []
+    for _ in range(3):
+        await metrics.read(group.state, group.dispatcher, cluster.now_ms)
+        text = generate_latest(metrics).decode()
+        blocked.append(text.partition('timeball_schedules{health="blocked"} ')[2].split()[0])
+    assert blocked == ["99.0", "150.0", "150.0"]
+    assert text.count("timeball_unhealthy_schedule{") == 100
+    assert 'timeball_schedule_last_success_timestamp_seconds{schedule="resting"} 0.0' in text
