@@ -1,4 +1,4 @@
-"""The pytest fixtures `timeball_cluster` and `timeball_sync_cluster`: a cluster in virtual time.
+"""Timeball's pytest fixtures, their marker, and the setting that forbids real clusters.
 
 pytest loads this module wherever Timeball is installed, so it imports nothing of Timeball until a
 test uses a fixture. That is also why it is not in `timeball.client`, whose import is not free.
@@ -13,15 +13,63 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from timeball.client.testing import SyncVirtualCluster, VirtualCluster
+    from timeball.client.testing import (
+        ImmediateCluster,
+        RecordingCluster,
+        SyncVirtualCluster,
+        VirtualCluster,
+    )
+
+_FORBID = "timeball_forbid_real_clusters"
+_REAL = "timeball_real_cluster"
+_ONLY_INLINE = ("retry", "raise_errors")
+_ONLY_VIRTUAL = ("patience_s",)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Register the setting."""
+    text = "fail any call that would reach a real Timeball cluster"
+    parser.addini(_FORBID, text, type="bool", default=False)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Apply the setting before any code of the project is imported."""
+    _apply_setting(early_config)
+
+
+def _apply_setting(config: pytest.Config) -> None:
+    if config.getini(_FORBID):
+        from timeball.client.transport.guards import forbidding
+
+        stack = contextlib.ExitStack()
+        stack.enter_context(forbidding())
+        config.add_cleanup(stack.close)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Let a marked test and its fixtures reach real clusters."""
+    with contextlib.ExitStack() as stack:
+        for marker in item.iter_markers(_REAL):
+            from timeball.client.api.connection import parse_urls
+            from timeball.client.transport.guards import allowing
+
+            urls = marker.args[0] if marker.args else marker.kwargs.get("urls")
+            stack.enter_context(allowing(None if urls is None else parse_urls(urls)))
+        yield
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker, and the async fixture in the form that the async test runner needs."""
+    """Register the markers, and the async fixture in the form that the async test runner needs."""
+    _apply_setting(config)  # a conftest.py may have loaded this plugin
     config.addinivalue_line(
         "markers",
-        "timeball(tasks=(), start=..., queues=None, seed=0, patience_s=5): the tasks that a worker "
-        "runs during the test, and the options of its virtual cluster",
+        "timeball(tasks=(), **options): an App or a list of tasks, and the other arguments of the "
+        "test's Timeball cluster",
+    )
+    config.addinivalue_line(
+        "markers", f"{_REAL}(urls=None): the test means to reach a real Timeball cluster"
     )
     decorate: Any = pytest.fixture(name="timeball_cluster")
     if any(map(config.pluginmanager.hasplugin, ("asyncio", "pytest_asyncio.plugin"))):
@@ -36,38 +84,54 @@ def pytest_configure(config: pytest.Config) -> None:
         @decorate  # type: ignore[untyped-decorator]
         async def cluster(self, request: pytest.FixtureRequest) -> AsyncIterator[VirtualCluster]:
             """A started `VirtualCluster`, for async tests. See the `timeball` marker."""
-            from timeball.client import Worker
             from timeball.client.testing import VirtualCluster
 
-            options = _options(request)
-            tasks = options.pop("tasks", ())
-            async with VirtualCluster(**options) as cluster, contextlib.AsyncExitStack() as stack:
-                if tasks:
-                    await stack.enter_async_context(Worker(cluster.client(), tasks=tasks))
+            async with VirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
                 yield cluster
 
     config.pluginmanager.register(AsyncFixture(), "timeball-async-fixture")
 
 
 @pytest.fixture
-def timeball_sync_cluster(request: pytest.FixtureRequest) -> Iterator[SyncVirtualCluster]:
-    """A started `SyncVirtualCluster`, for plain tests. See the `timeball` marker."""
-    from timeball.client import Worker
-    from timeball.client.testing import SyncVirtualCluster
+def timeball_immediate(request: pytest.FixtureRequest) -> Iterator[ImmediateCluster]:
+    """An `ImmediateCluster`: each job runs before its enqueue returns."""
+    from timeball.client.testing import ImmediateCluster
 
-    options = _options(request)
-    tasks = options.pop("tasks", ())
-    with SyncVirtualCluster(**options) as cluster, contextlib.ExitStack() as stack:
-        if tasks:
-            stack.enter_context(cluster.working(lambda client: Worker(client, tasks=tasks)))
+    with ImmediateCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
         yield cluster
 
 
-def _options(request: pytest.FixtureRequest) -> dict[str, Any]:
+@pytest.fixture
+def timeball_recording(request: pytest.FixtureRequest) -> Iterator[RecordingCluster]:
+    """A `RecordingCluster`: jobs are recorded, and run only on request."""
+    from timeball.client.testing import RecordingCluster
+
+    with RecordingCluster(**_options(request, _ONLY_VIRTUAL)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def timeball_sync_cluster(request: pytest.FixtureRequest) -> Iterator[SyncVirtualCluster]:
+    """A started `SyncVirtualCluster`, for plain tests. See the `timeball` marker."""
+    from timeball.client.testing import SyncVirtualCluster
+
+    with SyncVirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
+        yield cluster
+
+
+def _options(request: pytest.FixtureRequest, without: tuple[str, ...]) -> dict[str, Any]:
     """Merge the `timeball` markers of the module, class and test; the closest wins."""
+    from timeball.client import App
+
     options: dict[str, Any] = {}
     for marker in request.node.iter_markers("timeball"):
-        if marker.args:
-            raise TypeError("the timeball marker takes keywords, as in timeball(tasks=[send])")
-        options = {**marker.kwargs, **options}
-    return options
+        given = dict(marker.kwargs)
+        if len(marker.args) > 1 or not all(isinstance(each, App) for each in marker.args):
+            raise TypeError(
+                "the timeball marker takes an App or keywords, as in timeball(app) or "
+                "timeball(tasks=[send])"
+            )
+        for app in [*marker.args, *([given.pop("app")] if "app" in given else [])]:
+            given["tasks"] = [app, *given.get("tasks", ())]
+        options = {**given, **options}
+    return {name: value for name, value in options.items() if name not in without}

@@ -15,6 +15,7 @@ from timeball.client.api.environment import Environment
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
+from timeball.client.transport import guards
 from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (
@@ -33,6 +34,7 @@ from timeball.client.transport.long_polls import LongPolls
 from timeball.client.transport.scopes import PerProcess, running_loop
 from timeball.client.transport.seen_index import SeenIndex
 from timeball.client.transport.sse import ResponseStream
+from timeball.client.transport.sync_http import SyncTransport
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Page")
@@ -93,7 +95,6 @@ class BaseClient:
             raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
         self.rng = rng or SystemRandom()
         self.read_your_writes = read_your_writes
-        self.surroundings = surroundings or Environment()
         self._pid = os.getpid()
         self.connection_settings = settings
         """The resolved URLs, API key and CA file. Its repr hides the key."""
@@ -101,11 +102,39 @@ class BaseClient:
         self.direct_urls = nodes.urls if transport is None else ()
         """The URLs at which another client reaches this cluster; none with a custom transport."""
         authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
-        self._policy = Policy(
-            nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex(), authorization
+        self._own = guards.Route(
+            transport or AsyncTransport(connections, settings.trust),
+            Policy(nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex(), authorization),
+            surroundings or Environment(),
         )
-        self._transport: Transport = transport or AsyncTransport(connections, settings.trust)
+        self._uses_network = isinstance(self._own.transport, AsyncTransport | SyncTransport)
+        self._named_by_test = settings.is_given and guards.is_constructed_by_test()
         self._long_polls = PerProcess(LongPolls)
+
+    @property
+    def _route(self) -> guards.Route:
+        if guards.ACTIVE and self._uses_network:
+            return guards.guarded_route(self._own, self._named_by_test)
+        return self._own
+
+    @property
+    def _transport(self) -> Transport:
+        transport: Transport = self._route.transport
+        return transport
+
+    @property
+    def _policy(self) -> Policy:
+        return self._route.policy
+
+    @property
+    def surroundings(self) -> Environment:
+        """The wall clock and other defaults of this client's workers."""
+        environment: Environment = self._route.environment
+        return environment
+
+    @surroundings.setter
+    def surroundings(self, environment: Environment) -> None:
+        self._own = self._own._replace(environment=environment)
 
     @property
     def seen_index(self) -> int:
@@ -135,7 +164,7 @@ class BaseClient:
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._transport.close()
+        await self._own.transport.close()
 
     def new_request_id(self) -> str:
         """Return a new request id: a random version-4 UUID in hexadecimal."""
@@ -146,7 +175,7 @@ class BaseClient:
         """Stop using the parent's generator in a forked child, where it would repeat its ids."""
         if os.getpid() != self._pid:
             self.rng = SystemRandom()
-            self._policy = self._policy._replace(rng=self.rng)
+            self._own = self._own._replace(policy=self._own.policy._replace(rng=self.rng))
             self._pid = os.getpid()
 
     def _freshness(self, consistency: Consistency, min_index: int) -> dict[str, str | int | None]:
@@ -187,15 +216,17 @@ class BaseClient:
         self._check_fork()
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
             call = call._replace(request_id=self.new_request_id())
+        route = self._route
+        transport: Transport = route.transport
         steps = flow(
             call,
-            self._policy,
+            route.policy,
             self.timeout_ms
             if timeout_ms is None
             else max(1, duration_ms(timeout_ms, "timeout_ms")),
             self.attempt_timeout_ms,
         )
-        return await self._transport.drive(steps)
+        return await transport.drive(steps)
 
 
 def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> Call[T]:

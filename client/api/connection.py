@@ -11,7 +11,7 @@ import os
 import re
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from yarl import URL
@@ -51,6 +51,8 @@ class ConnectionSettings:
     trust: TrustStore
     is_default: bool = False
     """Nothing has named a cluster, so `urls` are `DEFAULT_URLS`."""
+    is_given: bool = field(default=False, compare=False, repr=False)
+    """The URLs were an argument, and do not come from the environment."""
 
     def as_environment(self) -> dict[str, str]:
         """Return the variables that give another process the same access, including the key."""
@@ -96,7 +98,9 @@ def resolve(
     trust = _trust_store(ca_file, environ)
     if key is not None:
         _warn_if_unencrypted(bases)
-    return ConnectionSettings(tuple(bases), key, trust, urls is None and not listed)
+    return ConnectionSettings(
+        tuple(bases), key, trust, urls is None and not listed, urls is not None
+    )
 
 
 def parse_urls(urls: Sequence[str] | str) -> list[str]:

@@ -17,6 +17,8 @@ import sysconfig
 from multiprocessing import reduction, spawn, util
 from typing import Any
 
+from timeball.client.transport import guards
+
 if sys.platform == "win32" or getattr(sys, "frozen", False):
     Process = multiprocessing.context.SpawnProcess
 else:
@@ -60,6 +62,8 @@ def _command(descriptor: int) -> list[Any]:
         "    with contextlib.suppress(ImportError): __import__(name)\n"
         f"spawn_main({descriptor})"
     )
+    if guards.ACTIVE and not guards.ALLOWED:  # the process cannot reach the test's cluster
+        program = f"import os; os.environ[{guards.FORBID_VARIABLE!r}] = '1'\n{program}"
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     return [spawn.get_executable(), *flags, "-P", "-c", program, "--multiprocessing-fork"]
 

@@ -45,6 +45,7 @@ from timeball.client.tasks.step_arguments import (
     read_parents_blocking,
 )
 from timeball.client.times import Duration
+from timeball.client.transport import guards
 from timeball.client.workflows.inputs import INPUTS
 from timeball.client.workflows.steps import Step, take_outputs
 
@@ -312,6 +313,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
                     "client.put_job(name, schedule=..., steps=workflow.steps)"
                 )
             del options["schedule"]
+        for guard in guards.ACTIVE:
+            guard.note_task(self)
         job = NewStep(payload=Envelope(self.name, plain, headers, types), **options)
         return Step(self.name, job, parents, self._result_type)
 
@@ -325,6 +328,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         return call
 
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
+        for guard in guards.ACTIVE:
+            guard.note_task(self)
         if (simple := self._simple.encode(args, kwargs)) is not None:
             return Envelope(self.name, simple)
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))

@@ -1,23 +1,25 @@
-"""An in-process cluster for your tests: real scheduling rules in virtual time, without I/O.
+"""In-process clusters for your tests: real scheduling rules, without I/O.
 
-    async def test_an_email_is_sent_on_the_third_attempt():
-        async with VirtualCluster(start="2026-03-08T06:00Z") as cluster:
-            client = cluster.client()
-            async with Worker(client, tasks=[send]):
-                job = await send.submit(client, to="ann")
-                await cluster.run_until_idle()
-            assert len((await client.execution(job.execution_id)).attempts) == 3
+    def test_signing_up_sends_an_email():
+        with RecordingCluster() as cluster:
+            sign_up("ann")
+            cluster.assert_enqueued(send, to="ann")
 
-Use `VirtualCluster` with asyncio and `SyncVirtualCluster` without it; see
-docs/guides/testing-your-jobs.md. Both run the server's code, and so need the `server` extra.
+`ImmediateCluster` runs each job at once, and `RecordingCluster` on request, both in the test's
+thread. `VirtualCluster` and `SyncVirtualCluster` run real workers in virtual time. See
+docs/guides/testing-your-jobs.md. All run the server's code, and so need the `server` extra.
 
 This is the only part of the client that imports the server (decision 0020).
 """
 
 from timeball.client import aliases
+from timeball.client.transport.guards import RealClusterForbidden
 
 try:
     from timeball.client.testing.cluster import Instant, NotIdle, VirtualCluster
+    from timeball.client.testing.enqueued import Enqueued
+    from timeball.client.testing.inline import ImmediateCluster, RecordingCluster
+    from timeball.client.testing.redirect import allow_real_cluster, forbid_real_clusters
     from timeball.client.testing.sync_cluster import SyncVirtualCluster
     from timeball.client.testing.virtual_time import TimeStood
 except ModuleNotFoundError as error:
@@ -26,6 +28,18 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from error
 
-__all__ = ["Instant", "NotIdle", "SyncVirtualCluster", "TimeStood", "VirtualCluster"]
+__all__ = [
+    "Enqueued",
+    "ImmediateCluster",
+    "Instant",
+    "NotIdle",
+    "RealClusterForbidden",
+    "RecordingCluster",
+    "SyncVirtualCluster",
+    "TimeStood",
+    "VirtualCluster",
+    "allow_real_cluster",
+    "forbid_real_clusters",
+]
 
 aliases.import_all(__name__)

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -14,9 +15,19 @@ from typing import TYPE_CHECKING, Self
 from timeball.client.api.client import Client
 from timeball.client.api.environment import Environment
 from timeball.client.middleware import CreateMiddleware
-from timeball.client.testing.transport import DirectTransport, VirtualNetwork
+from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
+from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
+from timeball.client.testing.redirect import Redirect
+from timeball.client.testing.transport import (
+    DirectTransport,
+    RemoteTransport,
+    SteppedTransport,
+    VirtualNetwork,
+)
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
+from timeball.client.worker import Worker
+from timeball.client.worker.hosting import django_project
 from timeball.cluster.dev.embedded import (
     URL,
     EmbeddedNode,
@@ -47,9 +58,12 @@ class VirtualCluster:
 
     Inside ``async with VirtualCluster() as cluster:`` the whole event loop runs in virtual time,
     which jumps forward whenever every task is waiting. Advance it with `advance`, `advance_to`,
-    `run_due` or `run_until_idle`, or by awaiting something.
+    `run_due` or `run_until_idle`, or by awaiting something. Meanwhile the process's other clients
+    use this cluster too, except those to which a test or fixture itself has passed URLs.
 
     Args:
+        tasks: An `App`, or a list of tasks, apps and Django tasks, for a worker that runs as long
+            as the cluster does. They see the rows of a Django test's transaction.
         start: The initial virtual time.
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds all randomness, so that runs are reproducible.
@@ -61,9 +75,12 @@ class VirtualCluster:
         InvalidRequest: `start` is not a valid timestamp.
     """
 
+    _IN_ORDER = False
+
     def __init__(
         self,
         *,
+        tasks: Tasks = (),
         start: Instant = START,
         queues: Sequence[str] | None = None,
         seed: int = 0,
@@ -72,6 +89,7 @@ class VirtualCluster:
         if patience_s < 0:
             raise ValueError(f"patience_s must be at least 0, got {patience_s}")
         self._start_ms = instant_ms(start, "start")
+        self._tasks = listed_tasks(tasks)
         self._queues = queues
         self._patience_s = patience_s
         self._rng = Random(seed)
@@ -79,6 +97,8 @@ class VirtualCluster:
         self._time: VirtualTime | None = None
         self._node: EmbeddedNode | None = None
         self._network: VirtualNetwork | None = None
+        self._guards = contextlib.ExitStack()
+        self._worker: Worker | None = None
 
     async def __aenter__(self) -> Self:
         if self._time is not None:
@@ -87,7 +107,7 @@ class VirtualCluster:
         try:
             seed = self._rng.getrandbits(64)
             self._node = node = EmbeddedNode(
-                lambda: time.now_ms, self._changed.set, self._queues, seed
+                lambda: time.now_ms, self._changed.set, self._queues, seed, self._IN_ORDER
             )
             self._network = VirtualNetwork(node.application.handle)
             await node.start()
@@ -96,7 +116,31 @@ class VirtualCluster:
         except BaseException:
             time.release()
             raise
+        loop = asyncio.get_running_loop()
+        redirect = Redirect(
+            SteppedTransport(self._network, partial(wait_for_other_loop, loop, self._patience_s)),
+            RemoteTransport(self._network, partial(in_other_loop, loop)),
+            self._environment,
+            spares_named=True,
+        )
+        self._guards.enter_context(redirect.applied())
+        try:
+            await self._start_worker()
+        except BaseException:
+            await self.__aexit__(None, None, None)
+            raise
         return self
+
+    async def _start_worker(self) -> None:
+        if not self._tasks:
+            return
+        tasks = self._tasks
+        if django_project.is_ready():
+            from asgiref.sync import sync_to_async
+
+            tasks = await sync_to_async(tasks_for_worker)(tasks)  # in the thread of the queries
+        self._worker = Worker(self.client(), tasks=tasks)
+        self._worker.start()
 
     async def __aexit__(
         self,
@@ -106,10 +150,15 @@ class VirtualCluster:
     ) -> None:
         time, node, way = self._parts()
         try:
-            way.end()
-            await node.stop()
-            await asyncio.sleep(0)  # lets pending requests fail
+            try:
+                if self._worker is not None:
+                    await self._worker.stop()
+            finally:
+                way.end()
+                await node.stop()
+                await asyncio.sleep(0)  # lets pending requests fail
         finally:
+            self._guards.close()
             time.release()
 
     # --- using it ----------------------------------------------------------------------------
@@ -124,7 +173,6 @@ class VirtualCluster:
         middleware: Sequence[CreateMiddleware] = (),
     ) -> Client:
         """Return a new `Client` for this cluster. Workers that use it also run in virtual time."""
-        time, _, way = self._parts()
         return Client(
             URL,
             timeout_ms=timeout_ms,
@@ -133,9 +181,15 @@ class VirtualCluster:
             gather_creates_ms=gather_creates_ms,
             middleware=middleware,
             rng=Random(self._rng.getrandbits(64)),
-            transport=DirectTransport(way),
-            surroundings=Environment(lambda: time.now_ms, 0, time.elsewhere),
+            transport=DirectTransport(self.way),
+            surroundings=self._environment,
         )
+
+    @property
+    def _environment(self) -> Environment:
+        """What makes a client's workers run in virtual time."""
+        time = self._parts()[0]
+        return Environment(lambda: time.now_ms, 0, time.elsewhere)
 
     @property
     def way(self) -> VirtualNetwork:
@@ -227,7 +281,7 @@ class VirtualCluster:
             await time.rest()
             while executions := left():
                 if time.now_ms >= by_ms:
-                    raise NotIdle(_describe_unfinished(executions, time.now_ms, within))
+                    raise NotIdle(describe_unfinished(executions, time.now_ms, within))
                 self._changed.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout((by_ms - time.now_ms) / 1_000):
@@ -248,7 +302,8 @@ def instant_ms(instant: Instant, field: str) -> int:
     return parse_timestamp(instant, field)
 
 
-def _describe_unfinished(executions: list[Execution], now_ms: int, within: timedelta) -> str:
+def describe_unfinished(executions: list[Execution], now_ms: int, within: timedelta) -> str:
+    """Return the message of `NotIdle`."""
     lines = [f"after {within}, {len(executions)} executions are unfinished:"]
     for execution in executions[:_SHOWN]:
         if execution.state is not ExecutionState.SCHEDULED:

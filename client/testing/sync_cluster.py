@@ -7,19 +7,22 @@ nothing runs, not even workers.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.handlers.context import CURRENT
+from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
-from timeball.client.testing.transport import SteppedTransport
-from timeball.client.testing.virtual_time import TimeStood
+from timeball.client.testing.loops import SteppedLoop, running_loop
+from timeball.client.testing.redirect import Redirect
+from timeball.client.testing.transport import RemoteTransport, SteppedTransport
 from timeball.client.times import Duration
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import URL
@@ -37,22 +40,41 @@ class SyncVirtualCluster:
     def __init__(
         self,
         *,
+        tasks: Tasks = (),
         start: Instant = START,
         queues: Sequence[str] | None = None,
         seed: int = 0,
         patience_s: float = 5.0,
     ) -> None:
         self._cluster = VirtualCluster(start=start, queues=queues, seed=seed, patience_s=patience_s)
+        self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)
-        self._runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
-        self._thread = threading.get_ident()
+        self._loop = SteppedLoop()
+        self._guards = ExitStack()
+        self._workers = ExitStack()
 
     def __enter__(self) -> Self:
-        self._thread = threading.get_ident()
+        if running_loop() is not None:
+            raise RuntimeError(
+                "SyncVirtualCluster cannot be called from a running event loop; use VirtualCluster"
+            )
         try:
             self._run(self._cluster.__aenter__())
         except BaseException:
-            self._runner.close()
+            self._loop.close()
+            raise
+        redirect = Redirect(
+            SteppedTransport(self._cluster.way, self._run),
+            RemoteTransport(self._cluster.way, self._await),
+            self._cluster._environment,
+            spares_named=True,
+        )
+        self._guards.enter_context(redirect.applied())
+        try:
+            if tasks := tasks_for_worker(self._tasks):
+                self._workers.enter_context(self.working(partial(Worker, tasks=tasks)))
+        except BaseException:
+            self.__exit__(None, None, None)
             raise
         return self
 
@@ -62,10 +84,11 @@ class SyncVirtualCluster:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        try:
-            self._run(self._cluster.__aexit__(kind, error, trace))
-        finally:
-            self._runner.close()
+        with ExitStack() as stack:
+            stack.callback(self._loop.close)
+            stack.callback(self._guards.close)
+            stack.callback(lambda: self._run(self._cluster.__aexit__(kind, error, trace)))
+            self._workers.close()
 
     def client(
         self,
@@ -75,7 +98,7 @@ class SyncVirtualCluster:
         read_your_writes: bool = True,
     ) -> SyncClient:
         """Return a new `SyncClient` for this cluster, for the test or for handlers in threads."""
-        loop = self._runner.get_loop()
+        loop = self._loop.loop
         return SyncClient(
             URL,
             timeout_ms=timeout_ms,
@@ -162,17 +185,12 @@ class SyncVirtualCluster:
         """Run all executions, including retries; see `VirtualCluster.run_until_idle`."""
         return self._run(self._cluster.run_until_idle(within=within))
 
+    async def _await(self, work: Coroutine[Any, Any, T]) -> T:
+        if running_loop() is self._loop.loop:
+            return await work
+        return await asyncio.to_thread(self._run, work)
+
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run in the cluster's loop, from the test's thread or from a handler's."""
-        if threading.get_ident() != self._thread:
-            return asyncio.run_coroutine_threadsafe(work, self._runner.get_loop()).result()
-        try:
-            return self._runner.run(work)
-        except TimeStood:  # it comes from the loop, which leaves the call pending
-            for task in asyncio.all_tasks(self._runner.get_loop()):
-                if task.get_coro() is work:
-                    task.cancel()
-            raise
-        except RuntimeError:
-            work.close()  # another loop is running in this thread, so it never started
-            raise
+        """Run in the cluster's loop, from any thread."""
+        # A handler waits for the test's next call, so that nothing runs between two calls.
+        return self._loop.run(work, may_drive=CURRENT.get(None) is None)

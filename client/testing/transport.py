@@ -160,38 +160,54 @@ class CoroutineRunner(Protocol):
     def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
 
 
-class SteppedStream:
-    """A stream of one `SyncClient`: the cluster's loop runs until the next part arrives."""
+class CoroutineAwaiter(Protocol):
+    """Awaits a coroutine that runs in the cluster's event loop, from any event loop."""
 
-    def __init__(self, stream: DirectStream, run: CoroutineRunner) -> None:
+    def __call__(self, work: Coroutine[Any, Any, T], /) -> Awaitable[T]: ...
+
+
+class RemoteStream:
+    """A stream that is read from outside the cluster's event loop."""
+
+    def __init__(self, stream: DirectStream, run: CoroutineAwaiter) -> None:
         self._stream = stream
         self._run = run
 
     async def read(self) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply if the stream broke."""
-        return self._run(self._stream.read())
+        return await self._run(self._stream.read())
 
     async def close(self) -> None:
         """Stop reading."""
-        self._run(self._stream.close())
+        await self._run(self._stream.close())
 
 
-class SteppedTransport:
-    """The transport of one `SyncClient`: the cluster's loop runs until the response arrives."""
+class RemoteTransport:
+    """The transport of a `Client` in any event loop."""
 
-    def __init__(self, way: VirtualNetwork, run: CoroutineRunner) -> None:
+    def __init__(self, way: VirtualNetwork, run: CoroutineAwaiter) -> None:
         self._direct = DirectTransport(way)
         self._run = run
 
     async def drive(self, steps: Steps[T]) -> T:
-        """Run a flow to completion without suspending the caller."""
-        return self._run(self._direct.drive(steps))
+        """Run a flow; return its value or raise its exception."""
+        return await self._run(self._direct.drive(steps))
 
-    async def open(self, send: Send) -> SteppedStream | Reply | NoReply:
-        """Send a request for a stream without suspending the caller."""
-        opened = self._run(self._direct.open(send))
-        return SteppedStream(opened, self._run) if isinstance(opened, DirectStream) else opened
+    async def open(self, send: Send) -> RemoteStream | Reply | NoReply:
+        """Send a request for a stream; anything but a success is read whole."""
+        opened = await self._run(self._direct.open(send))
+        return RemoteStream(opened, self._run) if isinstance(opened, DirectStream) else opened
 
     async def close(self) -> None:
         """Refuse further requests."""
         await self._direct.close()
+
+
+class SteppedTransport(RemoteTransport):
+    """The transport of a `SyncClient`: it blocks, and never suspends the caller."""
+
+    def __init__(self, way: VirtualNetwork, run: CoroutineRunner) -> None:
+        async def block(work: Coroutine[Any, Any, T]) -> T:
+            return run(work)
+
+        super().__init__(way, block)

@@ -12,6 +12,7 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -24,9 +25,11 @@ from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.node import DISPATCH, Node
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.machine import ApplyResult
+from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
 
 __all__ = [
+    "AT_INSTANT",
     "URL",
     "EmbeddedNode",
     "Execution",
@@ -46,15 +49,18 @@ _ADDRESS = Address("virtual", 80)
 
 
 class _ChangeObserver(Observer):
-    def __init__(self, changed: Callable[[], None]) -> None:
+    def __init__(self, changed: Callable[[Any], None]) -> None:
         self._changed = changed
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
-        self._changed()
+        self._changed(applied)
 
 
 class EmbeddedNode(Node):
-    """A node that leads from its start on. `changed` is called after each entry."""
+    """A node that leads from its start on. `changed` is called after each entry.
+
+    With `in_order`, jobs of one queue, priority and due time are delivered as they were created.
+    """
 
     def __init__(
         self,
@@ -62,6 +68,7 @@ class EmbeddedNode(Node):
         changed: Callable[[], None],
         queues: Sequence[str] | None,
         seed: int,
+        in_order: bool = False,
     ) -> None:
         settings = Settings(
             path=Path("virtual"),
@@ -82,6 +89,7 @@ class EmbeddedNode(Node):
             archive=Location(InlineLink()),
             dispatch=replace(
                 DISPATCH,
+                partitions=1 if in_order else DISPATCH.partitions,
                 lookahead_ms=0,
                 lookahead_span_ms=0,
                 lookahead_span_max_ms=0,
@@ -89,7 +97,7 @@ class EmbeddedNode(Node):
                 horizon_ms=2 * _LOOK_MS,
             ),
         )
-        self.group.consensus.add_observer(_ChangeObserver(changed))
+        self.group.consensus.add_observer(_ChangeObserver(lambda _: changed()))
 
     async def start(self) -> None:
         """Become the leader, without opening any port or file."""
@@ -116,6 +124,20 @@ class EmbeddedNode(Node):
                 or execution.due_ms <= now_ms
             )
         )
+
+    def scheduled(self) -> list[Execution]:
+        """Return all unfinished executions, including a recurring job's planned occurrences."""
+        return self._left(lambda _: True)
+
+    def on_scheduled(self, callback: Callable[[Execution], None]) -> None:
+        """Call `callback` with each execution that an entry creates or changes before its claim."""
+
+        def report(applied: ApplyResult) -> None:
+            for each in applied.touched:
+                if isinstance(each, Execution) and each.state is ExecutionState.SCHEDULED:
+                    callback(each)
+
+        self.group.consensus.add_observer(_ChangeObserver(report))
 
     def _left(self, counts: Callable[[Execution], bool]) -> list[Execution]:
         buckets = self.group.state.pending.upto(MAX_INSTANT_MS)

@@ -96,7 +96,11 @@ PAGES = {
     ),
     "testing": Page(
         "Testing",
-        {f"{CLIENT}.testing": "VirtualCluster SyncVirtualCluster NotIdle TimeStood Instant"},
+        {
+            f"{CLIENT}.testing": "ImmediateCluster RecordingCluster Enqueued VirtualCluster "
+            "SyncVirtualCluster forbid_real_clusters allow_real_cluster RealClusterForbidden "
+            "NotIdle TimeStood Instant"
+        },
     ),
 }
 """The pages without names get the message types that `timeball.client` exports or that a shown

@@ -9,6 +9,7 @@ from mutants.api import (
     monitoring_rules,
     prefetch_rules,
     schedule_file_rules,
+    testing_rules,
 )
 from mutants.dispatch import (
     backup_rules,
@@ -56,6 +57,7 @@ from mutants.state import (
 
 MUTANTS = (
     *https_rules.RULES,
+    *testing_rules.RULES,
     *monitoring_rules.RULES,
     *storage_rules.RULES,
     *log_rules.RULES,

@@ -1,0 +1,104 @@
+"""Finds the function of a job, so that a test need not list its tasks."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Iterable, Iterator
+from types import ModuleType
+from typing import Any, TypeAlias
+
+from timeball.client.tasks import App, Task
+from timeball.client.tasks.routing import tasks_in
+from timeball.client.worker.hosting import django_project
+
+Tasks: TypeAlias = "App | Iterable[Task[..., Any] | App | Any]"
+"""An app, or a list of tasks, apps and Django tasks."""
+
+
+def listed_tasks(tasks: Tasks) -> list[Task[..., Any]]:
+    """Return the tasks that a worker needs in order to run these. Raises TypeError."""
+    found: list[Task[..., Any]] = []
+    for each in [tasks] if isinstance(tasks, App | Task) else tasks:
+        found += tasks_in(each) if isinstance(each, App) else [as_task(each)]
+    return found
+
+
+def tasks_for_worker(tasks: Tasks) -> list[Task[..., Any]]:
+    """Like `listed_tasks`. In a Django project they share this thread's open transactions."""
+    found = listed_tasks(tasks)
+    if not (found and django_project.is_ready()):
+        return found
+    from timeball.client.testing.django_connections import SharedConnections
+
+    return list(map(SharedConnections().lend_to, found))
+
+
+def as_task(task: Any) -> Task[..., Any]:
+    """Return a task, or the one that runs the jobs of a Django task. Raises TypeError."""
+    if django_project.is_django_task(task):
+        # By name, because the backend is a higher layer and needs Django's Tasks API.
+        task = importlib.import_module("timeball.client.django.handlers").as_timeball_task(task)
+    if not isinstance(task, Task):
+        raise TypeError(f"expected a function that is decorated with @task, got {task!r}")
+    return task
+
+
+class Catalog:
+    """Tasks by name: the listed ones, then those that were enqueued, then any that is imported."""
+
+    def __init__(self, tasks: Tasks) -> None:
+        self._listed = _by_name(listed_tasks(tasks))
+        self._seen: dict[tuple[str, str], Task[..., Any]] = {}
+        self._imported: dict[str, list[Task[..., Any]]] = {}
+        self._searched_modules = 0
+
+    def note(self, task: Task[..., Any]) -> None:
+        """Remember a task that is being enqueued."""
+        other = self._seen.get((task.queue, task.name), task)
+        if _path(other) != _path(task):
+            raise ValueError(
+                f"two tasks of queue {task.queue!r} are named {task.name!r}: {_path(other)} and "
+                f"{_path(task)}; rename one, or give it @task(name=...)"
+            )
+        self._seen[task.queue, task.name] = task
+
+    def find(self, queue: str, name: str) -> Task[..., Any] | None:
+        """Return the task of a job, or None if there is none or there are several."""
+        found = _choose(self._listed.get(name, []), queue) or self._seen.get((queue, name))
+        if found is not None:
+            return found
+        backend = sys.modules.get("timeball.client.django.backend")
+        if backend is not None and (defined := backend.DEFINED.get(name)):
+            return self._seen.setdefault((queue, name), as_task(defined))
+        if self._searched_modules != len(sys.modules):
+            self._imported = _by_name(_imported_tasks())
+            self._searched_modules = len(sys.modules)
+        return _choose(self._imported.get(name, []), queue)
+
+
+def _path(task: Task[..., Any]) -> str:
+    return f"{task.__module__}.{task.__qualname__}"
+
+
+def _by_name(tasks: Iterable[Task[..., Any]]) -> dict[str, list[Task[..., Any]]]:
+    named: dict[str, list[Task[..., Any]]] = {}
+    for task in tasks:
+        for name in (task.name, *task.aliases):
+            named.setdefault(name, []).append(task)
+    return named
+
+
+def _choose(tasks: list[Task[..., Any]], queue: str) -> Task[..., Any] | None:
+    tasks = [each for each in tasks if each.queue == queue] or tasks
+    return tasks[0] if len({id(each.function) for each in tasks}) == 1 else None
+
+
+def _imported_tasks() -> Iterator[Task[..., Any]]:
+    for module in list(sys.modules.values()):
+        if issubclass(type(module), ModuleType):
+            for value in list(vars(module).values()):
+                if issubclass(type(value), Task):  # `isinstance` would evaluate a lazy object
+                    yield value
+                elif django_project.is_django_task(value):
+                    yield as_task(value)

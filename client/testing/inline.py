@@ -1,0 +1,262 @@
+"""`ImmediateCluster` and `RecordingCluster`: test clusters that run tasks in the test's thread."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from datetime import datetime, timedelta
+from types import TracebackType
+from typing import Any, Self
+
+from timeball.client.api.environment import wall_ms
+from timeball.client.api.proxy import ProxyTarget
+from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.handlers.context import WorkerAccess
+from timeball.client.testing import enqueued as calls
+from timeball.client.testing.catalog import Catalog, Tasks, as_task
+from timeball.client.testing.cluster import (
+    DAY,
+    Instant,
+    NotIdle,
+    describe_unfinished,
+)
+from timeball.client.testing.enqueued import Enqueued
+from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
+from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
+from timeball.client.testing.redirect import Redirect
+from timeball.client.transport import guards
+
+_MS = timedelta(milliseconds=1)
+_TEST_RUNNERS = ("_pytest", "pytest", "pluggy", "unittest")
+
+
+class _Redirect(Redirect):
+    catalog: Catalog
+
+    def note_task(self, task: Any) -> None:
+        self.catalog.note(task)
+
+
+class RecordingCluster:
+    """Records the jobs of a test, and runs them only on request: ``with RecordingCluster() as c:``.
+
+    It is a real node in this process, without workers. While it is open, all of the process's
+    clients use it. It works in plain and async tests, and from any thread. Its clock stands still
+    between calls of `advance` and `run_until_idle`.
+
+    Args:
+        tasks: An `App`, or a list of tasks and apps. Needed only for a job that was created by
+            name, if no imported module or more than one has a task of that name.
+        retry: Run the retries of a failed job at once, and count only its last error.
+        raise_errors: Raise a task's exception from the call that ran it. If False, see `errors`.
+        start: The initial time. Default: the real time.
+        queues: The only queues that the cluster serves. Default: any queue.
+        seed: Seeds the cluster's randomness.
+    """
+
+    _IMMEDIATE = False
+
+    def __init__(
+        self,
+        tasks: Tasks = (),
+        *,
+        retry: bool = False,
+        raise_errors: bool = True,
+        start: Instant | None = None,
+        queues: Sequence[str] | None = None,
+        seed: int = 0,
+    ) -> None:
+        self._catalog = Catalog(tasks)
+        self._rules = Rules(self._IMMEDIATE, retry, raise_errors)
+        self._start, self._queues, self._seed = start, queues, seed
+        self._stack = ExitStack()
+        self._started: tuple[InlineNode, InlineWorker] | None = None
+        self._cleared: set[int] = set()
+        self._opener: object = None
+
+    def __enter__(self) -> Self:
+        if self._started is not None:
+            raise RuntimeError("this cluster was already started; create a new one")
+        self._opener = sys._getframe(1).f_globals
+        start = wall_ms() if self._start is None else self._start
+        cluster = OrderedCluster(start=start, queues=self._queues, seed=self._seed)
+        with ExitStack() as stack:
+            node = InlineNode(
+                cluster, lambda *job: bool(self._catalog.find(*job)), self._start is None
+            )
+            stack.callback(node.stop)
+            worker = InlineWorker(node, self._catalog, self._rules)
+            redirect = _Redirect(
+                InlineTransport(node, worker, blocking=True),
+                InlineTransport(node, worker, blocking=False),
+                cluster._environment,
+                spares_named=False,
+            )
+            redirect.catalog = self._catalog
+
+            async def target() -> ProxyTarget:
+                return ProxyTarget(redirect.client)
+
+            worker.access = WorkerAccess(WORKER, redirect.sync_client, node.step(target()))
+            stack.enter_context(guards.forbidding())  # for the processes that the test starts
+            stack.enter_context(redirect.applied())
+            self._started, self._stack = (node, worker), stack.pop_all()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._stack.close()
+        hidden = next(filter(self._was_hidden, self._parts()[1].raised), None)
+        if hidden is not None and error is None:
+            raise AssertionError(
+                f"a task failed with {hidden!r}, but the code that enqueued it caught the "
+                "exception before it reached the test. If the test expects the failure, pass "
+                "raise_errors=False and check `errors`"
+            ) from hidden
+
+    def _was_hidden(self, error: BaseException) -> bool:
+        """A traceback begins at the frame that caught it. `assertRaises` removes the traceback."""
+        if error.__traceback__ is None:
+            return False
+        names = error.__traceback__.tb_frame.f_globals
+        package = str(names.get("__name__")).partition(".")[0]
+        return not (
+            names is self._opener or package in _TEST_RUNNERS or guards.is_test_module(names)
+        )
+
+    def client(self) -> SyncClient:
+        """Return a blocking client. Any other `SyncClient` or `Client` uses this cluster too."""
+        return self._parts()[1].access.sync_client
+
+    # --- what happened -----------------------------------------------------------------------
+
+    @property
+    def errors(self) -> list[BaseException]:
+        """The exceptions of all failed attempts so far, in order."""
+        return list(self._parts()[1].errors)
+
+    def enqueued(self, task: Any = None) -> list[Enqueued]:
+        """Return the one-time jobs that were created, in order, whether they have run or not.
+
+        Args:
+            task: Only the jobs of this task, Django task or task name.
+        """
+        name = None if task is None else _name_of(task)
+        return [
+            calls.decode(each, self._catalog.find(each.job.queue, each.job.task))
+            for job_id, each in list(self._parts()[0].recorded.items())
+            if job_id not in self._cleared and name in (None, each.job.task)
+        ]
+
+    def assert_enqueued(self, task: Any, /, *args: Any, **kwargs: Any) -> Enqueued:
+        """Check that exactly one job of a task has these arguments, and return it.
+
+        Arguments that are left out may have any value. Raises AssertionError, listing the jobs.
+        """
+        __tracebackhide__ = True
+        return self._expect(1, task, args, kwargs)[0]
+
+    def assert_not_enqueued(self, task: Any = None, /, *args: Any, **kwargs: Any) -> None:
+        """Check that no job of a task has these arguments; without a task, that there is no job."""
+        __tracebackhide__ = True
+        if task is not None:
+            self._expect(0, task, args, kwargs)
+        elif jobs := self.enqueued():
+            raise AssertionError(f"expected no jobs. {calls.format_jobs(jobs, '', {})}")
+
+    def clear(self) -> None:
+        """Leave the jobs so far out of `enqueued` and the assertions. They can still run."""
+        self._cleared = set(self._parts()[0].recorded)
+
+    def _expect(
+        self, count: int, task: Any, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> list[Enqueued]:
+        __tracebackhide__ = True
+        name, expected = _name_of(task), calls.by_name(task, args, kwargs)
+        found = [job for job in self.enqueued(task) if not calls.differences(job, expected)]
+        if len(found) != count:
+            raise AssertionError(
+                f"expected {'one job' if count else 'no job'} {calls.format_call(name, expected)}, "
+                f"found {len(found)}. {calls.format_jobs(self.enqueued(), name, expected)}"
+            )
+        return found
+
+    # --- running -----------------------------------------------------------------------------
+
+    @property
+    def now(self) -> datetime:
+        """The cluster's time, in UTC."""
+        return self._parts()[0].cluster.now
+
+    def run_due(self) -> None:
+        """Run the jobs that are due, and those that they enqueue. The clock does not move."""
+        run_sync(self._parts()[1].run_due(blocking=True))
+
+    async def arun_due(self) -> None:
+        """Like `run_due`. Async tasks run in the caller's event loop."""
+        await self._parts()[1].run_due(blocking=False)
+
+    def advance(self, by: timedelta | None = None, **length: float) -> None:
+        """Move the clock, and run each job at its due time: ``advance(hours=1)``."""
+        run_sync(self._advance((by or timedelta()) + timedelta(**length), blocking=True))
+
+    async def aadvance(self, by: timedelta | None = None, **length: float) -> None:
+        """Like `advance`. Async tasks run in the caller's event loop."""
+        await self._advance((by or timedelta()) + timedelta(**length), blocking=False)
+
+    def run_until_idle(self, *, within: timedelta = DAY) -> None:
+        """Run all jobs, including delayed ones and retries, and move the clock as needed.
+
+        Future occurrences of recurring jobs are not awaited. Raises `NotIdle` if anything else is
+        unfinished after `within`, such as a job without a task.
+        """
+        run_sync(self._run_until_idle(within, blocking=True))
+
+    async def arun_until_idle(self, *, within: timedelta = DAY) -> None:
+        """Like `run_until_idle`. Async tasks run in the caller's event loop."""
+        await self._run_until_idle(within, blocking=False)
+
+    async def _advance(self, by: timedelta, blocking: bool) -> None:
+        if by < timedelta():
+            raise ValueError(f"cannot advance by a negative duration: {by}")
+        node, worker = self._parts()
+        await worker.run_until(node.cluster.now_ms + by // _MS, blocking)
+
+    async def _run_until_idle(self, within: timedelta, blocking: bool) -> None:
+        node, worker = self._parts()
+        by_ms = node.cluster.now_ms + within // _MS
+        await worker.run_due(blocking)
+        while left := node.step(node.unfinished()):
+            now_ms = node.cluster.now_ms
+            if now_ms >= by_ms:
+                raise NotIdle(describe_unfinished(left, now_ms, within))
+            first_ms = min(each.due_ms for each in left)
+            if first_ms <= now_ms:  # perhaps a rate limit holds it back: wait ever longer
+                first_ms = now_ms + max(now_ms - first_ms, 100)
+            await worker.run_until(min(first_ms, by_ms), blocking)
+
+    def _parts(self) -> tuple[InlineNode, InlineWorker]:
+        if self._started is None:
+            raise RuntimeError("the cluster is not started: use it in a `with` block")
+        return self._started
+
+
+class ImmediateCluster(RecordingCluster):
+    """Runs each job before its enqueue returns: ``with ImmediateCluster():``.
+
+    It has the arguments and methods of `RecordingCluster`. A task runs in the caller's thread, so
+    it sees the test's mocks and database transaction, and its exception is raised from the enqueue.
+    Jobs that a task enqueues run when it has returned. Delayed jobs wait for `advance`,
+    `run_until_idle` or their `result`.
+    """
+
+    _IMMEDIATE = True
+
+
+def _name_of(task: Any) -> str:
+    return task if isinstance(task, str) else as_task(task).name

@@ -1,0 +1,149 @@
+"""Calls a task's handler in the thread of the code that enqueued it.
+
+    caller     task     runs
+    blocking   plain    directly
+    blocking   async    in a new event loop
+    async      plain    directly
+    async      async    in the caller's event loop
+
+Django ties a database connection, and so a test's transaction, to one thread, and refuses queries
+in a thread that runs an event loop. In a Django project the calls therefore go through `asgiref`,
+which keeps all synchronous code in the test's thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.executors import HandlerSpec, call_plain
+from timeball.client.handlers.outcomes import Prepared
+from timeball.client.middleware import HandlerMiddleware, chain
+from timeball.client.testing.loops import in_new_thread, running_loop
+from timeball.client.worker.hosting import django_project
+
+Call = Callable[[], object]
+CallPlain = Callable[[Call], Awaitable[object]]
+"""Makes a blocking call on behalf of an event loop."""
+
+
+def call_blocking(
+    handler: HandlerSpec, middleware: Sequence[HandlerMiddleware], context: ExecutionContext
+) -> object:
+    """Run a handler to its end, and return its result."""
+    call: Call
+    if handler.run_in != "loop" and not middleware:
+        call = partial(call_plain, handler.function, context)
+    elif django_project.is_ready():
+        call = partial(_in_asgiref_loop, partial(_run, handler, middleware, context, _with_asgiref))
+    elif handler.run_in == "loop":
+        call = partial(_in_new_loop, partial(_run, handler, middleware, context, _directly))
+    else:
+        call = partial(_beside_new_loop, partial(_run, handler, middleware, context))
+    call = partial(contextvars.copy_context().run, call)
+    if running_loop() is not None and django_project.is_ready():
+        return _in_database_thread(call)
+    return call()
+
+
+async def call_async(
+    handler: HandlerSpec, middleware: Sequence[HandlerMiddleware], context: ExecutionContext
+) -> object:
+    """Await a handler in a task of its own, so that its context variables stay its own."""
+    plain = _with_asgiref if django_project.is_ready() else _directly
+    return await asyncio.create_task(_run(handler, middleware, context, plain))
+
+
+async def _run(
+    handler: HandlerSpec,
+    middleware: Sequence[HandlerMiddleware],
+    context: ExecutionContext,
+    plain: CallPlain,
+) -> object:
+    prepared: Prepared | None = None
+
+    async def innermost(context: ExecutionContext) -> object:
+        nonlocal prepared
+        CURRENT.set(context)
+        earlier = context.follow_ups and context.follow_ups.copy()
+        try:
+            if handler.run_in == "loop":
+                result = await handler.function(context)
+            else:
+                result = await plain(partial(call_plain, handler.function, context))
+        except BaseException:
+            context.follow_ups = earlier  # middleware may call the handler again
+            raise
+        prepared = result if type(result) is Prepared else None
+        return result if prepared is None else prepared.original
+
+    CURRENT.set(context)
+    result = await chain(middleware, innermost)(context)
+    return result if prepared is None else prepared.prepare(result)
+
+
+async def _directly(call: Call) -> object:
+    return call()
+
+
+def _in_new_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
+    if running_loop() is not None:
+        return in_new_thread(partial(_in_new_loop, run))
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        return runner.run(run())
+
+
+def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) -> object:
+    """Run middleware in another thread's event loop, and its blocking calls in this thread."""
+    calls: SimpleQueue[tuple[Call, Future[object]] | None] = SimpleQueue()
+
+    def hand_back(call: Call) -> Awaitable[object]:
+        future: Future[object] = Future()
+        calls.put((partial(contextvars.copy_context().run, call), future))
+        return asyncio.wrap_future(future)
+
+    with ThreadPoolExecutor(1) as executor:
+        variables = contextvars.copy_context()
+        ended = executor.submit(variables.run, _in_new_loop, partial(run, hand_back))
+        ended.add_done_callback(lambda _: calls.put(None))
+        for call, future in iter(calls.get, None):
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(call())
+                except BaseException as error:  # noqa: BLE001 (the middleware gets it)
+                    future.set_exception(error)
+        return ended.result()
+
+
+async def _with_asgiref(call: Call) -> object:
+    from asgiref.sync import sync_to_async
+
+    return await sync_to_async(call)()
+
+
+def _in_asgiref_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
+    from asgiref.sync import async_to_sync
+
+    return async_to_sync(run, force_new_loop=True)()  # the caller's loop may be blocked
+
+
+def _in_database_thread(call: Call) -> object:
+    """Block the running event loop while the thread of its `sync_to_async` calls makes this one."""
+    from asgiref.sync import AsyncToSync, SyncToAsync
+
+    def forgetting_loop() -> object:
+        SyncToAsync.threadlocal.main_event_loop = None  # or `async_to_sync` would wait for it
+        return call()
+
+    executor = (
+        getattr(AsyncToSync.executors, "current", None)
+        or AsyncToSync.loop_thread_executors.get(asyncio.get_running_loop())
+        or SyncToAsync.single_thread_executor
+    )
+    return executor.submit(forgetting_loop).result()

@@ -1,0 +1,182 @@
+"""The node of an inline cluster. Its caller takes the place of a worker, one job at a time.
+
+Each method is one step in the node's own event loop, under a lock. A write and the claim that
+follows it are one step, so a job goes to the thread that enqueued it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, NamedTuple, TypeVar
+
+from timeball.client.api.client import Client
+from timeball.client.api.environment import wall_ms
+from timeball.client.errors import NotFound
+from timeball.client.messages import Delivery, Failure, Hold, JobView, Report, Success
+from timeball.client.testing.cluster import VirtualCluster
+from timeball.client.testing.loops import SteppedLoop
+from timeball.client.transport.flow import NoReply, Reply, Send
+from timeball.cluster.dev.embedded import AT_INSTANT, Execution, ExecutionState
+
+T = TypeVar("T")
+
+WORKER = "inline"
+_LEASE_MS = 3_600_000
+_BACKLOG = 50
+"""With this many executions due, a claim is repeated without listing them again."""
+
+
+class Recorded(NamedTuple):
+    """A one-time job, with the time at which its first attempt is due and how far off that was."""
+
+    job: JobView
+    due_ms: int
+    delay_ms: int
+
+
+class OrderedCluster(VirtualCluster):
+    """Does not spread jobs over partitions, which would make their order depend on the time."""
+
+    _IN_ORDER = True
+
+
+class InlineNode:
+    """A started virtual cluster without workers.
+
+    Args:
+        cluster: The cluster to start.
+        can_run: Whether there is a function for a queue and a task name.
+        follows_real_time: Move the clock up to a job's timestamp if that has really passed.
+    """
+
+    def __init__(
+        self, cluster: VirtualCluster, can_run: Callable[[str, str], bool], follows_real_time: bool
+    ) -> None:
+        self.cluster = cluster
+        self.recorded: dict[int, Recorded] = {}
+        """By job id, in the order of creation."""
+        self._can_run = can_run
+        self._follows_real_time = follows_real_time
+        self._loop = SteppedLoop()
+        self._lock = threading.Lock()
+        self._changed: dict[Execution, None] = {}
+        self._backlog: dict[str, Any] | None = None
+        try:
+            self._client: Client = self._loop.run(self._start())
+        except BaseException:
+            self._loop.close()
+            raise
+
+    async def _start(self) -> Client:
+        await self.cluster.__aenter__()
+        self._node = self.cluster._parts()[1]
+        self._node.on_scheduled(self._changed.setdefault)
+        return self.cluster.client()
+
+    def stop(self) -> None:
+        """Shut the node down."""
+        try:
+            self.step(self.cluster.__aexit__(None, None, None))
+        finally:
+            self._loop.close()
+
+    def step(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the node's event loop, from any thread."""
+        with self._lock:
+            return self._loop.run(work)
+
+    async def send(self, send: Send, claim: bool) -> tuple[Reply | NoReply, Delivery | None]:
+        """Send a request, and with `claim` then claim a due execution."""
+        reply = await self.cluster.way.send(send)
+        await self._record()
+        return reply, await self.claim() if claim else None
+
+    async def report(
+        self, outcome: Success | Failure, claim: bool
+    ) -> tuple[Report, Delivery | None]:
+        """Report an attempt, and with `claim` then claim a due execution."""
+        if isinstance(outcome, Success):
+            (report,) = await self._client.complete([outcome])
+        else:
+            (report,) = await self._client.fail([outcome])
+        await self._record()
+        return report, await self.claim() if claim else None
+
+    async def claim(self) -> Delivery | None:
+        """Claim one due execution that there is a function for, and start its attempt."""
+        if self._backlog and (delivery := await self._claim(**self._backlog)):
+            return delivery
+        self._backlog = None
+        if not self._node.due():
+            return None
+        await self.cluster.advance()  # the dispatcher makes them ready
+        due = self._runnable(self._node.due())
+        for queue in dict.fromkeys(each.job.queue for each in due):
+            options = [each.job.options for each in due if each.job.queue == queue]
+            claim = {
+                "queue": queue,
+                "tasks": sorted({each.task for each in options}),
+                "tags": sorted({tag for each in options for tag in each.requires}),
+            }
+            if delivery := await self._claim(**claim):
+                self._backlog = claim if len(options) > _BACKLOG else None
+                return delivery
+        return None
+
+    async def next_due_ms(self) -> int | None:
+        """Return when a job that could run is due next, including recurring ones."""
+        waiting = self._runnable(self._node.scheduled())
+        return next((each.due_ms for each in waiting if each.due_ms > self.cluster.now_ms), None)
+
+    async def unfinished(self) -> list[Execution]:
+        """Return the executions that wait, except for future occurrences of recurring jobs."""
+        return [e for e in self._node.open() if e.state is ExecutionState.SCHEDULED]
+
+    async def move_to(self, instant_ms: int) -> None:
+        """Advance the clock, unless it is past this time."""
+        await self.cluster.advance_to(max(instant_ms, self.cluster.now_ms))
+        await self._record()
+
+    def _runnable(self, executions: list[Execution]) -> list[Execution]:
+        return sorted(
+            (
+                each
+                for each in executions
+                if each.state is ExecutionState.SCHEDULED
+                and each.job.options.task
+                and self._can_run(each.job.queue, each.job.options.task)
+            ),
+            key=lambda each: (each.due_ms, each.sequence),
+        )
+
+    async def _claim(self, **claim: Any) -> Delivery | None:
+        """Jobs without a task reach every worker. They are held aside, and then released."""
+        aside: list[Hold] = []
+        found = None
+        while found is None:
+            claimed = await self._client.claim(worker=WORKER, lease_ms=_LEASE_MS, **claim)
+            if not claimed.executions:
+                break
+            if (delivery := claimed.executions[0]).task:
+                found = delivery
+            else:
+                aside.append(Hold(delivery.execution_id, delivery.token))
+        await self._client.release(aside)
+        return found
+
+    async def _record(self) -> None:
+        while self._changed:
+            changed = list(self._changed)
+            self._changed.clear()
+            for execution in changed:
+                job, due_ms = execution.job, execution.due_ms
+                if job.recurrence is not None or execution.token:
+                    continue
+                if self._follows_real_time and job.delay_ms == AT_INSTANT and due_ms <= wall_ms():
+                    await self.cluster.advance_to(max(due_ms, self.cluster.now_ms))
+                with contextlib.suppress(NotFound):
+                    view = await self._client.job(str(job.id))
+                    delay_ms = max(due_ms - self.cluster.now_ms, 0)
+                    self.recorded[job.id] = Recorded(view, due_ms, delay_ms)

@@ -1,0 +1,268 @@
+"""Runs the due jobs of an inline cluster during the calls of its clients.
+
+The coroutines here serve both kinds of caller. With `blocking` they never suspend, as in
+`SyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Coroutine
+from contextvars import ContextVar
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.context import (
+    ExecutionContext,
+    RetryLater,
+    WorkerAccess,
+)
+from timeball.client.handlers.executors import check_importable
+from timeball.client.handlers.outcomes import RemoteError, encode_result, failed, is_final
+from timeball.client.messages import ENDED, Delivery, Failure, Success
+from timeball.client.testing.catalog import Catalog
+from timeball.client.testing.cluster import NotIdle
+from timeball.client.testing.inline_calls import call_async, call_blocking
+from timeball.client.testing.inline_node import InlineNode
+from timeball.client.testing.transport import DirectStream, RemoteStream
+from timeball.client.testing.virtual_time import TimeStood
+from timeball.client.transport.flow import Lane, NoReply, Pause, Reply, Send, Steps
+from timeball.client.transport.guards import RealClusterForbidden
+from timeball.client.worker.reporter import FollowUpsRefused
+
+T = TypeVar("T")
+
+MAX_RUNS = 10_000
+"""The most attempts in one call, beyond those of the jobs that were waiting when it began."""
+_MAX_IDLE_POLLS = 200
+_PATIENCE_S = 5.0
+"""How long, in real time, a wait for a result lets the tasks of other threads run."""
+
+_depth: ContextVar[int] = ContextVar("timeball_inline_depth", default=0)
+"""The number of inline tasks that the caller is inside of."""
+
+
+class Rules(NamedTuple):
+    """When jobs run, and what becomes of their errors; see `ImmediateCluster`."""
+
+    immediate: bool
+    retry: bool
+    raise_errors: bool
+
+
+class _State(msgspec.Struct):
+    state: str = ""
+
+
+class InlineWorker:
+    """Claims, runs and reports executions, one at a time for each caller."""
+
+    access: WorkerAccess
+
+    def __init__(self, node: InlineNode, catalog: Catalog, rules: Rules) -> None:
+        self.errors: list[BaseException] = []
+        """Of all failed attempts."""
+        self.raised: list[BaseException] = []
+        """Those that were raised to a caller."""
+        self._node = node
+        self._catalog = catalog
+        self._rules = rules
+        self._running: set[int] = set()
+        self._idle_polls = 0
+
+    async def send(self, send: Send, blocking: bool) -> Reply | NoReply:
+        """Send a client's request, and run what it makes due or waits for."""
+        if send.headers.get("Prefer", "").startswith("wait="):
+            return await self._wait(send, blocking)
+        if send.lane is Lane.POLLS:
+            raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
+        self._idle_polls = 0
+        claim = self._rules.immediate and send.method != "GET" and not _depth.get()
+        reply, delivery = self._node.step(self._node.send(send, claim))
+        await self._run_from(delivery, blocking)
+        return reply
+
+    async def run_due(self, blocking: bool) -> None:
+        """Run executions until none is due."""
+        await self._run_from(self._node.step(self._node.claim()), blocking)
+
+    async def run_until(self, instant_ms: int, blocking: bool) -> None:
+        """Advance the clock, and run each execution at its due time."""
+        node = self._node
+        await self.run_due(blocking)
+        while node.cluster.now_ms < instant_ms:
+            node.step(node.move_to(min(node.step(node.next_due_ms()) or instant_ms, instant_ms)))
+            await self.run_due(blocking)
+
+    async def _wait(self, send: Send, blocking: bool) -> Reply | NoReply:
+        """Serve a long poll for a result: run jobs and advance the clock until there is one."""
+        node, headers = self._node, dict(send.headers)
+        by_ms = node.cluster.now_ms + int(headers.pop("Prefer").removeprefix("wait=")) * 1_000
+        patient_until_s = time.monotonic() + _PATIENCE_S
+        while True:
+            reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
+            if _has_ended(reply) or node.cluster.now_ms >= by_ms:
+                return reply
+            if not (self._rules.immediate or self._running):
+                raise AssertionError(
+                    "the test waits for the result of a job that has only been recorded: call "
+                    "run_due() or run_until_idle() first, or use ImmediateCluster"
+                )
+            if delivery := node.step(node.claim()):
+                await self._run_from(delivery, blocking)
+            elif len(self._running) > _depth.get() and time.monotonic() < patient_until_s:
+                time.sleep(0.001) if blocking else await asyncio.sleep(0.001)  # noqa: ASYNC251
+            else:
+                due_ms = node.step(node.next_due_ms())
+                waits = any(e.due_ms > node.cluster.now_ms for e in node.step(node.unfinished()))
+                self._idle_polls = 0 if waits else self._idle_polls + 1
+                if self._idle_polls > _MAX_IDLE_POLLS:
+                    self._idle_polls = 0
+                    raise TimeStood(
+                        "the test waits for a job that cannot run: check that its task is "
+                        "imported or listed in `tasks=`, and that its queue is not paused"
+                    )
+                node.step(node.move_to(min(due_ms or by_ms, by_ms)))
+
+    async def _run_from(self, delivery: Delivery | None, blocking: bool) -> None:
+        """Run this delivery and all that are due after it. Then raise the first error."""
+        node, errors = self._node, []
+        retrying: set[str] = set()
+        runs_left = MAX_RUNS + len(node.recorded)
+        while delivery is not None:
+            context = ExecutionContext(delivery)
+            runs_left -= 1
+            self._running.add(delivery.token)
+            try:
+                error, following = await self._attempt(context, blocking, claim=runs_left > 0)
+            finally:
+                self._running.remove(delivery.token)
+            retrying.discard(delivery.job_id)
+            if error is not None:
+                real = _real_error(error)
+                real.add_note(
+                    f"In task {delivery.task!r}, attempt {delivery.attempt} of "
+                    f"{delivery.max_attempts}, which the test ran inline."
+                )
+                self.errors.append(real)
+                if not is_final(error, context) and self._rules.retry:
+                    retrying.add(delivery.job_id)
+                elif is_final(error, context) or not isinstance(real, RetryLater):
+                    errors.append(real)
+            if not runs_left:
+                raise NotIdle(
+                    f"more than {MAX_RUNS} attempts ran in one call, the last of task "
+                    f"{delivery.task!r}: does a task enqueue itself, or retry without end?"
+                ) from error
+            delivery = following or self._next_retry(retrying)
+        if errors and self._rules.raise_errors:
+            for other in errors[1:10]:
+                errors[0].add_note(f"Another task then failed too: {other!r}")
+            self.raised.append(errors[0])
+            raise errors[0]
+
+    def _next_retry(self, job_ids: set[str]) -> Delivery | None:
+        """Advance the clock until something can be claimed, while one of these jobs waits."""
+        node = self._node
+        while job_ids and any(str(e.job.id) in job_ids for e in node.step(node.unfinished())):
+            if (due_ms := node.step(node.next_due_ms())) is None:
+                break
+            node.step(node.move_to(due_ms))
+            if delivery := node.step(node.claim()):
+                return delivery
+        return None
+
+    async def _attempt(
+        self, context: ExecutionContext, blocking: bool, *, claim: bool
+    ) -> tuple[BaseException | None, Delivery | None]:
+        """Run and report an attempt. Return its error, and the next delivery."""
+        node, delivery = self._node, context.delivery
+        context.worker_access = self.access
+        try:
+            result = await self._call(context, blocking)
+            success = Success(delivery.execution_id, delivery.token, result)
+            if context.follow_ups is not None:
+                success = replace(success, **context.follow_ups.fields())
+            try:
+                report, following = node.step(node.report(success, claim))
+            except TimeballError as rejection:
+                raise FollowUpsRefused(f"the cluster rejected it ({rejection})") from rejection
+        except Exception as error:  # noqa: BLE001 (it is the attempt's outcome)
+            fields = failed(error, context)._asdict()
+            failure = Failure(delivery.execution_id, delivery.token, **fields)
+            return error, node.step(node.report(failure, claim))[1]
+        if report.refusal:
+            return RuntimeError(f"the cluster refused the completion: {report.refusal}"), following
+        return None, following
+
+    async def _call(self, context: ExecutionContext, blocking: bool) -> msgspec.Raw | None:
+        task = self._catalog.find(context.queue, context.delivery.task)
+        assert task is not None, "only jobs with a known task are claimed"
+        handler = check_importable(task.handling, f"the task {task.name!r}")
+        middleware = task.app.middleware if task.app else ()
+        outer = _depth.set(_depth.get() + 1)
+        try:
+            if blocking:
+                result = call_blocking(handler, middleware, context)
+            else:
+                result = await call_async(handler, middleware, context)
+        finally:
+            _depth.reset(outer)
+        return None if result is None else encode_result(result)
+
+
+def _has_ended(reply: Reply | NoReply) -> bool:
+    """Whether a response has a finished execution or workflow, or is an error."""
+    if isinstance(reply, NoReply) or reply.status != 200:
+        return True
+    return msgspec.msgpack.decode(reply.body, type=_State).state in {*ENDED, "failed"}
+
+
+def _real_error(error: BaseException) -> BaseException:
+    """A Django task's error is rendered for its report while the original is being handled."""
+    return (error.__context__ or error) if isinstance(error, RemoteError) else error
+
+
+class InlineTransport:
+    """The transport of every `SyncClient` (`blocking`) or every `Client` of an inline cluster."""
+
+    def __init__(self, node: InlineNode, worker: InlineWorker, *, blocking: bool) -> None:
+        self._node = node
+        self._worker = worker
+        self._blocking = blocking
+        self._pid = os.getpid()
+
+    async def drive(self, steps: Steps[T]) -> T:
+        """Run a flow; return its value, or raise its exception or that of a task."""
+        node = self._node
+        if os.getpid() != self._pid:
+            raise RealClusterForbidden("a forked process cannot use the test's cluster")
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, Pause):
+                    node.step(node.move_to(node.cluster.now_ms + step.pause_ms))
+                    step = steps.send(None)
+                else:
+                    step = steps.send(await self._worker.send(step, self._blocking))
+        except StopIteration as stop:
+            value: T = stop.value
+            return value
+        finally:
+            steps.close()
+
+    async def open(self, send: Send) -> RemoteStream | Reply | NoReply:
+        """Send a request for a stream; anything but a success is read whole."""
+        opened = await self._step(self._node.cluster.way.open(send))
+        return RemoteStream(opened, self._step) if isinstance(opened, DirectStream) else opened
+
+    async def close(self) -> None:
+        """Do nothing: the cluster's clients share this transport."""
+
+    async def _step(self, work: Coroutine[Any, Any, T]) -> T:
+        return self._node.step(work)

@@ -1,0 +1,84 @@
+"""Sends the calls of ordinary clients to the test's cluster, or refuses them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from random import Random
+
+from timeball.client.api.base import Transport
+from timeball.client.api.client import Client
+from timeball.client.api.connection import parse_urls
+from timeball.client.api.environment import Environment
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.current.selection import configured_middleware, use_client
+from timeball.client.transport import guards
+from timeball.client.transport.failover import Backoff, Nodes
+from timeball.client.transport.flow import Policy
+from timeball.client.transport.guards import Guard, Route
+from timeball.client.transport.seen_index import SeenIndex
+from timeball.client.transport.sync_http import SyncTransport
+from timeball.cluster.dev.embedded import URL
+
+_for_good = ExitStack()
+
+
+def forbid_real_clusters() -> None:
+    """Make every call to a real cluster raise `RealClusterForbidden`, from now on.
+
+    Call it once, such as in the settings for tests. It also covers processes that this one starts.
+    Test clusters and `allow_real_cluster` still work.
+    """
+    _for_good.enter_context(guards.forbidding())
+
+
+def allow_real_cluster(urls: Sequence[str] | str | None = None) -> AbstractContextManager[None]:
+    """Let clients reach a real cluster during a block, in all threads and in new processes.
+
+    Args:
+        urls: Exempt only the clients whose URLs are all among these. Default: all clients.
+    """
+    return guards.allowing(None if urls is None else parse_urls(urls))
+
+
+class Redirect(Guard):
+    """Gives clients the transports and the clock of a test's cluster.
+
+    A client keeps its middleware and timeouts. With `spares_named`, one to which a test has passed
+    URLs is left alone: tests have used such clients beside a virtual cluster since its release.
+    """
+
+    def __init__(
+        self,
+        blocking: Transport,
+        awaited: Transport,
+        environment: Environment,
+        *,
+        spares_named: bool,
+    ) -> None:
+        policy = Policy(Nodes([URL]), Backoff(), Random(0), environment.wall_clock_ms, SeenIndex())
+        self._blocking = Route(blocking, policy, environment)
+        self._awaited = Route(awaited, policy, environment)
+        self._spares_named = spares_named
+        self._pid = os.getpid()
+        middleware, clock = configured_middleware(), environment.wall_clock_ms
+        self.client = Client(
+            URL, middleware=middleware, now_ms=clock, transport=awaited, surroundings=environment
+        )
+        self.sync_client = SyncClient(
+            URL, middleware=middleware, monotonic_ms=clock, transport=blocking
+        )
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Redirect all clients, and make the cluster's own the current client."""
+        with guards.guarding(self), use_client(self.client, self.sync_client):
+            yield
+
+    def route(self, own: Route, named_by_test: bool) -> Route | None:
+        if named_by_test and self._spares_named:
+            return None
+        if os.getpid() != self._pid:  # a job in this copy of the cluster would be lost
+            return super().route(own, named_by_test)
+        return self._blocking if isinstance(own.transport, SyncTransport) else self._awaited

@@ -1,0 +1,141 @@
+"""Keeps the clients of a test away from real clusters.
+
+A client that uses the network looks here before each call, so it does not matter when or in which
+thread it was made, or whether it has open connections. Outside tests `ACTIVE` is empty.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import PurePath
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn
+
+from timeball.client.transport.flow import Policy
+
+FORBID_VARIABLE = "TIMEBALL_FORBID_REAL_CLUSTERS"
+
+_TEST_MODULE = re.compile(r"conftest|tests?|tests?_.+|.+_tests?")
+
+
+class RealClusterForbidden(AssertionError):
+    """A test tried to reach a real cluster while that was forbidden. Nothing was sent."""
+
+
+class Route(NamedTuple):
+    """Where a client's calls go: its `Transport`, retry state and `Environment`."""
+
+    transport: Any
+    policy: Policy
+    environment: Any
+
+
+class Guard:
+    """Decides where calls go while it is in `ACTIVE`. This base class refuses them all."""
+
+    def route(self, own: Route, named_by_test: bool) -> Route | None:  # noqa: ARG002
+        """Return the route that replaces a client's `own`, or None to leave the decision open."""
+        return own._replace(transport=_Refusal(own.policy.nodes.urls))
+
+    def note_task(self, task: Any) -> None:
+        """Learn of a task whose call is being encoded."""
+
+
+ACTIVE: list[Guard] = [Guard()] if os.environ.get(FORBID_VARIABLE, "0") not in ("", "0") else []
+"""The guards of this process, innermost last."""
+ALLOWED: list[frozenset[str] | None] = []
+"""The URLs that tests mean to reach. None stands for all."""
+
+
+def guarded_route(own: Route, named_by_test: bool) -> Route:
+    """Return the route that a client with the route `own` must take now."""
+    if not any(urls is None or urls.issuperset(own.policy.nodes.urls) for urls in ALLOWED):
+        for guard in ACTIVE[::-1]:
+            if (route := guard.route(own, named_by_test)) is not None:
+                return route
+    return own
+
+
+@contextmanager
+def guarding(guard: Guard) -> Iterator[None]:
+    """Apply a guard until the block ends. Blocks may end in any order."""
+    ACTIVE.append(guard)
+    try:
+        yield
+    finally:
+        ACTIVE.remove(guard)
+
+
+@contextmanager
+def forbidding() -> Iterator[None]:
+    """Refuse the calls that no other guard takes, also in processes that are started meanwhile."""
+    ACTIVE.insert(0, guard := Guard())
+    try:
+        with _variable(None if ALLOWED else "1"):
+            yield
+    finally:
+        ACTIVE.remove(guard)
+
+
+@contextmanager
+def allowing(urls: Sequence[str] | None) -> Iterator[None]:
+    """Exempt the clients of these URLs, or all clients, and processes that start meanwhile."""
+    ALLOWED.append(allowed := None if urls is None else frozenset(urls))
+    try:
+        with _variable(None):
+            yield
+    finally:
+        ALLOWED.remove(allowed)
+
+
+@contextmanager
+def _variable(value: str | None) -> Iterator[None]:
+    def assign(text: str | None) -> None:
+        if text is None:
+            os.environ.pop(FORBID_VARIABLE, None)
+        else:
+            os.environ[FORBID_VARIABLE] = text
+
+    before = os.environ.get(FORBID_VARIABLE)
+    assign(value)
+    try:
+        yield
+    finally:
+        assign(before)
+
+
+def is_test_module(names: Mapping[str, Any]) -> bool:
+    """Whether the module with these globals, or a package that it is in, is named like a test."""
+    parts = [*str(names.get("__name__")).split("."), PurePath(str(names.get("__file__"))).stem]
+    return any(map(_TEST_MODULE.fullmatch, parts))
+
+
+def is_constructed_by_test() -> bool:
+    """Whether a function of a test module has called the constructor that calls this."""
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and frame.f_code.co_name == "__init__":
+        frame = frame.f_back
+    return (
+        frame is not None and frame.f_code.co_name != "<module>" and is_test_module(frame.f_globals)
+    )
+
+
+class _Refusal:
+    """A transport that sends nothing."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        self._urls = urls
+
+    async def drive(self, _: object) -> NoReturn:
+        raise RealClusterForbidden(
+            f"a test tried to reach the real cluster at {', '.join(self._urls)}. Use a test "
+            "cluster in the test's own process, such as the fixture timeball_immediate or "
+            "`with ImmediateCluster():`. If the test means to reach it, use "
+            "`with timeball.client.testing.allow_real_cluster():`"
+        )
+
+    open = drive

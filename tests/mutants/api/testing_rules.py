@@ -1,0 +1,22 @@
+"""Rules that keep users' tests away from real clusters, and their failures visible."""
+
+from mutants.mutant import Mutant
+
+RULES = (
+    Mutant(
+        "test-client-is-not-redirected",
+        "While a test cluster is open, no client of the application reaches a real one.",
+        "client/api/base.py::BaseClient._route",
+        "guards.ACTIVE and self._uses_network",
+        "False",
+        ["test_clients_of_the_application_use_the_test_cluster"],
+    ),
+    Mutant(
+        "inline-failure-is-swallowed",
+        "A task's failure in an inline cluster reaches the test.",
+        "client/testing/inline.py::RecordingCluster.__exit__",
+        "hidden is not None and error is None",
+        "False",
+        ["test_a_failure_that_the_application_swallows_fails_the_test"],
+    ),
+)

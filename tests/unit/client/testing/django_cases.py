@@ -1,0 +1,119 @@
+"""Tests as a Django project writes them. `test_django_tests.py` runs this in its own process."""
+
+import os
+import sys
+import unittest
+
+import django
+from django.conf import settings
+
+API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}},
+    INSTALLED_APPS=["django.contrib.contenttypes", "timeball.client.django"],
+    TASKS={
+        "default": {
+            "BACKEND": "timeball.client.django.TimeballBackend",
+            "OPTIONS": {"URLS": os.environ["TIMEBALL_URLS"]},
+        }
+    },
+)
+django.setup()
+
+from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
+from django.core.management import call_command  # noqa: E402
+from django.db import connection  # noqa: E402
+from django.test import TestCase  # noqa: E402
+
+from timeball.client import App, current_execution  # noqa: E402
+from timeball.client.testing import (  # noqa: E402
+    ImmediateCluster,
+    RealClusterForbidden,
+    RecordingCluster,
+    SyncVirtualCluster,
+    VirtualCluster,
+    forbid_real_clusters,
+)
+
+django_task = __import__(API, fromlist=["task"]).task
+rows = Row.objects.filter(app_label="shop")
+
+
+async def passing(context, call_next):
+    return await call_next(context)
+
+
+app, wrapped = App("shop"), App("wrapped", middleware=[passing])
+
+
+@app.task
+def count() -> int:
+    assert current_execution().attempt == 1
+    return rows.count()
+
+
+@app.task
+async def acount() -> int:
+    assert current_execution().attempt == 1
+    return await rows.acount()
+
+
+@wrapped.task
+def count_in_middleware() -> int:
+    return rows.count()
+
+
+@django_task()
+def divide(by):
+    return rows.count() / by
+
+
+TASKS = (count, acount, count_in_middleware)
+
+
+class InTransaction(TestCase):
+    def setUp(self):
+        Row.objects.create(app_label="shop", model="one")
+
+    def test_without_a_cluster(self):
+        for enqueue in (count.enqueue, lambda: divide.enqueue(1)):
+            self.assertRaises(RealClusterForbidden, enqueue)  # noqa: PT027
+
+    def test_immediate(self):
+        opened = connection.connection
+        with ImmediateCluster():
+            assert [each.enqueue().result() for each in TASKS] == [1, 1, 1]
+        assert (connection.connection, rows.count()) == (opened, 1)
+
+    async def test_immediate_in_async_test(self):
+        with ImmediateCluster():
+            assert [await (await each.aenqueue()).result() for each in TASKS] == [1, 1, 1]
+            assert [each.enqueue().result() for each in TASKS] == [1, 1, 1]
+            assert (await divide.aget_result((await divide.aenqueue(2)).id)).return_value == 0.5
+
+    def test_django_tasks(self):
+        with RecordingCluster() as cluster:
+            result = divide.enqueue(2)
+            cluster.assert_enqueued(divide, by=2)
+            cluster.run_due()
+            result.refresh()
+            assert result.return_value == 0.5
+        with ImmediateCluster():
+            self.assertRaises(ZeroDivisionError, divide.enqueue, 0)  # noqa: PT027
+
+    def test_virtual(self):
+        with SyncVirtualCluster(tasks=[app, wrapped, divide], patience_s=100) as cluster:
+            assert [each.enqueue().result() for each in TASKS] == [1, 1, 1]
+            result = divide.enqueue(2)
+            cluster.run_due()
+            result.refresh()
+        assert (result.return_value, rows.count()) == (0.5, 1)
+
+    async def test_virtual_in_async_test(self):
+        async with VirtualCluster(tasks=[app, wrapped], patience_s=100):
+            assert [await (await each.aenqueue()).result() for each in TASKS] == [1, 1, 1]
+
+
+forbid_real_clusters()
+call_command("migrate", verbosity=0)
+unittest.main(argv=sys.argv[:1])
