@@ -57,11 +57,13 @@ class WorkerCalls(BaseClient):
         *,
         host: str = "",
         version: str = "",
+        timeout_ms: Duration | None = None,
     ) -> messages.WorkerRegistered:
         """Add a worker's details to the list of workers. `Worker` does this every ten seconds."""
         body = messages.WorkerDescription(queues=list(queues), host=host, version=version)
         path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
-        return await self._call(Call("PUT", path, reply, encode_request(body), writes=False))
+        call = Call("PUT", path, reply, encode_request(body), writes=False)
+        return await self._call(call, timeout_ms)
 
     async def remove_worker(
         self, name: str, *, timeout_ms: Duration | None = None

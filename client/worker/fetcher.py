@@ -102,6 +102,7 @@ class Fetcher:
     ) -> None:
         self.runner = runner
         self.claims: dict[OpenClaim, asyncio.Task[None]] = {}
+        self._error: TimeballError | None = None
         self._queue = queue
         self._prefetch = prefetch
         self._env = environment
@@ -132,6 +133,11 @@ class Fetcher:
         self._check: asyncio.TimerHandle | None = None
         self._finished_at_check = 0
         self._stopped = False
+
+    @property
+    def error(self) -> TimeballError | None:
+        """Why the latest claim failed, if it did."""
+        return self._error if self._failures else None
 
     def wake(self) -> None:
         """Open more claims if there is capacity, once the current callbacks have run."""
@@ -245,7 +251,7 @@ class Fetcher:
                 raise
             except TimeballError as error:
                 log.warning("a claim on queue %r failed, retrying: %s", self._queue, error)
-                self._max_open = 1
+                self._max_open, self._error = 1, error
                 self._failures += 1
                 await asyncio.sleep(Backoff().draw_ms(self._failures - 1, env.client.rng) / 1_000)
         return None

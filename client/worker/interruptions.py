@@ -82,6 +82,10 @@ class Interruptions:
         """List the leases whose interrupted handlers have not stopped; from any thread."""
         return [one.lease for one in list(self.entries.values()) if _is_running(one.lease)]
 
+    def stuck(self) -> list[Lease]:
+        """List those of `running` whose grace period is over; from any thread."""
+        return [x.lease for x in list(self.entries.values()) if x.stuck and _is_running(x.lease)]
+
     def is_given_up(self, lease: Lease) -> bool:
         """Whether a handler is stuck, and will end with its process."""
         entry = self.entries.get(lease.delivery.token)

@@ -1,7 +1,7 @@
 """Keeps a worker's description in the cluster's list of workers.
 
 The list is informational, so no failure here stops the worker. A server of an earlier release
-rejects these requests.
+rejects these requests. They also show the health endpoint whether the cluster can be reached.
 """
 
 from __future__ import annotations
@@ -12,9 +12,16 @@ import importlib.metadata
 import logging
 import socket
 from collections.abc import Sequence
+from typing import Any
 
 from timeball.client.api.client import Client
-from timeball.client.errors import TimeballError
+from timeball.client.errors import (
+    ACCESS_ERRORS,
+    InvalidRequest,
+    MethodNotAllowed,
+    NotFound,
+    TimeballError,
+)
 from timeball.client.messages import MAX_SERVED_QUEUES, ServedQueue
 
 log = logging.getLogger("timeball.worker")
@@ -29,6 +36,10 @@ class Registration:
     """The entry of one worker."""
 
     def __init__(self, client: Client, name: str, queues: Sequence[ServedQueue]) -> None:
+        self.interval_ms = DESCRIBE_MS
+        self.timeout_ms: int | None = None
+        self.problem = "connecting to the cluster"
+        """Why the latest request did not get through; "" if it did."""
         self._client = client
         self._name = name
         self._queues = queues[:MAX_SERVED_QUEUES]
@@ -37,15 +48,17 @@ class Registration:
 
     async def run(self) -> None:
         """Describe the worker until cancelled."""
+        limit: dict[str, Any] = {"timeout_ms": self.timeout_ms} if self.timeout_ms else {}
         while True:
             try:
                 await self._client.describe_worker(
-                    self._name, self._queues, host=self._host, version=self._version
+                    self._name, self._queues, host=self._host, version=self._version, **limit
                 )
-                self._listed = True
+                self._listed, self.problem = True, ""
             except TimeballError as error:
+                self.problem = _problem(error)
                 log.debug("could not describe worker %s: %s", self._name, error)
-            await asyncio.sleep(DESCRIBE_MS / 1_000)
+            await asyncio.sleep(self.interval_ms / 1_000)
 
     async def sign_off(self) -> None:
         """Remove the worker from the list. If that fails, its entry expires."""
@@ -54,6 +67,13 @@ class Registration:
                 await self._client.remove_worker(self._name, timeout_ms=SIGN_OFF_MS)
             except TimeballError as error:
                 log.debug("could not sign off worker %s: %s", self._name, error)
+
+
+def _problem(error: TimeballError) -> str:
+    if isinstance(error, ACCESS_ERRORS):
+        return f"the cluster refuses the API key: {error}"
+    too_old = isinstance(error, NotFound | MethodNotAllowed | InvalidRequest)
+    return "" if too_old else f"cannot reach the cluster: {error}"
 
 
 @functools.cache

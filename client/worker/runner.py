@@ -237,10 +237,7 @@ class HandlerRunner:
             self._lost(lease)
         elif not isinstance(outcome, BaseException):
             self._reporter.complete(lease, outcome)
-        elif is_caused_by_signal(outcome) or (
-            context.is_interrupted
-            and isinstance(outcome, ExecutionCancelled | asyncio.CancelledError)
-        ):
+        elif is_released(outcome, context):
             self._reporter.release(lease)
         else:
             self._reporter.fail(lease, outcome)
@@ -359,6 +356,13 @@ class HandlerRunner:
         else:
             self._report_from_thread(lease, outcome)
             self._dispatch(successor)
+
+
+def is_released(error: BaseException, context: ExecutionContext) -> bool:
+    """Whether a handler that raised this was only interrupted, so its attempt does not count."""
+    return is_caused_by_signal(error) or (
+        context.is_interrupted and isinstance(error, ExecutionCancelled | asyncio.CancelledError)
+    )
 
 
 def _needs_committed_start(lease: Lease) -> bool:

@@ -66,6 +66,7 @@ class WorkerOptions(NamedTuple):
     keep_logs: KeepLogs = "failed"
     hold_timeouts: bool = True
     isolate_crashes: bool = True
+    runner: Callable[[str, Route, int, RunnerEnvironment], HandlerRunner] = HandlerRunner
 
 
 class Session:
@@ -90,14 +91,14 @@ class Session:
         self._queues = queues
         self._counts = counts
         self._declarer = declarer
-        self._instruction: Instruction | None = None
+        self.instruction: Instruction | None = None
         self._stop_by_ms = NEVER_MS
-        self._error: BaseException | None = None
+        self.error: BaseException | None = None
         self._changed = asyncio.Event()
         self._keeper = keeper = LeaseKeeper(
             client,
             interrupted=self._interrupted,
-            wanted=lambda lease: self._fetchers[lease.queue].release_buffer(),
+            wanted=lambda lease: self.fetchers[lease.queue].release_buffer(),
             instructed=self._instructed,
             denied=self._fail,
             hold_timeouts=options.hold_timeouts,
@@ -108,7 +109,7 @@ class Session:
             counts,
             options.gather_ms,
             describe=self._describe,
-            started=lambda lease, ok: self._fetchers[lease.queue].runner.start_settled(lease, ok),
+            started=lambda lease, ok: self.fetchers[lease.queue].runner.start_settled(lease, ok),
             denied=self._fail,
             keep_logs=options.keep_logs,
         )
@@ -144,10 +145,10 @@ class Session:
             self._fail,
             self._admission,
         )
-        self._fetchers: dict[str, Fetcher] = {}
+        self.fetchers: dict[str, Fetcher] = {}
         for queue, served in queues.items():
-            runner = HandlerRunner(queue, served.route, served.concurrency, running)
-            self._fetchers[queue] = fetcher = Fetcher(
+            runner = options.runner(queue, served.route, served.concurrency, running)
+            self.fetchers[queue] = fetcher = Fetcher(
                 queue, served.prefetch, runner, fetching, served.tasks
             )
             runner.on_capacity = fetcher.wake
@@ -155,7 +156,7 @@ class Session:
             ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
             for queue, served in queues.items()
         ]
-        self._registration = Registration(client, self._name, described)
+        self.registration = Registration(client, self._name, described)
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
 
@@ -178,7 +179,7 @@ class Session:
 
     def running(self) -> list[Lease]:
         """List the leases whose handlers have not ended; from any thread."""
-        in_slots = [lease for one in self._fetchers.values() for lease in list(one.runner.running)]
+        in_slots = [lease for one in self.fetchers.values() for lease in list(one.runner.running)]
         return list({*in_slots, *self.interruptions.running()})
 
     def held(self) -> list[Lease]:
@@ -194,7 +195,7 @@ class Session:
                 self._keeper.beat_by(lease, now_ms)
 
     def _interrupted(self, lease: Lease) -> None:
-        self._fetchers[lease.queue].runner.interrupt(lease)
+        self.fetchers[lease.queue].runner.interrupt(lease)
         self.interruptions.watch(lease)
 
     def _claimed(self, count: int, instruction: Instruction | None) -> None:
@@ -203,20 +204,20 @@ class Session:
         self._instructed(instruction)
 
     def _instructed(self, instruction: Instruction | None) -> None:
-        if instruction != self._instruction:
-            self._instruction = instruction
+        if instruction != self.instruction:
+            self.instruction = instruction
             log.warning("worker %s received instruction: %s", self._name, instruction or "resume")
         if instruction == "terminate" and not self.stopping:
             self.request_stop(self.grace_ms)
 
     def _fail(self, error: BaseException) -> None:
-        if self._error is None and isinstance(error, ACCESS_ERRORS):
+        if self.error is None and isinstance(error, ACCESS_ERRORS):
             log.error(
                 "worker %s was denied access and will exit when its running handlers end: %s",
                 self._name,
                 error,
             )
-        self._error = self._error or error
+        self.error = self.error or error
         self.request_stop(self.grace_ms)
 
     def _describe(self, lease: Lease) -> str:
@@ -233,10 +234,10 @@ class Session:
 
     async def _work(self) -> None:
         contain_exits(self.loop)
-        fetchers = list(self._fetchers.values())
+        fetchers = list(self.fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]
-        services.append(self.loop.create_task(self._registration.run()))
+        services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
         for service in services:
@@ -266,9 +267,9 @@ class Session:
                 fetcher.close()
                 fetcher.runner.close()
         await asyncio.wait(tasks)
-        await self._registration.sign_off()
-        if self._error is not None:
-            raise self._error
+        await self.registration.sign_off()
+        if self.error is not None:
+            raise self.error
 
     def _service_ended(self, service: asyncio.Task[None]) -> None:
         if not service.cancelled() and (error := service.exception()) is not None:

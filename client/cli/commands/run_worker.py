@@ -7,7 +7,7 @@ import logging
 import re
 import ssl
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,9 +31,11 @@ from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
-from timeball.client.worker import Worker, WorkerStartError, run_worker
+from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
+from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.init import reap_orphans
+from timeball.client.worker.hosting.process import HostedWorker
 
 _log = logging.getLogger("timeball.cli")
 
@@ -168,6 +170,14 @@ class WorkerOptions(NamedTuple):
     multiple=True,
     help="Capability of this worker, matched against a job's --requires. Repeatable.",
 )
+@click.option(
+    "--health",
+    metavar="HOST:PORT",
+    envvar=HEALTH_VARIABLE,
+    show_envvar=True,
+    help="Serve /healthz (liveness), /readyz (readiness) and /metrics (Prometheus) here, for all "
+    "processes. Use :PORT for all interfaces.",
+)
 @click.option("--quiet", is_flag=True, help="Log only warnings and failures.")
 @log_format_option
 @connection_options
@@ -204,6 +214,7 @@ def start_worker(
     drain_ms: int,
     name: str | None,
     tags: tuple[str, ...],
+    health: str | None,
     **options: Any,
 ) -> None:
     """Do what `worker` does with its options. `manage.py timeball_worker` calls this too."""
@@ -226,7 +237,7 @@ def start_worker(
     if tasks:
         shared: dict[str, Any] = {"lease_ms": lease_ms, "drain_ms": drain_ms, "tags": tags}
         shared |= {"urls": connection, "name": name, "queues": queues, "concurrency": slots}
-        _run_tasks(tasks, quiet, options, log_format=log_format, **shared)
+        _run_tasks(tasks, quiet, options, log_format=log_format, health=health, **shared)
         return
     _reject_options(options, "requires a module with tasks", *TASK_OPTIONS)
     if options["retry_after_ms"] is None:
@@ -244,9 +255,22 @@ def start_worker(
         runner = _webhook_runner(target, most, **options)
     reap_orphans()
     try:
-        asyncio.run(_work(settings, runner))
+        with ExitStack() as stack:
+            probe = _serve_health(health, stack) if health else None
+            asyncio.run(_work(settings, runner, probe))
+    except WorkerStartError as error:
+        raise click.ClickException(str(error)) from error
     except TimeballError as error:
         raise click.ClickException(format_error(error)) from error
+
+
+def _serve_health(address: str, stack: ExitStack) -> Probe:
+    from timeball.client.worker.hosting.health.server import HealthServer
+
+    server = HealthServer(address)
+    stack.callback(server.close)
+    server.probe = Probe()
+    return server.probe
 
 
 def _job_command_runner(
@@ -289,13 +313,15 @@ def _run_tasks(
         raise click.ClickException(format_error(error)) from error
 
 
-async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) -> None:
+async def _work(
+    settings: WorkerOptions, runner: CommandRunner | WebhookRunner, probe: Probe | None
+) -> None:
     entered: AbstractAsyncContextManager[Handler] = (
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
     async with Client(settings.connection) as client, entered as handler:
         _log.info("working on queue %r, %d at a time", settings.queue, settings.concurrency)
-        await Worker(
+        worker = HostedWorker(
             client,
             settings.queue,
             handler,
@@ -304,7 +330,9 @@ async def _work(settings: WorkerOptions, runner: CommandRunner | WebhookRunner) 
             name=settings.name,
             tags=settings.tags,
             isolate_crashes=False,  # a command or a request cannot crash the worker
-        ).run(grace_ms=settings.drain_ms)
+        )
+        worker.observe(probe)
+        await worker.run(grace_ms=settings.drain_ms)
 
 
 def _command_runner(

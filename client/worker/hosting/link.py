@@ -22,6 +22,7 @@ from typing import Literal
 import msgspec
 
 from timeball.client.worker.hosting.exits import Abandoned
+from timeball.client.worker.hosting.health.probe import Report
 
 LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
 """Marks a supervised process: `descriptor,slot,generation`."""
@@ -34,14 +35,16 @@ class Status(msgspec.Struct, frozen=True):
 
     "failed" means that it could not start, "refused" that the cluster rejects it, and "terminated"
     that the cluster instructed it to exit. "retiring" asks for a replacement while it finishes its
-    jobs, and "leaving" names the handlers that end only when it does.
+    jobs, and "leaving" names the handlers that end only when it does. "health" carries a
+    `report`, if the worker has a health endpoint.
     """
 
-    state: Literal["ready", "failed", "refused", "terminated", "retiring", "leaving"]
+    state: Literal["ready", "failed", "refused", "terminated", "retiring", "leaving", "health"]
     error: str = ""
     directories: list[str] = []
     """Where its source files are."""
     abandoned: Abandoned | None = None
+    report: Report | None = None
 
 
 class SupervisorLink:

@@ -14,12 +14,10 @@ import asyncio
 import atexit
 import contextlib
 import logging
-import math
 import multiprocessing
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn, cast
 
@@ -27,6 +25,7 @@ from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import post
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.exits import Abandoned, ExitDeadline
+from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
 from timeball.client.worker.hosting.link import EXIT_S, Status, SupervisorLink
 from timeball.client.worker.hosting.locations import summary
@@ -57,6 +56,13 @@ class Limits(NamedTuple):
 class HostedWorker(Worker):
     """A worker whose signals `WorkerProcess` handles."""
 
+    _probe: Probe | None = None
+
+    def observe(self, probe: Probe | None) -> None:
+        """Let a probe watch this worker, before it starts."""
+        if probe is not None:
+            self._probe, self._options = probe, self._options._replace(runner=probe.runner)
+
     def declare_for(self, modules: Sequence[str], force: bool) -> None:
         """Set the modules whose periodic tasks it declares; see `Declarer`."""
         self._declarer.modules, self._declarer.force = modules, force
@@ -67,6 +73,12 @@ class HostedWorker(Worker):
         session.grace_ms = grace_ms
         return session
 
+    def _start(self) -> Session:
+        session = super()._start()
+        if self._probe is not None:
+            self._probe.watch(session, self._queues)
+        return session
+
 
 class WorkerProcess:
     """Runs one worker between its hooks, until a signal, a limit or the cluster stops it.
@@ -75,7 +87,10 @@ class WorkerProcess:
     at the end.
     """
 
-    def __init__(self, parent: SupervisorLink | Supervisor, limits: Limits) -> None:
+    def __init__(
+        self, parent: SupervisorLink | Supervisor, limits: Limits, probe: Probe | None
+    ) -> None:
+        self._probe = probe
         self._link = parent if isinstance(parent, SupervisorLink) else None
         self._supervisor = parent if isinstance(parent, Supervisor) else None
         self._supervising: asyncio.Task[None] | None = None
@@ -87,7 +102,6 @@ class WorkerProcess:
         self._abandoned: Abandoned | None = None
         self._signals = 0
         """Counted by the signal handler itself."""
-        self._retire_s = math.inf
         self._exit_code = 1
         self._session: Session | None = None
         self._starting: asyncio.Future[Any] | None = None
@@ -104,6 +118,7 @@ class WorkerProcess:
     ) -> None:
         """Raises `WorkerStartError` if a start-up hook fails, and what `Worker.run` raises."""
         loop = asyncio.get_running_loop()
+        worker.observe(self._probe)
         if self._link is not None:
             self._link.on_hurry = lambda: post(loop, self._stop, 0)
         with on_stop_signal(self._on_signal, self._count_signal):
@@ -120,6 +135,7 @@ class WorkerProcess:
             finally:
                 self._deadline.within(max(self._drain_ms / 1_000, EXIT_S))
                 self._abandon()
+                self._send_report()
                 await _shut_down(shutdown)
                 await self._finish_supervising()
                 self._deadline.within(self._threads_s)
@@ -139,13 +155,21 @@ class WorkerProcess:
             atexit.register(self._report_abandoned)
 
     def recycle(self, reason: str) -> None:
-        """Stop claiming, and exit when the running jobs have ended."""
+        """Stop claiming, ask for a replacement, and exit when the running jobs have ended."""
         assert self._session is not None
         log.info("recycling this process: %s", reason)
         self._session.limit_running(self._limits.recycle_drain_ms)
-        self._recycled = True
-        self._retire_s = min(self._retire_s, time.monotonic() + self._drain_ms / 1_000)
+        self._retire("recycled")
         self._session.request_stop(_UNLIMITED_MS)
+
+    def _retire(self, reason: str) -> None:
+        if self._recycled or self._session is None or self._session.stopping:
+            return
+        self._recycled = True
+        if self._probe is not None:
+            self._probe.count_restart(reason)
+        if self._link is not None:
+            self._link.send(Status("retiring"))
 
     def _watch_for_stuck_handlers(self, session: Session) -> None:
         can_restart = os.name == "posix" and sys.argv[0] not in ("", "-")
@@ -156,12 +180,11 @@ class WorkerProcess:
     def _replace(self, blocks_loop: bool) -> None:
         """Start another process, and end this one when its other jobs have ended."""
         assert self._session is not None
+        self._retire("stuck")
         if blocks_loop:  # no other job can end
             self._exit_code = 0
             self._exit()
-        self._retire_s = 0.0
         if not self._session.stopping:
-            self._recycled = True
             self._session.limit_running(max(self._limits.recycle_drain_ms, _STUCK_DRAIN_MS))
             self._session.request_stop(_UNLIMITED_MS)
             if self._supervisor is not None:
@@ -180,8 +203,12 @@ class WorkerProcess:
         if session is not None and session.stopping and not session.task.done():
             self._deadline.within(session.grace_left_ms() / 1_000 + _STOP_S)
         if self._link is not None:
-            retires = self._recycled and time.monotonic() >= self._retire_s
-            self._link.send(Status("retiring") if retires else None)
+            self._link.send(None)
+            self._send_report()
+
+    def _send_report(self) -> None:
+        if self._link is not None and self._probe is not None:
+            self._link.send(Status("health", report=self._probe.report()))
 
     def _count_signal(self) -> None:
         self._signals += 1
@@ -193,6 +220,10 @@ class WorkerProcess:
         if self._session is None or self._worker is None:
             return
         if leases := self._session.running() if self._session.task.done() else self._session.held():
+            if self._probe is not None and self._abandoned is None:
+                for lease in leases:
+                    if not lease.finished:
+                        self._probe.count_attempt(lease, "released")
             self._abandoned = Abandoned.of(leases, self._worker.client.connection_settings)
             if self._link is not None:
                 self._link.send(Status("leaving", abandoned=self._abandoned))
@@ -210,6 +241,7 @@ class WorkerProcess:
             working = session is not None and not session.task.done()
             if working:
                 self._abandon()
+                self._send_report()
                 for child in multiprocessing.active_children():
                     process_tree.kill(cast(int, child.pid))
             for stream in (sys.stdout, sys.stderr):

@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import closing, nullcontext
 from typing import Any
 
 from timeball.client.api.client import Client
@@ -25,6 +26,7 @@ from timeball.client.worker.hosting.discovery import (
     discover,
     import_object,
 )
+from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.init import reap_orphans
 from timeball.client.worker.hosting.link import Status, SupervisorLink
@@ -71,6 +73,7 @@ def run_worker(
     api_key: str | None = None,
     api_key_file: FilePath | None = None,
     ca_file: FilePath | None = None,
+    health: str | None = None,
 ) -> None:
     """Run tasks until SIGTERM or SIGINT, as `timeball worker` does. Call it in the main thread.
 
@@ -97,13 +100,15 @@ def run_worker(
         kill_grace_ms: How long a task may run on after its timeout, its cancellation or the loss
             of its lease. Then it is stuck, and its process is replaced. None: never.
         hold_timeouts, isolate_crashes: As for `Worker`.
+        health: Serve `/healthz`, `/readyz` and `/metrics` for all processes at this `HOST:PORT`.
+            Default: `TIMEBALL_WORKER_HEALTH`. "" turns it off.
         log_format, log_level: Used unless the program has configured logging itself.
         tracebacks: Log the traceback of each failure in text logs, not only one line.
         prefetch, tags, lease_ms, keep_logs, urls, api_key, api_key_file, ca_file: As for `Worker`.
 
     Raises:
-        WorkerStartError: A module, task or start-up hook is broken, or the cluster refused a
-            supervised process.
+        WorkerStartError: A module, task or start-up hook is broken, the health address cannot be
+            used, or the cluster refused a supervised process.
         TimeballError: As for `Worker.run`, without a supervisor.
     """
     _check(tasks, queues, processes=processes, max_jobs=max_jobs, max_memory_bytes=max_memory_bytes)
@@ -115,22 +120,30 @@ def run_worker(
         duration_ms(recycle_drain_ms, "recycle_drain_ms"),
         None if kill_grace_ms is None else duration_ms(kill_grace_ms, "kill_grace_ms"),
     )
+    if not isinstance(health, str | None):
+        raise TypeError(f"health takes an address such as ':9400', got {health!r}")
     connection = resolve(urls, api_key, api_key_file, ca_file)
     configure_logging(log_format, log_level, tracebacks)
     recycles = max_jobs is not None or max_memory_bytes is not None
     reap_orphans()
     link = SupervisorLink.inherited(drain_ms)
     parent = link or Supervisor(processes, drain_ms, duration_ms(lease_ms, "lease_ms"), reload)
+    health = os.environ.get(HEALTH_VARIABLE) if health is None else health
+    server = parent.serve_health(health) if health and isinstance(parent, Supervisor) else None
     if isinstance(parent, Supervisor) and (processes > 1 or recycles or reload or parent.resumes):
         if os.name != "posix":
             raise WorkerStartError("several processes, recycling and reloading need Linux or macOS")
         settle_logging()
-        asyncio.run(parent.run())
+        with closing(server) if server else nullcontext():
+            asyncio.run(parent.run())
         return
     if link is not None and name is not None and processes > 1:
         name = f"{name}-{link.slot}"
     first = link is None or link.generation == 0
-    process = WorkerProcess(parent, limits)
+    probe = Probe() if health else None
+    if server is not None:
+        server.probe = probe
+    process = WorkerProcess(parent, limits, probe)
 
     async def work() -> None:
         async with Client(connection, middleware=configured_middleware()) as client:
@@ -183,6 +196,8 @@ def run_worker(
         sys.exit(1)  # the supervisor reports it, once
     finally:
         process.close()
+        if server is not None:
+            server.close()
     if link is not None:
         sys.exit(0)  # what follows this call in the program is for the supervisor
 

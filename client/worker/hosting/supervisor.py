@@ -28,16 +28,27 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
 from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
 from timeball.client.worker.hosting.exits import Abandoned
+from timeball.client.worker.hosting.health.metrics import Counters
+from timeball.client.worker.hosting.health.probe import (
+    BLOCKED_NOT_LIVE_S,
+    DRAINING,
+    STARTING,
+    Condition,
+    Report,
+)
 from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, Status
 from timeball.client.worker.hosting.source_files import SourceWatcher, source_directories
 from timeball.client.worker.signals import on_stop_signal
+
+if TYPE_CHECKING:
+    from timeball.client.worker.hosting.health.server import HealthServer
 
 log = logging.getLogger("timeball.worker")
 
@@ -51,6 +62,8 @@ SILENCE_S = 30.0
 """A process is killed if none of its threads has run for a lease duration plus this time."""
 MAX_RETIRING = 4
 """Per slot. Beyond that, a replacement waits until one of them has ended."""
+CRASH_LOOP_DELAY_S = 4 * FIRST_DELAY_S
+"""The restart delay after three failures in a row."""
 _HANDOVER_VARIABLE = "_TIMEBALL_HANDOVER"
 
 
@@ -61,6 +74,7 @@ class _Handover(msgspec.Struct):
     """The id and the socket of each, whether it is retiring, and its last status."""
     spared: set[int]
     abandoned: Abandoned
+    health: tuple[int, Counters] | None = None
 
 
 class _Inherited:
@@ -85,6 +99,7 @@ class _Process:
         self.link = link
         self.retiring = False
         self.abandoned: Abandoned | None = None
+        self.report = Report()
         self.silent_polls = 0
         """Counted rather than timed, because the supervisor may have been suspended too."""
         self.started_ns = time.time_ns()
@@ -102,7 +117,11 @@ class _Process:
                 self._unread += data
                 self.silent_polls = 0
         *lines, self._unread = self._unread.split(b"\n")
-        return [msgspec.json.decode(line, type=Status) for line in lines if line]
+        statuses = []
+        for line in filter(None, lines):
+            with contextlib.suppress(msgspec.DecodeError):  # its start was read before `exec`
+                statuses.append(msgspec.json.decode(line, type=Status))
+        return statuses
 
     def stop(self, grace_s: float) -> None:
         if self.kill_s is None:
@@ -120,6 +139,22 @@ class _Slot:
     start_s: float = 0.0
     """When its next process may start."""
     delay_s: float = 0.0
+    error: str = ""
+    """Why its latest process failed."""
+
+    def condition(self) -> Condition:
+        process = self.process
+        ready_s = process and process.ready_s
+        stable = ready_s is not None and time.monotonic() - ready_s >= STABLE_S
+        if self.delay_s >= CRASH_LOOP_DELAY_S and not stable:
+            return Condition(f"crash loop: {self.error}", live=False)
+        if process is None:
+            return Condition(f"restarting: {self.error}") if self.error else STARTING
+        if process.retiring:
+            return Condition("waiting for old processes to finish their jobs")
+        if process.last is not None and process.silent_polls * POLL_S >= BLOCKED_NOT_LIVE_S:
+            return Condition("the process does not respond", live=False)
+        return process.report.condition
 
 
 class Supervisor:
@@ -147,8 +182,17 @@ class Supervisor:
         self._code_works = False
         self._stopping = False
         self._error: str | None = None
+        self.health: HealthServer | None = None
+        self._saved_health: tuple[int, Counters] | None = None
         if handover is not None:
             self._resume(int(handover))
+
+    def serve_health(self, address: str) -> HealthServer:
+        """Start the health endpoint. Raises `WorkerStartError`."""
+        from timeball.client.worker.hosting.health.server import HealthServer
+
+        self.health = HealthServer(self._saved_health or address)
+        return self.health
 
     def take_over(self) -> None:
         """Prepare to replace this process, whose code has worked."""
@@ -160,7 +204,8 @@ class Supervisor:
         processes = [(x.popen.pid, x.link.fileno(), x.retiring, x.last) for x in self._processes()]
         ours, theirs = socket.socketpair()  # not the environment, since it contains the API key
         ours.setblocking(False)
-        ours.sendall(msgspec.msgpack.encode(_Handover(processes, self._spared, abandoned)))
+        handover = _Handover(processes, self._spared, abandoned, self.health and self.health.save())
+        ours.sendall(msgspec.msgpack.encode(handover))
         for descriptor in (theirs.fileno(), *(process[1] for process in processes)):
             os.set_inheritable(descriptor, True)
         os.chdir(self._directory)
@@ -176,7 +221,7 @@ class Supervisor:
         with open(descriptor, "rb") as file:
             handover = msgspec.msgpack.decode(file.read(), type=_Handover)
         self.take_over()
-        self._spared = handover.spared
+        self._spared, self._saved_health = handover.spared, handover.health
         for pid, link, retiring, last in handover.processes:
             os.set_inheritable(link, False)
             process = _Process(_Inherited(pid), socket.socket(fileno=link))
@@ -203,9 +248,17 @@ class Supervisor:
                     self._retiring = [one for one in self._retiring if self._poll(one) is None]
                     while self._reports:
                         reporting.create_task(asyncio.to_thread(self._reports.pop().report))
+                    if self.health is not None:
+                        self._publish(self.health)
                     await asyncio.sleep(POLL_S)
         if self._error is not None:
             raise WorkerStartError(self._error)
+
+    def _publish(self, health: HealthServer) -> None:
+        conditions = [slot.condition() for slot in self._slots]
+        if self._stopping or not conditions:
+            conditions = [Condition(f"stopping: {self._error}") if self._error else DRAINING]
+        health.publish(conditions, [process.report for process in self._processes()])
 
     def _signalled(self) -> None:
         if not self._stopping:
@@ -243,7 +296,7 @@ class Supervisor:
                 self._ended(slot, process, code)
             elif process.retiring and len(self._retiring) < MAX_RETIRING * len(self._slots):
                 self._retiring.append(process)
-                slot.process, slot.delay_s = None, 0.0
+                slot.process, slot.delay_s, slot.error = None, 0.0, ""
         elif self._stopping:
             self._slots.remove(slot)
         elif now_s >= slot.start_s and (self._code_works or slot is self._slots[0]):
@@ -296,6 +349,10 @@ class Supervisor:
             process.retiring = True
         elif status.state == "leaving":
             process.abandoned = status.abandoned
+        elif status.report is not None:
+            process.report = status.report
+            if self.health is not None:
+                self.health.add(status.report.counters)
         else:
             process.last = status
         if status.state == "ready":
@@ -314,7 +371,7 @@ class Supervisor:
             error = last.error if last else f"a worker process {_exit(code)} while it was starting"
             if self._watcher is not None:
                 log.error("%s; waiting for a file to change", error)
-                slot.start_s = float("inf")
+                slot.start_s, slot.error = float("inf"), error
             elif self._code_works:
                 self._retry(slot, error)
             else:
@@ -326,11 +383,13 @@ class Supervisor:
         elif code:
             self._retry(slot, f"worker process {process.popen.pid} {_exit(code)}")
         else:
-            slot.delay_s = 0.0
+            slot.delay_s, slot.error = 0.0, ""
 
     def _retry(self, slot: _Slot, error: str) -> None:
         slot.delay_s = min(max(2 * slot.delay_s, FIRST_DELAY_S), MAX_DELAY_S)
-        slot.start_s = time.monotonic() + slot.delay_s
+        slot.start_s, slot.error = time.monotonic() + slot.delay_s, error
+        if self.health is not None:
+            self.health.add(Counters(restarts={"crashed": 1}))
         log.error("%s; starting another in %g s", error, slot.delay_s)
 
 

@@ -1,0 +1,139 @@
+"""Observes one worker process: whether it can work, its slots, and the outcomes of its jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from timeball.client.handlers.outcomes import is_final
+from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.worker.hosting.health.metrics import OTHER, Counters
+from timeball.client.worker.lease import Lease
+from timeball.client.worker.runner import HandlerRunner, is_released
+from timeball.client.worker.session import QueueOptions, Session
+
+HEALTH_VARIABLE = "TIMEBALL_WORKER_HEALTH"
+BLOCKED_NOT_READY_S = 2.0
+BLOCKED_NOT_LIVE_S = 10.0
+_BEAT_S = 0.25
+_CONTACT_MS = 3_000
+"""How often the cluster is contacted, and how long it may take: longer than an election."""
+
+
+class Condition(NamedTuple):
+    """Why a process cannot do work, or "" if it can. It is not `live` if a restart would help."""
+
+    problem: str = ""
+    live: bool = True
+
+
+STARTING = Condition("starting")
+DRAINING = Condition("draining")
+
+
+class Report(msgspec.Struct):
+    """The state of one process, and what it has counted since its last report."""
+
+    condition: Condition = STARTING
+    slots: dict[str, tuple[int, int]] = {}
+    """The busy slots and the capacity of each queue."""
+    counters: Counters = msgspec.field(default_factory=Counters)
+
+
+class Probe:
+    """Any thread may call `report` and the methods that count."""
+
+    def __init__(self) -> None:
+        self._session: Session | None = None
+        self._tasks: dict[str, frozenset[str]] = {}
+        self._counters = Counters()
+        self._lock = threading.Lock()
+        self._beat_s = 0.0
+
+    def runner(self, *arguments: Any) -> HandlerRunner:
+        """Create a runner whose attempts are counted."""
+        runner = _CountingRunner(*arguments)
+        runner.probe = self
+        return runner
+
+    def watch(self, session: Session, queues: Mapping[str, QueueOptions]) -> None:
+        """Observe a worker that has just started. Its tasks are listed before their first job."""
+        self._tasks = {queue: frozenset(served.tasks) for queue, served in queues.items()}
+        with self._lock:
+            for queue, served in queues.items():
+                for task in served.tasks or (OTHER,):
+                    self._counters.of(queue, task)
+        session.registration.interval_ms = session.registration.timeout_ms = _CONTACT_MS
+        self._beat()
+        self._session = session
+
+    def count_attempt(self, lease: Lease, outcome: str) -> None:
+        """Count an attempt that has started, under `outcome` unless its lease was lost."""
+        if not lease.started:
+            return
+        if (error := lease.context.error) is not None:
+            outcome = "timed_out" if isinstance(error, AttemptTimedOut) else "lost"
+        payload = lease.delivery.payload
+        task = payload.get("task") if isinstance(payload, dict) else None
+        if not isinstance(task, str) or task not in self._tasks[lease.queue]:
+            task = OTHER
+        duration_s = max(time.monotonic() - lease.slot_taken_s, 0)
+        with self._lock:
+            self._counters.count_attempt(lease.queue, task, outcome, duration_s)
+
+    def count_restart(self, reason: str) -> None:
+        with self._lock:
+            self._counters.count_restart(reason)
+
+    def report(self) -> Report:
+        with self._lock:
+            counters, self._counters = self._counters, Counters()
+        if (session := self._session) is None:
+            return Report(counters=counters)
+        slots = {
+            queue: (fetcher.runner.busy, 0 if session.stopping else fetcher.runner.concurrency)
+            for queue, fetcher in session.fetchers.items()
+        }
+        return Report(self._condition(session), slots, counters)
+
+    def _beat(self) -> None:
+        self._beat_s = time.monotonic()
+        asyncio.get_running_loop().call_later(_BEAT_S, self._beat)
+
+    def _condition(self, session: Session) -> Condition:
+        if session.stopping:  # it has a deadline, so it needs no restart
+            return DRAINING if session.error is None else Condition(f"stopping: {session.error}")
+        if (blocked_s := time.monotonic() - self._beat_s) >= BLOCKED_NOT_READY_S:
+            problem = f"the event loop has been blocked for {blocked_s:.0f} s"
+            return Condition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
+        stuck = [lease.queue for lease in session.interruptions.stuck()]
+        for queue, fetcher in session.fetchers.items():
+            if stuck.count(queue) >= fetcher.runner.concurrency:
+                return Condition(f"all slots of queue {queue!r} are stuck", live=False)
+        if session.registration.problem:
+            return Condition(session.registration.problem)
+        for queue, fetcher in session.fetchers.items():
+            if fetcher.error is not None:
+                return Condition(f"cannot claim from queue {queue!r}: {fetcher.error}")
+        if session.instruction is not None:
+            return Condition(f"the cluster has instructed it to be {session.instruction}")
+        return Condition()
+
+
+class _CountingRunner(HandlerRunner):
+    probe: Probe
+
+    def _report(self, lease: Lease, outcome: msgspec.Raw | BaseException | None) -> None:
+        if not isinstance(outcome, BaseException):
+            name = "succeeded"
+        elif is_released(outcome, lease.context):
+            name = "released"
+        else:
+            name = "failed" if is_final(outcome, lease.context) else "retried"
+        self.probe.count_attempt(lease, name)
+        super()._report(lease, outcome)
