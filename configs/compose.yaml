@@ -1,4 +1,5 @@
-# Three nodes on one Docker host, with TLS and API keys. Build the image (see Dockerfile), then:
+# Three nodes and a worker on one Docker host, with TLS and API keys.
+# Build the image (see Dockerfile), then:
 #
 #     mkdir cluster && echo "HOST_UID=$(id -u)" > .env
 #     docker compose run --rm init
@@ -72,6 +73,36 @@ services:
     environment: {TIMEBALL_NODE: c}
     ports: ["127.0.0.1:7003:7001"]
     volumes: [*config, *ca, *certs, "data-c:/var/lib/timeball"]
+
+  # Runs the tasks in ./app/tasks.py. It needs an API key, so start it after the nodes:
+  # docker compose up --wait timeball-workers
+  timeball-workers:
+    <<: *container
+    profiles: [workers]
+    restart: unless-stopped
+    command: [worker, tasks, --drain=30s]
+    working_dir: /opt/app
+    # The drain time, and 20 s for reports and shutdown hooks.
+    stop_grace_period: 50s
+    environment:
+      TIMEBALL_URLS: https://timeball-a:7001,https://timeball-b:7001,https://timeball-c:7001
+      TIMEBALL_CA_FILE: /etc/timeball/ca.pem
+      TIMEBALL_API_KEY_FILE: /etc/timeball/worker.key
+      TIMEBALL_WORKER_HEALTH: ":9400"
+    # Docker only reports the result, so this checks readiness.
+    healthcheck:
+      test:
+        - CMD
+        - python
+        - -c
+        - import urllib.request; urllib.request.urlopen('http://localhost:9400/readyz')
+      interval: 5s
+      timeout: 5s
+      start_period: 1m
+    volumes:
+      - *ca
+      - {type: bind, source: ./cluster/worker.key, target: /etc/timeball/worker.key, read_only: true}
+      - {type: bind, source: ./app, target: /opt/app, read_only: true}
 
 volumes:
   data-a:

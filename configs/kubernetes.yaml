@@ -1,5 +1,6 @@
 # Three nodes with TLS and API keys. They need a Secret named `timeball` with the files that
 # `timeball init` writes: see docs/guides/deployment.md. Set `image` to your own registry's.
+# The workers at the end start once their Secret `timeball-worker` exists.
 
 # Gives each pod a stable DNS name, such as timeball-0.timeball-nodes.
 apiVersion: v1
@@ -136,3 +137,87 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 20Gi}
+---
+# Lets Prometheus find every worker by DNS, also one that is not ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: timeball-workers
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: timeball-worker
+  ports:
+    - {name: health, port: 9400, targetPort: health}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: timeball-worker
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: timeball-worker
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: timeball-worker
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      # The drain time, and 20 s for reports and shutdown hooks.
+      terminationGracePeriodSeconds: 50
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: worker
+          # Your application's image, with Timeball installed and a module `tasks`.
+          image: myapp:local
+          command: [timeball, worker, tasks, --drain=30s]
+          env:
+            - {name: TIMEBALL_URLS, value: "https://timeball:7001"}
+            - {name: TIMEBALL_CA_FILE, value: /etc/timeball/ca.pem}
+            - {name: TIMEBALL_API_KEY_FILE, value: /etc/timeball/worker.key}
+            - {name: TIMEBALL_WORKER_HEALTH, value: ":9400"}
+          ports:
+            - {name: health, containerPort: 9400}
+          startupProbe:
+            httpGet: {path: /healthz, port: health, scheme: HTTP}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 60
+          # Not /readyz: an outage of the cluster must not restart every worker.
+          livenessProbe:
+            httpGet: {path: /healthz, port: health, scheme: HTTP}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # A rollout stops old workers only when new ones can do work.
+          readinessProbe:
+            httpGet: {path: /readyz, port: health, scheme: HTTP}
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 3
+          resources:
+            requests: {cpu: 500m, memory: 256Mi}
+            limits: {memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: access, mountPath: /etc/timeball, readOnly: true}
+      volumes:
+        - name: access
+          secret:
+            secretName: timeball-worker
+            defaultMode: 288 # 0440
+            items:
+              - {key: ca.pem, path: ca.pem}
+              - {key: worker.key, path: worker.key}

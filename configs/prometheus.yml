@@ -18,3 +18,11 @@ scrape_configs:
     # Every node, by an address in its certificate; not a load balancer.
     static_configs:
       - targets: ["10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"]
+
+  # Workers that run with `--health :9400`. The alerts would take a job named "timeball…" for nodes.
+  - job_name: workers
+    static_configs:
+      - targets: ["10.0.1.1:9400", "10.0.1.2:9400"]
+    # In Docker Compose or Kubernetes, find every replica by its service's name instead:
+    # dns_sd_configs:
+    #   - {names: [timeball-workers], type: A, port: 9400}

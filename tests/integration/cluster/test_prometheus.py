@@ -48,6 +48,7 @@ async def prometheus(directory, cluster, key):
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     targets = [url.removeprefix("https://") for url in cluster.urls]
     config["scrape_configs"][0]["static_configs"][0]["targets"] = targets
+    config["scrape_configs"][1]["static_configs"][0]["targets"] = []
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
     (directory / "prometheus.key").write_text(f"{key}\n")
     shutil.copy(CONFIGS / "alerts.yml", directory)

@@ -39,6 +39,16 @@ def http_status(machine, url):
     return machine.attempt(["curl", "-sk", "-m5", "-o/dev/null", "-w%{http_code}", url]).stdout
 
 
+def prepare_worker(machine, directory, host):
+    """Create the worker's key as the guide says, and a module of tasks."""
+    create_key = shell_blocks("deployment.md", "Workers")[0]
+    machine.shell(f'cd "$1"; {create_key}', directory, environ=connect(directory / "cluster", host))
+    (directory / "app").mkdir()
+    (directory / "app/tasks.py").write_text(
+        "from timeball.client import task\ntask(name='a')(lambda: 1)\n"
+    )
+
+
 def assert_secure(client, node):
     assert http_status(client, f"https://{node.address}:7001/v1/jobs") == "401"
     assert http_status(client, f"http://{node.address}:7001/healthz") != "200"
@@ -52,19 +62,20 @@ def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
     containers = {name: network.add(name) for name in services}
     client = network.add("client")
 
-    def mount(name):
+    def mount(name, container):
         for volume in services[name]["volumes"]:
             source = tmp_path / volume["source"]
             if volume["type"] == "volume":
                 source.mkdir()
-            containers[name].mount(source, volume["target"], read_only="read_only" in volume)
+            container.mount(source, volume["target"], read_only="read_only" in volume)
         if services[name]["read_only"]:
-            containers[name].make_root_read_only()
+            container.make_root_read_only()
 
-    mount("init")
+    mount("init", containers["init"])
+    worker = containers.pop("timeball-workers")
     containers.pop("init").run(image_command(services["init"]["command"]), image_environment())
     for name, container in containers.items():
-        mount(name)
+        mount(name, container)
         network.publish(name, container)
         environ = image_environment() | services[name]["environment"]
         container.start(image_command(services[name]["command"]), environ)
@@ -74,6 +85,15 @@ def test_the_compose_project_forms_a_secure_cluster(network, tmp_path):
         assert create_job(client, connect(tmp_path / "cluster", name))
         assert_secure(client, container)
         assert list((tmp_path / f"data-{name[-1]}" / name[-1]).iterdir()), "data is on the volume"
+
+    service = services["timeball-workers"]
+    prepare_worker(client, tmp_path, "timeball-a")
+    mount("timeball-workers", worker)
+    command = ["env", "-C", service["working_dir"], *image_command(service["command"])]
+    worker.start(command, image_environment() | service["environment"])
+    _, *check = service["healthcheck"]["test"]
+    network.wait(lambda: worker.attempt(check, image_environment()).returncode == 0)
+    assert http_status(client, f"http://{worker.address}:9400/metrics") == "200"
 
 
 ARCHIVE_AT_WORK = """
@@ -120,9 +140,11 @@ def secret_files(command, directory):
 
 
 class Pod:
-    def __init__(self, network, name, spec, secret, directory: Path):
+    def __init__(self, network, name, spec, secret, directory: Path, code: Path | None = None):
         self.name = name
         self.machine = network.add(name)
+        if code is not None:
+            self.machine.mount(code, "/opt/app", read_only=True)
         (self.container,) = spec["containers"]
         (config,) = spec["volumes"]
         for item in config["secret"]["items"]:
@@ -140,10 +162,15 @@ class Pod:
     def start(self):
         fields = {"metadata.name": self.name}
         environ = image_environment() | {
-            variable["name"]: fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+            variable["name"]: variable.get("value")
+            or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             for variable in self.container["env"]
         }
-        self.process = self.machine.start(image_command(self.container["args"]), environ)
+        if "command" in self.container:  # an application's image
+            command = ["env", "-C", "/opt/app", *self.container["command"]]
+        else:
+            command = image_command(self.container["args"])
+        self.process = self.machine.start(command, environ)
 
     def passes(self, kubelet, probe):
         get = self.container[f"{probe}Probe"]["httpGet"]
@@ -186,3 +213,16 @@ def test_the_stateful_set_forms_once_its_names_resolve_and_survives_a_rollout(ne
         network.wait(all_ready)
     environ = connect(tmp_path / "cluster", "timeball.default.svc")
     assert "mail" in outside.run(["timeball", "job", "get", job], environ)
+
+    prepare_worker(outside, tmp_path, "timeball")
+    secret = secret_files(shell_blocks("deployment.md", "Workers")[2], tmp_path)
+    template = manifests()["Deployment", "timeball-worker"]["spec"]["template"]["spec"]
+    worker = Pod(network, "worker", template, secret, tmp_path / "volumes", tmp_path / "app")
+    worker.start()
+    network.wait(lambda: worker.passes(outside, "startup"))
+    assert worker.passes(outside, "liveness")
+    assert not worker.passes(outside, "readiness")
+    network.publish("timeball", pods[0].machine)
+    network.wait(lambda: worker.passes(outside, "readiness"))
+    worker.process.terminate()
+    assert worker.process.wait(template["terminationGracePeriodSeconds"]) == 0

@@ -43,7 +43,7 @@ def image_environment() -> dict[str, str]:
 
 def compose_services(directory: Path) -> dict[str, dict]:
     """Return the services as Docker Compose resolves them in a project directory."""
-    command = [program("docker-compose"), "--file", CONFIGS / "compose.yaml", "--profile=setup"]
+    command = [program("docker-compose"), "--file", CONFIGS / "compose.yaml", "--profile=*"]
     command += ["--project-directory", directory, "config", "--format=json"]
     return json.loads(subprocess.check_output(command))["services"]
 
