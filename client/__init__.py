@@ -109,6 +109,7 @@ if TYPE_CHECKING:
         Signal,
         current_execution,
     )
+    from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
     from timeball.client.tasks import (
@@ -215,6 +216,7 @@ __all__ = [
     "ScheduleWarning",
     "Signal",
     "SnapshotBegun",
+    "SoftTimeout",
     "Statistics",
     "Step",
     "StepContext",
@@ -265,6 +267,7 @@ _LAZY = {
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
+    "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "middleware": "CreateMiddleware HandlerMiddleware",
     "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",

@@ -12,11 +12,13 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
 from timeball.client.handlers.executors import RunIn, is_async
+from timeball.client.handlers.limits.task_limits import RetryOn
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
+from timeball.client.times import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -27,6 +29,8 @@ class RunSettings(TypedDict, total=False):
 
     run_in: RunIn | None
     check_result: bool
+    retry_on: RetryOn | None
+    soft_timeout_ms: Duration | None
 
 
 class TaskDefaults(RunSettings, JobKeywords, total=False):

@@ -14,6 +14,7 @@ from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
+from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
@@ -98,6 +99,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         options: Options | None = None,
         check_result: bool = True,
         aliases: Sequence[str] = (),
+        retry_on: RetryOn | None = None,
+        soft_timeout_ms: Duration | None = None,
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -105,6 +108,13 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         self.aliases = checked_aliases(self.name, aliases)
         self.app = app
         self.options: Options = _checked(options or {}, self.name)
+        self._limits: TaskLimits | None = None
+        if retry_on is not None or soft_timeout_ms is not None:
+            self._limits = TaskLimits(self.name, retry_on, soft_timeout_ms)
+            if (
+                timeout_ms := self._limits.hard_timeout(self.options.get("timeout_ms"))
+            ) is not None:
+                self.options["timeout_ms"] = timeout_ms
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(
                 f"task {self.name!r} is a generator, so a call would not run its body; "
@@ -145,6 +155,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
     def with_options(self, **options: Unpack[Options]) -> Task[P, R]:
         """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``."""
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
+        if self._limits is not None:
+            self._limits.hard_timeout(options.get("timeout_ms"))
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})
@@ -382,12 +394,14 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
         general = self._handle_async if is_async(self.function) else self._handle
-        if run_in == "process":  # it must be pickled
+        if run_in == "process" or self._limits is not None:  # a process needs one that pickles
             return general
         return self._simple.handler(self, general, self._result_type)
 
     def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function
+        if self._limits is not None:
+            function = partial(self._limits.call, function, context)
         envelope = envelope_of(context.payload)
         if INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
@@ -397,6 +411,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
 
     async def _handle_async(self, context: ExecutionContext) -> object:
         function: Callable[..., Any] = self.function
+        if self._limits is not None:
+            function = partial(self._limits.call_async, function, context)
         envelope = envelope_of(context.payload)
         if INPUTS in envelope.args and context.step is not None:
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
@@ -416,6 +432,8 @@ def task(
     aliases: Sequence[str] = (),
     run_in: RunIn | None = None,
     check_result: bool = True,
+    retry_on: RetryOn | None = None,
+    soft_timeout_ms: Duration | None = None,
     **options: Unpack[Options],
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
@@ -428,6 +446,8 @@ def task(
     aliases: Sequence[str] = (),
     run_in: RunIn | None = None,
     check_result: bool = True,
+    retry_on: RetryOn | None = None,
+    soft_timeout_ms: Duration | None = None,
     **options: Unpack[Options],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
@@ -440,6 +460,10 @@ def task(
             thread.
         check_result: If false, the result is converted to the annotation in the reading process,
             even if that changes it.
+        retry_on: Retry only these exception classes and their subclasses. Any other error of the
+            function, except `RetryLater`, ends the job. Default: retry all.
+        soft_timeout_ms: Raise `SoftTimeout` inside the function after this long. It must be below
+            `timeout_ms`, which then defaults to 30 s more.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 
@@ -453,6 +477,8 @@ def task(
         run_in=run_in,
         options=options,
         check_result=check_result,
+        retry_on=retry_on,
+        soft_timeout_ms=soft_timeout_ms,
     )
     return make if function is None else make(function)
 

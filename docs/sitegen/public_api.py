@@ -31,7 +31,7 @@ PAGES = {
     "handlers": Page(
         "Inside a task",
         {
-            CLIENT: "current_execution ExecutionContext Signal RetryLater NonRetryable "
+            CLIENT: "current_execution ExecutionContext Signal RetryLater NonRetryable SoftTimeout "
             "ExecutionCancelled Handler"
         },
     ),

@@ -144,7 +144,7 @@ class _Slot:
 
     def condition(self) -> Condition:
         process = self.process
-        ready_s = process and process.ready_s
+        ready_s = process.ready_s if process else None
         stable = ready_s is not None and time.monotonic() - ready_s >= STABLE_S
         if self.delay_s >= CRASH_LOOP_DELAY_S and not stable:
             return Condition(f"crash loop: {self.error}", live=False)
@@ -204,7 +204,9 @@ class Supervisor:
         processes = [(x.popen.pid, x.link.fileno(), x.retiring, x.last) for x in self._processes()]
         ours, theirs = socket.socketpair()  # not the environment, since it contains the API key
         ours.setblocking(False)
-        handover = _Handover(processes, self._spared, abandoned, self.health and self.health.save())
+        handover = _Handover(
+            processes, self._spared, abandoned, self.health.save() if self.health else None
+        )
         ours.sendall(msgspec.msgpack.encode(handover))
         for descriptor in (theirs.fileno(), *(process[1] for process in processes)):
             os.set_inheritable(descriptor, True)

@@ -45,7 +45,7 @@ def prepare_worker(machine, directory, host):
     machine.shell(f'cd "$1"; {create_key}', directory, environ=connect(directory / "cluster", host))
     (directory / "app").mkdir()
     (directory / "app/tasks.py").write_text(
-        "from timeball.client import task\ntask(name='a')(lambda: 1)\n"
+        "from timeball.client import task\n@task\ndef work(): ...\n"
     )
 
 

@@ -8,6 +8,14 @@ POSTGRES = "client/fencing/postgres.py"
 
 RULES = (
     Mutant(
+        "soft-timeout-in-protected-code",
+        "A soft timeout is not raised in the worker's own code, or while logging holds a lock.",
+        "client/handlers/limits/soft_timeouts.py::LimitedCall._is_in_task",
+        "module.startswith(_PROTECTED)",
+        "module.startswith(())",
+        ["test_a_soft_timeout_waits_until_a_thread_has_left_protected_code"],
+    ),
+    Mutant(
         "children-share-connections",
         "A forked child uses none of its parent's connections.",
         "client/transport/scopes.py::PerProcess.get",

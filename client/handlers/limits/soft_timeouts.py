@@ -1,0 +1,255 @@
+"""Raises `SoftTimeout` inside a task, once, so that it can clean up before its hard timeout.
+
+    async task     its current `await` is cancelled, and raises an error that is both kinds
+    main thread    a timer signal, which also ends blocking calls; tasks in processes run there
+    other threads  an asynchronous exception, which arrives with the next Python instruction
+
+The error is never raised while a thread is in Timeball's own code or holds a lock of `logging` or
+of an import. It waits until the thread has returned from there.
+
+Only the main thread gets signals, so two common blocking calls get help in other threads.
+`time.sleep` is replaced with a version that ends at the limit, and is the same for other callers.
+A socket that the standard library is reading, as for HTTP or SMTP, is shut down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Generator
+from contextvars import ContextVar
+from functools import partial
+from itertools import compress, starmap
+from operator import is_, methodcaller
+from types import FrameType
+from typing import Any
+
+from timeball.client.handlers.context import ExecutionContext
+
+log = logging.getLogger("timeball.worker")
+
+_RETRY_S = 0.005
+"""How soon a thread that was in protected code is checked again."""
+_WARN_S = 1.0
+_PROTECTED = ("timeball.client.", "logging.", "importlib.")
+_SOCKET_READS = {("socket", "SocketIO.readinto"), ("ssl", "SSLSocket.read")}
+_real_sleep = time.sleep
+
+
+class SoftTimeout(Exception):
+    """Raised inside a task that has run for its `soft_timeout_ms`.
+
+    The task may catch it, clean up and return. Uncaught, it fails the attempt like any other error.
+    """
+
+    def __init__(self, message: str = "") -> None:
+        if not message and (limit := _LIMIT.get(None)) is not None:  # raised from another thread
+            message = _message(limit.limit_ms)
+        super().__init__(message)
+
+
+class _SoftCancellation(SoftTimeout, asyncio.CancelledError):
+    """Locks, task groups and drivers clean up after an `await` only if it was cancelled."""
+
+
+_SoftCancellation.__qualname__ = SoftTimeout.__qualname__
+
+
+def _message(limit_ms: int) -> str:
+    return f"the task exceeded its soft_timeout_ms of {limit_ms}"
+
+
+class LimitedCoroutine:
+    """Awaits a coroutine, and raises `SoftTimeout` in it after `limit_ms`."""
+
+    def __init__(
+        self, coroutine: Coroutine[Any, Any, Any], limit_ms: int, context: ExecutionContext
+    ) -> None:
+        self._coroutine = coroutine
+        self._limit_ms = limit_ms
+        self._context = context
+        self._cancelled = False
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        task = asyncio.current_task()
+        assert task is not None
+        timer = task.get_loop().call_later(self._limit_ms / 1_000, self._cancel, task)
+        resume: Callable[[], Any] = partial(self._coroutine.send, None)
+        try:
+            while True:
+                awaited = resume()
+                try:
+                    resume = partial(self._coroutine.send, (yield awaited))
+                except BaseException as error:  # noqa: BLE001 (the coroutine gets it)
+                    resume = partial(self._coroutine.throw, self._convert(error, task))
+        except StopIteration as returned:
+            return returned.value
+        except _SoftCancellation as error:
+            raise SoftTimeout(str(error)).with_traceback(error.__traceback__) from None
+        finally:
+            timer.cancel()
+            if self._cancelled:
+                task.uncancel()
+
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        self._cancelled = not self._context.is_interrupted and task.cancel()
+
+    def _convert(self, error: BaseException, task: asyncio.Task[Any]) -> BaseException:
+        if not (self._cancelled and isinstance(error, asyncio.CancelledError)):
+            return error
+        self._cancelled = False
+        task.uncancel()
+        if self._context.is_interrupted:
+            return error
+        return _SoftCancellation(_message(self._limit_ms))
+
+
+class LimitedCall:
+    """One call of a plain function in this thread, in which `SoftTimeout` is raised."""
+
+    def __init__(self, limit_ms: int, name: str) -> None:
+        self.limit_ms = limit_ms
+        self.thread = threading.get_ident()
+        self._name = name
+        self._due_s = time.monotonic() + limit_ms / 1_000
+        self._caller: FrameType | None = None
+        self._raised = False
+        self._once = threading.Lock()
+        self._ended = threading.Event()
+
+    def run(self, function: Callable[..., Any], kwargs: dict[str, Any]) -> Any:
+        """Call the function. No `SoftTimeout` arrives after this has ended."""
+        with contextlib.ExitStack() as stack:
+            stack.callback(_LIMIT.reset, _LIMIT.set(self))
+            stack.callback(self._ended.set)
+            if _can_use_alarm():
+                signal.signal(signal.SIGALRM, self._on_alarm)
+                stack.callback(signal.signal, signal.SIGALRM, signal.SIG_DFL)
+                stack.callback(signal.signal, signal.SIGALRM, signal.SIG_IGN)  # drops a pending one
+                stack.callback(signal.setitimer, signal.ITIMER_REAL, 0)
+                signal.setitimer(signal.ITIMER_REAL, self.limit_ms / 1_000, _RETRY_S)
+            else:
+                _replace_sleep(vars(time), getattr(function, "__globals__", {}))
+                threading.Thread(target=self._watch, name="soft-timeout", daemon=True).start()
+            try:
+                self._caller = sys._getframe()
+                return function(**kwargs)
+            finally:
+                self._caller = None
+                _take_pending_exception()
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep, but raise `SoftTimeout` at the limit."""
+        left_s = max(self._due_s - time.monotonic(), 0)
+        if not self._raised and seconds > left_s and self._is_in_task(sys._getframe(2)):
+            _real_sleep(left_s)
+            with self._once:
+                first, self._raised = not self._raised, True
+            if first:
+                raise SoftTimeout
+            seconds -= left_s
+        _real_sleep(seconds)
+
+    def _is_in_task(self, frame: FrameType | None) -> bool:
+        """Whether a stack is inside the function, with no protected code in between."""
+        if frame is self._caller:
+            return False
+        while frame is not None and frame is not self._caller:
+            module = f"{frame.f_globals.get('__name__')}."
+            if module.startswith(_PROTECTED) and frame.f_code.co_qualname != "Task.__call__":
+                return False
+            frame = frame.f_back
+        return frame is not None
+
+    def _on_alarm(self, _: int, frame: FrameType | None) -> None:
+        if not self._raised and self._is_in_task(frame):
+            self._raised = True
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            raise SoftTimeout
+
+    def _watch(self) -> None:
+        wait_s, warned, blocked_at = self.limit_ms / 1_000, False, None
+        while not self._ended.wait(wait_s):
+            wait_s, frame = _RETRY_S, sys._current_frames().get(self.thread)
+            with self._once:
+                if not self._raised and frame and self._is_in_task(frame):
+                    self._raised = _raise_in(self.thread, frame)
+                    blocked_at = frame, frame.f_lasti
+            if self._raised:
+                break
+            if not warned and time.monotonic() > self._due_s + _WARN_S:
+                warned = True
+                self._warn(frame)
+        if blocked_at is not None and self._is_at(*blocked_at):
+            _end_socket_read(blocked_at[0])
+            if not self._ended.wait(_WARN_S) and self._is_at(*blocked_at) and not warned:
+                self._warn(blocked_at[0])
+
+    def _is_at(self, frame: FrameType, instruction: int) -> bool:
+        return sys._current_frames().get(self.thread) is frame and frame.f_lasti == instruction
+
+    def _warn(self, frame: FrameType | None) -> None:
+        log.warning(
+            "task %r is past its soft_timeout_ms, but its thread is blocked%s. It gets SoftTimeout "
+            "when that call returns, and timeout_ms ends the attempt otherwise. Give the call a "
+            'timeout, or use run_in="process"',
+            self._name,
+            f" at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else "",
+        )
+
+
+_LIMIT: ContextVar[LimitedCall] = ContextVar("timeball_soft_timeout")
+
+
+def _can_use_alarm() -> bool:
+    return (
+        threading.current_thread() is threading.main_thread()
+        and hasattr(signal, "setitimer")
+        and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL
+    )
+
+
+def _take_pending_exception() -> None:
+    """Do nothing. Python raises a pending asynchronous exception when a function starts."""
+
+
+def _raise_in(thread: int, frame: FrameType) -> bool:
+    """Raise `SoftTimeout` in a thread if `frame` is still its innermost. Return whether it is.
+
+    The check and the call are a chain of C iterators, so that no thread switch comes between them.
+    """
+    import ctypes
+
+    innermost = map(methodcaller("get", thread), starmap(sys._current_frames, [()]))
+    arguments = [(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))]
+    calls = compress(arguments, map(partial(is_, frame), innermost))
+    return any(starmap(ctypes.pythonapi.PyThreadState_SetAsyncExc, calls))
+
+
+def _end_socket_read(frame: FrameType) -> None:
+    """Shut down the socket that a frame reads. An abandoned read leaves it unusable anyway."""
+    if (frame.f_globals.get("__name__"), frame.f_code.co_qualname) in _SOCKET_READS:
+        reader = frame.f_locals.get("self")
+        if isinstance(connection := getattr(reader, "_sock", reader), socket.socket):
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
+
+
+def _sleep(seconds: float, /) -> None:
+    limit = _LIMIT.get(None)
+    if limit is not None and limit.thread == threading.get_ident():
+        limit.sleep(seconds)
+    else:
+        _real_sleep(seconds)
+
+
+def _replace_sleep(*namespaces: dict[str, Any]) -> None:
+    for namespace in namespaces:
+        if namespace.get("sleep") is _real_sleep:
+            namespace["sleep"] = staticmethod(_sleep)  # like the original, it never binds

@@ -1,0 +1,208 @@
+"""`retry_on` and `soft_timeout_ms`."""
+
+import asyncio
+import contextlib
+import logging
+import select
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from time import sleep
+
+import pytest
+
+from support.tasks import limited
+from timeball.client import App, Retry, SoftTimeout, TaskFailed, Worker, task
+from timeball.client.handlers.limits import soft_timeouts
+from timeball.client.handlers.limits.soft_timeouts import LimitedCall
+from timeball.client.testing import VirtualCluster
+
+
+async def run(chosen, *args, served=None):
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        job = await chosen.with_options(retry=Retry(max_attempts=2)).submit(client, *args)
+        async with Worker(client, tasks=[served or chosen]):
+            return await job.result()
+
+
+async def failure_of(chosen, *args, **options):
+    with pytest.raises(TaskFailed) as caught:
+        await run(chosen, *args, **options)
+    return caught.value
+
+
+def in_thread(function, limit_ms=10):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(lambda: LimitedCall(limit_ms, "work").run(function, {})).result()
+
+
+@pytest.mark.parametrize(
+    "chosen",
+    [
+        limited.raise_in_loop,
+        limited.raise_in_thread,
+        pytest.param(limited.raise_in_process, marks=pytest.mark.slow),
+    ],
+)
+async def test_an_unlisted_error_ends_the_job_under_its_own_type(chosen):
+    [attempt] = (await failure_of(chosen, "other")).execution.attempts
+    assert attempt.error_type == "KeyError"
+    assert chosen.name in attempt.backtrace
+
+
+@pytest.mark.parametrize(
+    ("error", "attempts"), [("listed", 2), ("later", 2), ("listed group", 2), ("mixed group", 1)]
+)
+async def test_retry_on_covers_subclasses_retry_later_and_whole_groups(error, attempts):
+    assert len((await failure_of(limited.raise_in_thread, error)).execution.attempts) == attempts
+
+
+async def test_invalid_arguments_are_retried_despite_retry_on():
+    @task(name="raise_in_loop")
+    async def newer(code: int): ...
+
+    failure = await failure_of(newer, 1, served=limited.raise_in_loop)
+    assert (failure.error_type, len(failure.execution.attempts)) == ("InvalidArguments", 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"retry_on": "OSError"}, "takes exception classes"),
+        ({"retry_on": (OSError(),)}, "takes exception classes"),
+        ({"soft_timeout_ms": "1s"}, "expected milliseconds"),
+        ({"soft_timeout_ms": 0}, "at least 1"),
+        ({"soft_timeout_ms": 50, "timeout_ms": 50}, "must be below timeout_ms"),
+    ],
+)
+def test_invalid_limits_are_rejected(options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        task(**options)(lambda: None)
+
+
+def test_a_soft_timeout_alone_gets_a_hard_one_that_cannot_be_set_below_it():
+    work = task(soft_timeout_ms=1_000)(lambda: None)
+    assert work.options["timeout_ms"] == 31_000
+    with pytest.raises(ValueError, match="must be below timeout_ms"):
+        work.with_options(timeout_ms=500)
+
+
+async def test_an_uncaught_soft_timeout_is_an_ordinary_failure_and_an_app_sets_both_limits():
+    cleaned = []
+
+    @App("shop", retry_on=OSError, soft_timeout_ms=1_000).task
+    async def work():
+        try:
+            await asyncio.sleep(600)
+        finally:
+            await asyncio.sleep(1)
+            cleaned.append(True)
+
+    [attempt] = (await failure_of(work)).execution.attempts
+    assert (attempt.outcome, attempt.error_type, cleaned) == ("failed", "SoftTimeout", [True])
+    assert "asyncio.sleep(600)" in attempt.backtrace
+
+
+async def test_an_async_task_catches_a_soft_timeout_that_also_cancels_its_children():
+    @task(soft_timeout_ms=1_000)
+    async def work():
+        try:
+            async with asyncio.TaskGroup() as group:
+                child = group.create_task(asyncio.sleep(600))
+        except SoftTimeout:
+            return [child.cancelled(), asyncio.current_task().cancelling()]
+
+    assert await run(work) == [True, 0]
+
+
+async def test_the_hard_timeout_ends_a_task_that_ignores_the_soft_one_and_is_retried():
+    @task(soft_timeout_ms=1_000, timeout_ms=2_000, retry_on=())
+    async def work():
+        while True:
+            try:
+                await asyncio.sleep(600)
+            except SoftTimeout:
+                continue
+
+    attempts = (await failure_of(work)).execution.attempts
+    assert [attempt.outcome for attempt in attempts] == ["timed_out"] * 2
+
+
+@pytest.mark.slow
+async def test_a_soft_timeout_ends_a_sleep_in_a_process():
+    assert await run(limited.sleep_in_process) == "the task exceeded its soft_timeout_ms of 20"
+
+
+def compute():
+    while True:
+        pass
+
+
+def read_socket():
+    ours, theirs = socket.socketpair()
+    with ours, theirs, ours.makefile("rb") as file:
+        file.read()
+
+
+@pytest.mark.parametrize(
+    "function", [compute, read_socket, lambda: time.sleep(600), lambda: sleep(600)]
+)
+def test_a_soft_timeout_is_raised_in_a_thread(function):
+    with pytest.raises(SoftTimeout, match="soft_timeout_ms of 100"):
+        in_thread(function, 100)
+
+
+def test_a_soft_timeout_waits_until_a_thread_has_left_protected_code():
+    written = []
+
+    class Slow(logging.Handler):
+        def emit(self, record):
+            threading.Event().wait(0.1)
+            written.append(record.msg)
+
+    def work():
+        handler.handle(record)
+        compute()
+
+    handler, record = Slow(), logging.makeLogRecord({"msg": "whole"})
+    with pytest.raises(SoftTimeout):
+        in_thread(work, 50)
+    assert written == ["whole"]
+
+
+def test_a_soft_timeout_that_races_with_the_end_of_a_task_never_arrives_later():
+    def work():
+        end_s = time.monotonic() + 0.001
+        while time.monotonic() < end_s:
+            select.select([], [], [], 0.0001)
+
+    def serve():
+        outside = 0
+        for _ in range(100):
+            with contextlib.suppress(SoftTimeout):
+                LimitedCall(1, "work").run(work, {})
+            try:
+                threading.Event().wait(0.0005)
+            except SoftTimeout:
+                outside += 1
+        return outside
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(serve).result() == 0
+
+
+def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
+    monkeypatch.setattr(soft_timeouts, "_WARN_S", 0.01)
+    blocked, warnings = threading.Lock(), []
+    blocked.acquire()
+
+    def warning(text, *_):
+        warnings.append(text)
+        blocked.release()
+
+    monkeypatch.setattr(soft_timeouts.log, "warning", warning)
+    with pytest.raises(SoftTimeout):
+        in_thread(lambda: blocked.acquire(), 100)
+    assert 'run_in="process"' in warnings[0]
