@@ -45,6 +45,7 @@ from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
 from timeball.cluster.runtime.memory_limits import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
+from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.budget import Budget
@@ -166,6 +167,8 @@ class RaftGroup(Observer):
         self.consensus.add_observer(self)
         catch_up = CatchUp(self.consensus)
         self.consensus.add_observer(catch_up)
+        pending_index = PendingIndex(self.state)
+        self.consensus.add_observer(pending_index)
         self.services = Services(
             settings=settings,
             me=settings.node(name),
@@ -187,6 +190,7 @@ class RaftGroup(Observer):
             scrape_metrics=metrics.scrape,
             openapi_document=openapi.document(),
             archive=self.archive or Archive(),
+            pending_index=pending_index,
         )
         """What request handlers use of this group."""
 

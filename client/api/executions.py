@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from typing import Any, TypedDict, TypeVar, Unpack
+
+import msgspec
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, read_call, segment
-from timeball.client.errors import NotFound
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import pausing
@@ -16,6 +18,7 @@ T = TypeVar("T")
 
 MAX_WAIT_S = 20
 """Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
+_SEARCH = "/v1/history/executions"
 
 
 async def _following(execution_id: str, read: Callable[[str], Awaitable[T]]) -> T:
@@ -27,6 +30,62 @@ async def _following(execution_id: str, read: Callable[[str], Awaitable[T]]) -> 
             if not error.replaced_by:
                 raise
             execution_id = error.replaced_by
+
+
+class SearchFilters(TypedDict, total=False):
+    """The filters of `Client.search_executions`, which describes them."""
+
+    args: Mapping[str, Any] | None
+    text: str | None
+    queue: str | None
+    task: str | None
+    job: str | None
+    workflow: str | None
+    state: SearchState | None
+    tag: str | None
+    worker: str | None
+    error_type: str | None
+    idempotency_key: str | None
+    partition_key: str | None
+    concurrency_key: str | None
+    finished_after: Time | None
+    finished_before: Time | None
+
+
+def _search_parameters(query: str | None, filters: SearchFilters) -> dict[str, Any]:
+    """Return the query parameters of a search. Raises `TypeError` or `InvalidRequest`."""
+    if unknown := filters.keys() - SearchFilters.__annotations__.keys():
+        raise TypeError(f"unknown search filter {min(unknown)!r}")
+    parameters: dict[str, Any] = {"q": query, **filters}
+    args = parameters.pop("args", None)
+    if args is None:
+        return parameters
+    if not isinstance(args, Mapping):
+        raise InvalidRequest.at("args", 'expected a mapping such as {"order": 1042}')
+    try:
+        plain = msgspec.to_builtins(dict(args), str_keys=True)
+    except TypeError as error:
+        raise InvalidRequest.at("args", str(error)) from None
+    conditions = [one for name, value in plain.items() for one in _conditions(name, value)]
+    return parameters | {"arg": " ".join(conditions) or None}
+
+
+def _conditions(path: str, value: Any) -> Iterator[str]:
+    if not path or value in ({}, [], ()):
+        raise InvalidRequest.at("args", f"expected a name and a value, got {path!r}: {value!r:.50}")
+    if isinstance(value, dict):
+        for name, inner in value.items():
+            yield from _conditions(f"{path}.{name}", inner)
+    elif isinstance(value, list | tuple):
+        for inner in value:
+            yield from _conditions(path, inner)
+    else:
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        yield f"{_quoted(path)}={_quoted(text)}"
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 class ExecutionCalls(BaseClient):
@@ -137,42 +196,56 @@ class ExecutionCalls(BaseClient):
 
     async def search_executions(
         self,
+        query: str | None = None,
         *,
+        args: Mapping[str, Any] | None = None,
+        text: str | None = None,
         queue: str | None = None,
         task: str | None = None,
         job: str | None = None,
         workflow: str | None = None,
-        state: SearchState = "finished",
+        state: SearchState | None = None,
         tag: str | None = None,
         worker: str | None = None,
         error_type: str | None = None,
         idempotency_key: str | None = None,
+        partition_key: str | None = None,
+        concurrency_key: str | None = None,
         finished_after: Time | None = None,
         finished_before: Time | None = None,
         page_size: int = 100,
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> AsyncIterator[messages.FoundExecution]:
-        """Iterate over the executions that match all given filters, most recently finished first.
+        """Iterate over the executions that match all given filters.
 
+        Unfinished executions come first, by job from the newest; then the most recently finished.
         Warns with `IncompleteHistoryWarning` if some of them may be missing.
 
         Args:
+            query: As in the search box, such as `order=1042 task:charge "connection refused"`.
+            args: Only executions with these arguments, such as `{"customer.id": 7}`. Values are
+                compared as text, in any case. A list matches by its elements.
+            text: Ids, values, names or words of an error, all of which must be found.
             queue: Only executions of this queue.
             task: Only executions of this task; "" for those without one.
             job: Only executions of the job with this id.
             workflow: Only the steps of the workflow with this id.
-            state: One state, "finished" or "unfinished". Unfinished executions are listed by job,
-                the newest first.
+            state: One state, "finished", "unfinished" or "any". Default: "any" with `query`,
+                `args`, `text`, `partition_key` or `concurrency_key`, and otherwise "finished".
             tag: Only executions of jobs with this tag.
             worker: Only executions that this worker attempted.
             error_type: The exact error type of the last attempt; "" for none.
             idempotency_key: Only executions of jobs that were created with this key.
+            partition_key: Only executions of jobs with this partition key.
+            concurrency_key: Only executions of jobs with this concurrency key.
             finished_after: Inclusive lower bound on the time at which it ended.
             finished_before: Exclusive upper bound on that time.
             page_size: Executions per request. `consistency` and `min_index` apply to each page.
         """
-        query: dict[str, Time | None] = {
+        filters: SearchFilters = {
+            "args": args,
+            "text": text,
             "queue": queue,
             "task": task,
             "job": job,
@@ -182,14 +255,44 @@ class ExecutionCalls(BaseClient):
             "worker": worker,
             "error_type": error_type,
             "idempotency_key": idempotency_key,
+            "partition_key": partition_key,
+            "concurrency_key": concurrency_key,
             "finished_after": finished_after,
             "finished_before": finished_before,
-            "limit": page_size,
         }
-        path = "/v1/history/executions"
-        async for page in self._pages(path, messages.SearchPage, query, consistency, min_index):
+        given = _search_parameters(query, filters) | {"limit": page_size}
+        async for page in self._pages(_SEARCH, messages.SearchPage, given, consistency, min_index):
             for execution in page.executions:
                 yield execution
+
+    async def search_page(
+        self,
+        query: str | None = None,
+        *,
+        cursor: str | None = None,
+        limit: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+        **filters: Unpack[SearchFilters],
+    ) -> messages.SearchPage:
+        """Do one bounded step of `search_executions`, with the same filters.
+
+        The search is not complete while the page has a `cursor`, even if the page is empty. Then
+        `progress` says how far it got, and a call with that cursor continues it.
+        """
+        given = _search_parameters(query, filters) | self._freshness(consistency, min_index)
+        return await self._get(_SEARCH, messages.SearchPage, **given, cursor=cursor, limit=limit)
+
+    async def names(
+        self, text: str = "", *, queue: str | None = None, limit: int = 10
+    ) -> messages.Names:
+        """Return up to `limit` names of tasks, and of queues, that contain `text` in any case.
+
+        They are those of stored jobs and of recent history; with `queue`, only of that queue.
+        """
+        return await self._get(
+            "/v1/history/names", messages.Names, text=text, queue=queue, limit=limit
+        )
 
     async def statistics(
         self,

@@ -219,6 +219,8 @@ class SyncClient:
     wait = blocking(Client.wait)
     executions = iterating(Client.executions)
     search_executions = iterating(Client.search_executions)
+    search_page = blocking(Client.search_page)
+    names = blocking(Client.names)
     statistics = blocking(Client.statistics)
     dead = iterating(Client.dead)
     dead_groups = blocking(Client.dead_groups)

@@ -11,6 +11,7 @@ import msgspec
 from timeball.client.messages.base import Answer, ExecutionStateName
 
 SearchState = Literal[
+    "any",
     "finished",
     "succeeded",
     "dead",
@@ -98,6 +99,8 @@ class ExecutionView(Answer, frozen=True):
     """The workflow of which this execution is a step, while that workflow is retained."""
     step: str | None = None
     result_types: ResultTypes | None = None
+    summary: str = ""
+    """In lists and searches: its arguments in at most 120 characters; sensitive ones masked."""
 
 
 class HistoryStatus(Answer, frozen=True, kw_only=True):
@@ -128,10 +131,21 @@ class FoundExecution(ExecutionView, frozen=True, kw_only=True):
     """An execution, with the parts of its job's definition that it ran with."""
 
     payload: Any = None
+    """The value of each sensitive argument is "***"."""
     tags: tuple[str, ...] = ()
     idempotency_key: str | None = None
     job_name: str | None = None
     """The name of a recurring job, if it has one."""
+
+
+class SearchProgress(Answer, frozen=True, kw_only=True):
+    """How far a search has got. It goes through unfinished executions, then finished ones."""
+
+    among: Literal["unfinished", "finished"]
+    reached_at: str | None
+    """It has covered the jobs created, or the executions finished, since this time."""
+    detail: str
+    """The same as a sentence for the user."""
 
 
 class SearchPage(Answer, frozen=True, kw_only=True):
@@ -143,6 +157,19 @@ class SearchPage(Answer, frozen=True, kw_only=True):
     applied_index: int
     warnings: list[str] = msgspec.field(default_factory=list)
     """Input that was accepted but probably does not mean what was intended."""
+    progress: SearchProgress | None = None
+    """Set if there is a `cursor`."""
+
+
+class Names(Answer, frozen=True, kw_only=True):
+    """Names of tasks and queues that contain a text. Those that start with it come first."""
+
+    tasks: list[str]
+    queues: list[str]
+    truncated: bool
+    """Whether more names may match."""
+    history: HistoryStatus
+    applied_index: int
 
 
 class Percentiles(Answer, frozen=True):

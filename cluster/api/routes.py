@@ -6,7 +6,7 @@ line in `ENDPOINTS`.
 
 from __future__ import annotations
 
-from timeball.cluster.api.archive import dead_groups, search, statistics
+from timeball.cluster.api.archive import dead_groups, names, search, statistics
 from timeball.cluster.api.attention import endpoint as attention
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
@@ -47,6 +47,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *declarations.endpoints,
     *executions.endpoints,
     *search.endpoints,
+    *names.endpoints,
     *statistics.endpoints,
     *workflows.endpoints,
     *dead_letters.endpoints,

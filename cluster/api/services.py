@@ -26,6 +26,7 @@ from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.schedule_health import Health, ScheduleJudge
+from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import AnyOperation
@@ -72,6 +73,8 @@ class Services:
     """The node's release, and whether its hot paths are compiled."""
     archive: Archive = field(default_factory=Archive)
     """Finished executions and statistics on this node's disk."""
+    pending_index: PendingIndex | None = None
+    """Finds unfinished jobs by their content. Without it, a search scans them."""
     declaration_holds: Holds = field(default_factory=Holds)
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)

@@ -186,6 +186,14 @@ class Search(Message, frozen=True):
     limit: int
 
 
+class ListNames(Message, frozen=True):
+    """Lists the tasks and queues of recent days whose names contain `text`, in lower case."""
+
+    text: str
+    queue: str | None
+    scope: tuple[str, ...] | None
+
+
 class ListWorkflows(Message, frozen=True):
     """Lists matching workflows by descending id."""
 
@@ -248,7 +256,7 @@ class Summary(Message, frozen=True):
     oldest_ms: int = 0
     disk_low: bool = False
     busy: bool = False
-    """Whether retention has more to do."""
+    """Whether retention or indexing has more to do."""
     evicted: Evicted | None = None
     lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
     """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""
@@ -266,6 +274,17 @@ class Found(Message, frozen=True):
 
     rows: list[Row]
     next_after: int | None = None
+    reached_ms: int = 0
+    """If a search has a cursor: when the last execution that it has covered finished."""
+    indexing: bool = False
+    """Whether a search by content had to read blocks because they are not indexed yet."""
+
+
+class Names(Message, frozen=True):
+    """The reply to `ListNames`."""
+
+    tasks: list[str]
+    queues: list[str]
 
 
 class Grouped(Message, frozen=True):
@@ -297,6 +316,7 @@ Read = (
     Lookup
     | ListRuns
     | Search
+    | ListNames
     | ListWorkflows
     | ListSteps
     | GroupDead
@@ -304,4 +324,4 @@ Read = (
     | Export
     | ExportStatistics
 )
-Reply = Summary | Found | Grouped | Summarized | Piece | StatisticsPage | Failure
+Reply = Summary | Found | Names | Grouped | Summarized | Piece | StatisticsPage | Failure

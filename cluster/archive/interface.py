@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
+from timeball.cluster.archive.commands import Export, ExportStatistics, Names, Piece, StatisticsPage
 from timeball.cluster.archive.queries import (
     DeadGroups,
     Filter,
@@ -44,6 +44,14 @@ class Page(NamedTuple):
 
     items: list[Archived]
     next_after: int | None
+
+
+class Scan(NamedTuple):
+    """A page of a search, and how far it got; see `commands.Found`."""
+
+    page: Page
+    reached_ms: int
+    indexing: bool
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,8 +111,16 @@ class Archive:
         """List a job's executions by descending nominal time. `next_after` is a nominal time."""
         return Page([], None)
 
-    async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:  # noqa: ARG002
+    async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
         """List matching executions by descending position, starting below `after`."""
+        return (await self.scan(wanted, after, limit)).page
+
+    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:  # noqa: ARG002
+        """Do what `search` does, and report how far it got."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:  # noqa: ARG002
+        """List the tasks and queues of recent days whose names contain `text`, in lower case."""
         raise ArchiveUnavailable(_OFF)
 
     async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:  # noqa: ARG002

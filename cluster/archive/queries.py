@@ -9,6 +9,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from timeball.cluster.search.terms import Query
+
 END_MS: Final = 2**62
 """Later than any time."""
 _HOUR_MS, _DAY_MS = 3_600_000, 86_400_000
@@ -44,6 +46,8 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """A reason, or a family of reasons: the part before a colon."""
     label: str | None = None
     """A further value that the record was indexed under (see `capture`)."""
+    content: Query = ()
+    """Conditions on arguments, keys, names and the words of errors."""
     from_ms: int = 0
     """The earliest time of finishing, inclusive."""
     before_ms: int = END_MS

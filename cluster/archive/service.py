@@ -12,10 +12,17 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from timeball.cluster.archive import commands, rebuild
-from timeball.cluster.archive.commands import Found, Limits, Piece, StatisticsPage, Write
+from timeball.cluster.archive.commands import Found, Limits, Names, Piece, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
-from timeball.cluster.archive.interface import Archive, Archived, ArchiveUnavailable, Page, Status
+from timeball.cluster.archive.interface import (
+    Archive,
+    Archived,
+    ArchiveUnavailable,
+    Page,
+    Scan,
+    Status,
+)
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.peers import Answer, PeerChannel, Peers, Question
 from timeball.cluster.archive.queries import (
@@ -284,19 +291,14 @@ class ArchiveService(Archive):
 
     async def executions_of(self, job_id: int, before_nominal_ms: int | None, limit: int) -> Page:
         before_ms = END_MS if before_nominal_ms is None else before_nominal_ms
-        return await self._page(commands.ListRuns(job_id, before_ms, limit))
+        return await _page_of(await self.read(commands.ListRuns(job_id, before_ms, limit), Found))
 
-    async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
-        return await self._page(commands.Search(wanted, after, limit))
+    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:
+        found = await self.read(commands.Search(wanted, after, limit), Found)
+        return Scan(await _page_of(found), found.reached_ms, found.indexing)
 
-    async def _page(self, command: commands.ListRuns | commands.Search) -> Page:
-        found = await self.read(command, Found)
-        items = []
-        for count, row in enumerate(found.rows, 1):
-            items.append(rebuild.archived(row))
-            if count % 50 == 0:
-                await asyncio.sleep(0)
-        return Page(items, found.next_after)
+    async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:
+        return await self.read(commands.ListNames(text, queue, scope), Names)
 
     async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:
         return await self._workflows.one(workflow_id, with_steps=with_steps)
@@ -365,6 +367,15 @@ _LOST = (
     "some executions that finished before {} were not archived by any node, or were deleted for "
     "lack of disk space"
 )
+
+
+async def _page_of(found: Found) -> Page:
+    items = []
+    for count, row in enumerate(found.rows, 1):
+        items.append(rebuild.archived(row))
+        if count % 50 == 0:
+            await asyncio.sleep(0)
+    return Page(items, found.next_after)
 
 
 async def _within(future: asyncio.Future[R], timeout_s: float) -> R:

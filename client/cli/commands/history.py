@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Sequence
 from typing import Any, get_args
 
@@ -21,6 +22,7 @@ from timeball.client.messages import (
     ExecutionView,
     FoundExecution,
     Percentiles,
+    SearchPage,
     SearchState,
     Statistics,
     StatisticsBucket,
@@ -29,7 +31,37 @@ from timeball.client.messages import (
 
 _QUEUE = click.option("--queue", help="Only executions in this queue.")
 _TASK = click.option("--task", help='Only executions of this task ("" for no task).')
+
+
+def _parse_arguments(
+    _context: click.Context, _option: click.Parameter, given: Sequence[str]
+) -> dict[str, list[str]] | None:
+    arguments: dict[str, list[str]] = {}
+    for text in given:
+        name, equals, value = text.partition("=")
+        if not (name and equals):
+            raise click.BadParameter(f"expected NAME=VALUE, such as order=1042, got {text!r}")
+        arguments.setdefault(name, []).append(value)
+    return arguments or None
+
+
+def _join_query(
+    _context: click.Context, _argument: click.Parameter, words: Sequence[str]
+) -> str | None:
+    return " ".join(words) or None
+
+
 _search_options = combined(
+    click.argument("query", nargs=-1, callback=_join_query),
+    click.option(
+        "--arg",
+        "args",
+        multiple=True,
+        metavar="NAME=VALUE",
+        callback=_parse_arguments,
+        help="Only executions with this argument, such as order=1042 or customer.id=7. Repeatable.",
+    ),
+    click.option("--text", help="Only executions with these ids, values or words of an error."),
     _QUEUE,
     _TASK,
     click.option("--job", help="Only executions of the job with this id."),
@@ -37,9 +69,7 @@ _search_options = combined(
     click.option(
         "--state",
         type=click.Choice(get_args(SearchState)),
-        default="finished",
-        show_default=True,
-        help="Only executions in this state.",
+        help="Only executions in this state. Default: any in a search by content, else finished.",
     ),
     click.option("--tag", help="Only executions of jobs with this tag."),
     click.option("--worker", help="Only executions that this worker attempted."),
@@ -48,6 +78,8 @@ _search_options = combined(
         help='Only executions whose last attempt had this error type ("" for no error type).',
     ),
     click.option("--idempotency-key", help="Only executions of jobs with this idempotency key."),
+    click.option("--partition-key", help="Only executions of jobs with this partition key."),
+    click.option("--concurrency-key", help="Only executions of jobs with this concurrency key."),
     click.option(
         "--since",
         "finished_after",
@@ -71,23 +103,69 @@ _FIGURES = [
 @click.command()
 @_search_options
 @limit_option()
+@click.option(
+    "--max-time",
+    "max_ms",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="Stop after this long, and say how to continue.",
+)
+@click.option("--cursor", help="Continue the search that printed this cursor.")
 @consistency_options
 @with_client
-def search(cli: CliContext, /, limit: int, **filters: Any) -> None:
-    """Search the history of executions, most recently finished first."""
+def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **filters: Any) -> None:
+    """Search executions: unfinished ones first, then the most recently finished.
+
+    QUERY has arguments (order=1042), filters (task:charge, state:dead, tag:eu, key:K,
+    error:refused), and loose words: ids, values, names, or words of an error. All must match.
+    """
     require_order(filters["finished_after"], filters["finished_before"])
-    found = cli.collect(Client.search_executions, limit, **filters)
+    found: list[FoundExecution] = []
+
+    async def read_pages(client: Client) -> SearchPage:
+        ends_s, after, warned = time.monotonic() + max_ms / 1_000, cursor, False
+        while True:
+            room = min(limit - len(found), MAX_BATCH)
+            page = await client.search_page(cursor=after, limit=room, **filters)
+            found.extend(page.executions)
+            if not warned and page.history.state != "complete":
+                warned = True
+                click.echo(
+                    f"Warning: some executions may be missing: {page.history.detail}", err=True
+                )
+            after = page.cursor
+            if after is None or len(found) >= limit or time.monotonic() >= ends_s:
+                return page
+
+    last = cli.call(read_pages)
     cli.show(found, lambda: _found_table(found))
+    if last.cursor is not None and (len(found) < limit or not cli.as_json):
+        so_far = f": it {last.progress.detail}" if last.progress else ""
+        click.echo(
+            f"The search is not complete{so_far}. To continue, add --cursor {last.cursor}", err=True
+        )
 
 
 def _found_table(found: Sequence[FoundExecution]) -> str:
     return output.table(
-        ["execution", "queue", "task", "state", "finished", "attempts", "worker", "error"],
+        [
+            "execution",
+            "queue",
+            "task",
+            "arguments",
+            "state",
+            "finished",
+            "attempts",
+            "worker",
+            "error",
+        ],
         [
             (
                 one.execution_id,
                 one.queue,
                 one.task or one.job_name,
+                one.summary,
                 one.state,
                 one.finished_at,
                 f"{one.attempts_used}/{one.max_attempts}",
@@ -121,7 +199,7 @@ def last_error(execution: ExecutionView) -> str:
 @consistency_options
 @with_client
 def export(cli: CliContext, /, form: str, **filters: Any) -> None:
-    """Write all matching executions to standard output, most recently finished first."""
+    """Write all matching executions to standard output. QUERY is as for `search`."""
     if cli.as_json and form != "jsonl":
         raise click.UsageError(f"--json cannot be combined with --format {form}")
     require_order(filters["finished_after"], filters["finished_before"])

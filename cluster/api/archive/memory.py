@@ -6,7 +6,7 @@ That is where unfinished executions are, and the only source on a node without a
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -15,6 +15,8 @@ from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
+from timeball.cluster.search.pending import content_of, cost_of
+from timeball.cluster.search.terms import Matcher, Query, Term
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -22,6 +24,10 @@ from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 
 _CHUNK: Final = 250
 """Executions between two checks of the clock."""
+MAX_INDEXED: Final = 250_000
+"""How much one request adds to the index of unfinished jobs, by `pending.cost_of`."""
+MAX_MATCHED: Final = 50_000
+"""How much content one request compares, in the same unit."""
 
 Found = tuple[list[Execution], PagePosition | None]
 """A page, and the position at which the next one starts."""
@@ -63,7 +69,7 @@ async def search_finished(
         )
 
     candidates = call.services.state.finished_executions()
-    return await _newest(call, candidates, admits, by_finish, after, limit)
+    return await _newest(call, wanted, candidates, admits, by_finish, after, limit)
 
 
 async def search_unfinished(
@@ -85,13 +91,92 @@ async def search_unfinished(
     if wanted.job is not None:
         job = machine.job(wanted.job)
         candidates = [] if job is None else list(machine.executions_of(job))
+    elif (jobs := await _indexed_jobs(call, wanted)) is not None:
+        return await _first_matches(call, wanted, _executions_of(call, jobs, after), admits, limit)
     elif state in ("leased", "running"):
         candidates = list(machine.leased.values())
     elif state == "retry" and len(machine.retrying) <= MAX_SCANNED:
         candidates = list(machine.retrying)
+    elif wanted.content:
+        return await _first_matches(call, wanted, _all_executions(call, after), admits, limit)
     else:
         return await _scan_jobs(call, wanted, admits, after, limit)
-    return await _newest(call, candidates, admits, by_job, after, limit)
+    return await _newest(call, wanted, candidates, admits, by_job, after, limit)
+
+
+async def _indexed_jobs(call: Call, wanted: Filter) -> set[int] | None:
+    """Return the unfinished jobs that may match; None if the index cannot tell, or not yet."""
+    labels = [wanted.tag, wanted.idempotency_key]
+    terms = [Term(values=(one.lower(),)) for one in labels if one is not None]
+    query: Query = tuple((*one, *terms) for one in wanted.content or [()])
+    index, time_slice, spent = call.services.pending_index, call.services.time_slice, 0
+    if index is None or not query[0]:
+        return None
+    await time_slice.begin()
+    for cost in index.update():
+        spent += cost
+        if spent > MAX_INDEXED:
+            break
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return index.candidates(query)
+
+
+def _executions_of(call: Call, jobs: set[int], after: PagePosition | None) -> Iterator[Execution]:
+    state = call.services.state
+    for job_id in sorted(jobs, reverse=True):
+        if (job := state.job(job_id)) is not None:
+            for execution in reversed(state.executions_of(job)):
+                if after is None or by_job(execution) < after:
+                    yield execution
+
+
+def _all_executions(call: Call, after: PagePosition | None) -> Iterator[Execution]:
+    position = None if after is None else (after[0], after[1])
+    while True:
+        page = call.services.state.list_executions(after=position, limit=_CHUNK)
+        yield from page.items
+        if (position := page.next_after) is None:
+            return
+
+
+async def _first_matches(
+    call: Call,
+    wanted: Filter,
+    candidates: Iterable[Execution],
+    admits: Callable[[Execution], bool],
+    limit: int,
+) -> Found:
+    """Test executions that come in the order of the list, until the page or the work is done."""
+    time_slice, matches = call.services.time_slice, _ContentTest(call, wanted)
+    found: list[Execution] = []
+    last: PagePosition | None = None
+    await time_slice.begin()
+    for count, execution in enumerate(candidates):
+        if len(found) == limit or count + matches.spent > MAX_MATCHED:
+            return found, last
+        last = by_job(execution)
+        if admits(execution) and matches(execution):
+            found.append(execution)
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return found, None
+
+
+class _ContentTest:
+    """Tests the content of executions, and counts the work."""
+
+    def __init__(self, call: Call, wanted: Filter) -> None:
+        self._state = call.services.state
+        self._matcher = Matcher(wanted.content) if wanted.content else None
+        self.spent = 0
+
+    def __call__(self, execution: Execution) -> bool:
+        if self._matcher is None:
+            return True
+        content = content_of(self._state, execution)
+        self.spent += cost_of(content)
+        return self._matcher.matches(content)
 
 
 async def _scan_jobs(
@@ -129,6 +214,7 @@ async def _scan_jobs(
 
 async def _newest(
     call: Call,
+    wanted: Filter,
     candidates: Iterable[Execution],
     admits: Callable[[Execution], bool],
     key: Callable[[Execution], PagePosition],
@@ -137,10 +223,13 @@ async def _newest(
 ) -> Found:
     """Return the `limit` admitted executions with the highest keys below `after`."""
     highest: list[tuple[PagePosition, int, Execution]] = []
+    time_slice, matches = call.services.time_slice, _ContentTest(call, wanted)
     async for chunk in in_chunks(call, candidates):
         for execution in filter(admits, chunk):
             position = key(execution)
-            if after is None or position < after:
+            if wanted.content and time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
+            if (after is None or position < after) and matches(execution):
                 heapq.heappush(highest, (position, id(execution), execution))
                 if len(highest) > limit + 1:
                     heapq.heappop(highest)

@@ -7,6 +7,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.errors import NotFound
 from timeball.cluster.api.archive.lookups import (
@@ -38,7 +40,8 @@ from timeball.cluster.api.query import (
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
-from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.search.arguments import summarize
+from timeball.cluster.state.model.records import Execution, Job, payload_of
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 
 endpoints: Final = Endpoints("executions")
@@ -139,8 +142,8 @@ async def _executions_of(
 
 
 def limit_page_by_size(found: list[Execution]) -> list[Execution]:
-    """Return the leading executions whose results, errors, progress and output fit in a page."""
-    return found[: count_fitting(map(rendered_size, found))]
+    """Return the leading executions whose payloads, results, errors and output fit in a page."""
+    return found[: count_fitting([rendered_size(one) + len(payload_of(one)) for one in found])]
 
 
 def render_page(
@@ -152,7 +155,10 @@ def render_page(
     """Render one page of executions."""
     services = call.services
     now_ms = services.wall_clock_ms()
-    views = [render_execution(call, one, now_ms) for one in found]
+    views = [
+        replace(render_execution(call, one, now_ms), summary=summarize(payload_of(one)))
+        for one in found
+    ]
     return HandlerResult(
         messages.ExecutionList(
             executions=views,

@@ -21,9 +21,10 @@ import msgspec
 import zstandard
 
 from timeball.cluster.archive.rows import DEAD, SKIPPED, STEPS, WORKFLOW, Row, decode_rows, encode
-from timeball.cluster.archive.storage import outlines, workflows
+from timeball.cluster.archive.storage import contents, outlines, workflows
 from timeball.cluster.archive.storage.database import scalar
 from timeball.cluster.archive.storage.terms import job_range_term, terms_of
+from timeball.cluster.archive.storage.value_index import ValueIndex
 
 ERA_POSTINGS = 50_000
 _POSTING_BYTES, _RUN_BYTES, _BLOCK_BYTES = 30, 40, 200
@@ -62,6 +63,7 @@ class Blocks:
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self.db = db
+        self.values = ValueIndex(db)
         self.compress = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
         self.decompress = zstandard.ZstdDecompressor().decompress
 
@@ -138,8 +140,9 @@ class Blocks:
         jobs = [row.job for row in rows if not row.recurring]
         recurring = [row for row in rows if row.recurring] if len(jobs) < len(rows) else []
         terms = terms_of(rows, jobs, recurring)
-        contents = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
-        size = sum(map(len, contents)) + _BLOCK_BYTES
+        entries = contents.entries_of(rows)
+        stored = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
+        size = sum(map(len, stored)) + len(entries.packed) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
         others = [row for row in rows if row.state > SKIPPED]
         executions = len(rows) - len(others)
@@ -153,7 +156,8 @@ class Blocks:
                 *(first.finished_ms, last.finished_ms, check_ms, executions, len(recurring), size),
             ),
         )
-        db.execute("INSERT INTO contents VALUES (?, ?, ?, ?)", (block_id, *contents))
+        db.execute("INSERT INTO contents VALUES (?, ?, ?, ?)", (block_id, *stored))
+        self.values.add(block_id, entries)
         era = self._era_for_new(block_id, len(terms))
         db.executemany("INSERT INTO postings VALUES (?, ?, ?)", [(era, t, block_id) for t in terms])
         db.executemany(
@@ -166,6 +170,16 @@ class Blocks:
             "INSERT INTO dead_groups VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             [(block_id, *group) for group in group_dead(rows)],
         )
+
+    def index_more(self, limit: int) -> bool:
+        """Index up to `limit` waiting blocks, and fill a shard. Return whether more may remain."""
+        waiting = self.values.waiting(limit)
+        for block_id in waiting:
+            try:
+                self.values.add(block_id, contents.entries_of(self.rows(self.get(block_id))))
+            except DamagedBlock:  # raising it would undo every write, including the repair
+                self.values.give_up(block_id)
+        return self.values.seal() or len(waiting) == limit
 
     def take(self, block: Block) -> list[Row]:
         """Delete a block and return its rows."""
@@ -200,7 +214,9 @@ class Blocks:
 
     def _forget(self, block: Block, postings: int) -> None:
         db, era = self.db, self._era_of(block.id)
+        shard = self.values.shard_of(block.id)
         db.execute("DELETE FROM blocks WHERE id = ?", (block.id,))
+        self.values.release(shard)
         db.execute("DELETE FROM contents WHERE id IN (?1, -?1)", (block.id,))  # and its outline
         db.execute("DELETE FROM dead_groups WHERE block = ?", (block.id,))
         db.execute("DELETE FROM workflows WHERE block = ?", (block.id,))

@@ -15,6 +15,8 @@ SCHEMA_VERSION = 1
 FILE_NAME = "archive.db"
 ORDINARY, FAILED, LATEST_RUNS, STATISTICS, REMOVALS = range(5)
 """What space is used for. The first three are the kinds of block."""
+WAITING = -1
+"""`indexed.shard` of a block that is yet to be indexed; see `value_index`."""
 
 _SCHEMA = f"""
 CREATE TABLE progress (json TEXT NOT NULL);
@@ -76,6 +78,21 @@ CREATE TRIGGER removal_removed AFTER DELETE ON removals BEGIN
 INSERT INTO progress VALUES ('{{}}');
 PRAGMA user_version = {SCHEMA_VERSION};
 """
+_VALUE_INDEX = f"""
+CREATE TABLE indexed (block INTEGER PRIMARY KEY, shard INTEGER, count INTEGER, skipped BLOB);
+CREATE INDEX indexed_by_shard ON indexed (shard);
+CREATE INDEX indexed_partly ON indexed (block) WHERE skipped IS NOT NULL;
+CREATE TABLE fresh (block INTEGER PRIMARY KEY, entries BLOB);
+CREATE TABLE shards (id INTEGER PRIMARY KEY, lowest INTEGER, count INTEGER);
+CREATE TABLE buckets (id INTEGER PRIMARY KEY, entries BLOB);
+CREATE TRIGGER block_to_index AFTER INSERT ON blocks BEGIN
+    INSERT INTO indexed VALUES (new.id, {WAITING}, 0, x''); END;
+CREATE TRIGGER block_to_forget AFTER DELETE ON blocks BEGIN
+    DELETE FROM indexed WHERE block = old.id; DELETE FROM fresh WHERE block = old.id; END;
+INSERT INTO indexed SELECT id, {WAITING}, 0, x'' FROM blocks;
+"""
+"""Added to an archive that lacks it, without reading a record. The version stays, so a node can
+return to an earlier release: the triggers then note the blocks that it adds and deletes."""
 _WRITER_PRAGMAS = (
     "synchronous = FULL",  # the log is compacted once the archive has confirmed a write
     "secure_delete = ON",  # a purge leaves no copy in a free page
@@ -116,7 +133,7 @@ class Progress(msgspec.Struct, omit_defaults=True):
 
 
 def open_for_writing(directory: Path | None) -> sqlite3.Connection:
-    """Open or create the archive. Raises SchemaTooNew or sqlite3.Error."""
+    """Open, migrate or create the archive. Raises SchemaTooNew or sqlite3.Error."""
     db = _connect(":memory:" if directory is None else str(directory / FILE_NAME))
     try:
         version = scalar(db, "PRAGMA user_version")
@@ -131,7 +148,9 @@ def open_for_writing(directory: Path | None) -> sqlite3.Connection:
         for pragma in _WRITER_PRAGMAS:
             db.execute(f"PRAGMA {pragma}")
         if version == 0:
-            db.executescript(f"BEGIN; {_SCHEMA} COMMIT;")
+            db.executescript(f"BEGIN; {_SCHEMA} {_VALUE_INDEX} COMMIT;")
+        elif not scalar(db, "SELECT 1 FROM sqlite_master WHERE name = 'indexed'"):
+            db.executescript(f"BEGIN; {_VALUE_INDEX} COMMIT;")
     except BaseException:
         db.close()
         raise

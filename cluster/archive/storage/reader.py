@@ -15,10 +15,12 @@ from timeball.cluster.archive import commands
 from timeball.cluster.archive.commands import Evicted, Found, Gap, Piece, StatisticsPage
 from timeball.cluster.archive.queries import END_MS, DeadGroup, DeadGroups, Filter
 from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row, encode, end_of
-from timeball.cluster.archive.storage import outlines, statistics, terms, workflows
+from timeball.cluster.archive.storage import contents, outlines, statistics, terms, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
 from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
 from timeball.cluster.archive.storage.replayed import Replayed
+from timeball.cluster.search import hashing
+from timeball.cluster.search.terms import Matcher, Term
 
 MAX_DECODED = 200
 MAX_DECODED_BYTES = 32 * 1024 * 1024
@@ -28,6 +30,8 @@ PAGE_BYTES = 1024 * 1024
 """A page or a piece ends with the row that reaches this size."""
 PIECE_ROWS = 2_048
 PAGE_CELLS = 500
+_MATCHING_COST = 8
+"""Matching a byte of a row takes about as long as decoding this many."""
 _SAMPLE = 64
 _MAX_OUTLINED = 8
 _HIGHEST = 2**63 - 1
@@ -57,6 +61,8 @@ class Reader:
                     return self._runs(command)
                 case commands.Search():
                     return self._search(command.wanted, command.after, command.limit)
+                case commands.ListNames():
+                    return statistics.names(self.db, command)
                 case commands.ListWorkflows():
                     return workflows.find(self.db, command)
                 case commands.ListSteps():
@@ -132,14 +138,16 @@ class Reader:
     def _search(self, wanted: Filter, after: int | None, limit: int) -> Found:
         found: list[Row] = []
         size = 0
+        indexing = bool(wanted.content and self._blocks.values.waiting(1))
         for rows, cursor in self._scan(wanted, after):
             for row in reversed(rows):
                 if len(found) == limit or size >= PAGE_BYTES:
-                    return Found(found, found[-1].position)
+                    return Found(found, found[-1].position, found[-1].finished_ms, indexing)
                 found.append(_detached(row))
                 size += len(row.body)
             if cursor is not None:
-                return Found(found, cursor)
+                reached = next(self._blocks.where("id >= ? ORDER BY id LIMIT 1", cursor))
+                return Found(found, cursor, reached.first_ms, indexing)
         return Found(found)
 
     def _scan(self, wanted: Filter, after: int | None) -> Iterator[tuple[list[Row], int | None]]:
@@ -149,6 +157,7 @@ class Reader:
         """
         below = _HIGHEST if after is None else after
         candidates, others = self._candidates(wanted, below - 1)
+        matcher = Matcher(wanted.content) if wanted.content else None
         considered = decoded = size = 0
         for segment, group in groupby(candidates, _segment_of):
             rows: list[Row] = []
@@ -160,6 +169,9 @@ class Reader:
                     decoded += 1
                     size += sum([len(row.body) for row in every])
                     rows += [row for row in terms.select(every, wanted) if row.position < below]
+            if matcher is not None:
+                rows, examined = contents.select(rows, matcher)
+                size += _MATCHING_COST * examined
             rows.sort(key=by_position)
             if blocks[-1].first_ms < wanted.from_ms:  # so is everything in earlier segments
                 yield rows, None
@@ -179,11 +191,23 @@ class Reader:
                 ids = [one for one in blocks.holding_one_shot(wanted.job) if one <= highest]
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
+        if wanted.content and wanted.idempotency_key is None and wanted.label is None:
+            holding = hashing.candidates(
+                wanted.content, lambda probe: blocks.values.look_up(probe, highest), self._with_id
+            )
+            ids = sorted([one for one in holding or () if one <= highest], reverse=True)
+            return chain.from_iterable(blocks.where("id = ?", one) for one in ids), required
         if not required:
             return blocks.where("id <= ? ORDER BY id DESC", highest), []
         if len(required) > 1:
             required.sort(key=lambda term: self._density(term, highest))
         return map(blocks.get, blocks.posted(required[0], highest)), required[1:]
+
+    def _with_id(self, term: Term) -> set[int]:
+        found = set(self._blocks.holding(term.job, term.nominal_ms))
+        if found and term.nominal_ms is None:
+            found.update(self._blocks.posted(terms.recurring_term(term.job), _HIGHEST))
+        return found
 
     def _density(self, term: int, highest: int) -> tuple[int, int]:
         """Return a sort key that is lowest for the term whose recent blocks are furthest apart."""

@@ -14,7 +14,7 @@ from operator import attrgetter
 
 import msgspec
 
-from timeball.cluster.archive.commands import CellKey
+from timeball.cluster.archive.commands import CellKey, ListNames, Names
 from timeball.cluster.archive.queries import (
     MAX_BUCKETS,
     OTHER,
@@ -34,6 +34,7 @@ MAX_SERIES = 1_000
 """Pairs of queue and task in a day. Further tasks count as `OTHER`; so do queues at twice this."""
 MAX_CELLS_READ = 100_000
 _DAY_MS = 86_400_000
+_NAMED_CELLS = 10_000
 _DELETE_STEP = 2_000
 _COUNTED = (*FINISHED, REPLAYED)
 _KEY = "width_ms, kind, start_ms, queue, task"
@@ -188,6 +189,22 @@ def _store(db: sqlite3.Connection, cells: dict[CellKey, Cell]) -> None:
 def _insert(db: sqlite3.Connection, cells: Iterable[tuple[CellKey, bytes]]) -> None:
     sql = "INSERT OR REPLACE INTO statistics VALUES (?, ?, ?, ?, ?, ?)"
     db.executemany(sql, [(*key, cell) for key, cell in cells])
+
+
+def names(db: sqlite3.Connection, wanted: ListNames) -> Names:
+    """List the matching tasks and queues of the latest days."""
+    latest = db.execute(
+        "SELECT DISTINCT queue, task FROM (SELECT queue, task FROM statistics"
+        " WHERE width_ms = ? AND kind = ? ORDER BY start_ms DESC LIMIT ?)",
+        (_DAY_MS, SERIES, _NAMED_CELLS),
+    )
+    visible = in_scope(wanted.scope)
+    series = [one for one in latest if wanted.queue in (None, one[0]) and visible(one[0])]
+    queues, tasks = ({one[place] for one in series} - {"", OTHER} for place in (0, 1))
+    return Names(
+        [name for name in tasks if wanted.text in name.lower()],
+        [name for name in queues if wanted.text in name.lower()],
+    )
 
 
 def rewind(db: sqlite3.Connection, now_ms: int) -> None:

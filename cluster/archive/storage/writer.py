@@ -55,6 +55,8 @@ TAIL_ROWS = 128
 TAIL_BYTES = 64 * 1024
 """The newest segment takes further rows until it has reached one of these."""
 _STEPS = 32
+_INDEX_STEP = 8
+"""The waiting blocks that one transaction indexes."""
 _LOST_KEPT = 100
 _VACUUM_PAGES = 2_048
 _SHRINK_BYTES = 4 * 1024 * 1024
@@ -99,6 +101,7 @@ class Writer:
                     cut = replace(evicted, through=min(evicted.through, end))
                     progress.evicted = cut if cut.after < end else None
             progress.incarnation = incarnation
+            self._blocks.values.release_all()
             save_progress(self._db, progress)
         return self.apply(Write(0, 0, 0, 0))
 
@@ -130,6 +133,8 @@ class Writer:
                     self._repair(command.block)
             busy |= self._retention.enforce(self._now_ms, self._limits.max_bytes, self._steps)
             self._steps = _STEPS
+            if not disk.low:
+                busy |= self._blocks.index_more(_INDEX_STEP)
             save_progress(self._db, self.progress)
         if not disk.is_full(free):
             busy |= self._return_space()

@@ -1,4 +1,4 @@
-"""An archive of schema 1 stays readable and writable."""
+"""An archive of schema 1 stays readable and writable, with or without its index of values."""
 
 import sqlite3
 from contextlib import closing
@@ -11,6 +11,7 @@ from timeball.cluster.archive import commands, rebuild, rows
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.search.terms import Term
 from timeball.cluster.state.model.records import JobState
 
 DAY_MS = 86_400_000
@@ -22,9 +23,9 @@ def load(directory, version):
     return db
 
 
-@pytest.fixture
-def engine(tmp_path):
-    with closing(load(tmp_path, 1)) as db:
+@pytest.fixture(params=["1", "1-indexed"])
+def engine(tmp_path, request):
+    with closing(load(tmp_path, request.param)) as db:
         incarnation = database.load_progress(db).incarnation
     with closing(Engine()) as engine:
         limits = commands.Limits(7 * DAY_MS, 10**9, 30)
@@ -43,7 +44,7 @@ def test_current_archive_schema_equals_the_recorded_one(tmp_path):
             return set(db.execute("SELECT sql FROM sqlite_master"))
 
     assert schema(database.open_for_writing(None)) == schema(
-        load(tmp_path, database.SCHEMA_VERSION)
+        load(tmp_path, f"{database.SCHEMA_VERSION}-indexed")
     )
 
 
@@ -64,6 +65,11 @@ def test_schema_1_archive_records_indexes_and_statistics_are_readable(engine):
     total = engine.read(commands.Summarize(query)).statistics.series[0].total
     assert (total.succeeded, total.dead, total.cancelled, total.failed_attempts) == (4, 2, 1, 3)
     assert total.duration_ms is not None
+
+
+def test_schema_1_archive_is_searchable_by_content(engine):
+    terms = (Term(values=("order-1",), place="key"), Term(values=("é",)), Term(words=("timeout",)))
+    assert [one.job.queue for one in search(engine, content=(terms,))] == ["mail"]
 
 
 def test_retention_still_deletes_from_a_schema_1_archive(engine):

@@ -27,7 +27,7 @@ GRANTED = {
     "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
-    "|searchExecutions|getStatistics|groupDead|listFindings"
+    "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
@@ -35,7 +35,7 @@ GRANTED = {
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
-FILTERED |= {"searchExecutions", "getStatistics", "groupDead", "listFindings"}
+FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listWorkflows", "listWorkers", "listWorkerExecutions"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""

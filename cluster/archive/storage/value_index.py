@@ -1,0 +1,126 @@
+"""The index of the blocks' contents: argument values, keys, tags, names and words of errors.
+
+A row for each value would cost more than archiving the execution. So a block's entries are stored
+as one string, which a search reads whole. When enough of these *fresh* blocks have gathered, their
+entries move into a *shard*, sorted into buckets. A search reads one bucket of each shard.
+
+A shard never changes. When most of its blocks are deleted, it is deleted too, and the rest wait to
+be indexed again, like those of an earlier release. A search checks each block that waits.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import struct
+
+from timeball.cluster.archive.storage.database import WAITING, scalar
+from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Entries, Probe, offsets
+
+SHARD_ENTRIES = 65_536
+SHARD_BLOCKS = 256
+"""In a shard, the first byte of an entry is replaced by the number of its block."""
+_FRESH, _UNREADABLE = 0, -2
+"""With `WAITING`, the values of `indexed.shard` for a block that is in no shard."""
+_MIN_LIVE_SHARE = 8
+"""A shard is deleted when its entries exceed those of its remaining blocks by this factor."""
+
+
+class ValueIndex:
+    """The index, through one connection."""
+
+    def __init__(self, db: sqlite3.Connection) -> None:
+        self._db = db
+
+    # Reading.
+
+    def look_up(self, probe: Probe, highest: int) -> set[int]:
+        """Return the blocks up to `highest` that may have a value. Some may no longer exist."""
+        db, needle = self._db, probe.value + probe.name
+        unsorted = db.execute(
+            "SELECT block FROM indexed WHERE skipped IS NOT NULL AND block <= ?1"
+            " AND (shard < 0 OR length(?2) = 0 OR instr(skipped, ?2))"
+            " UNION ALL SELECT block FROM fresh WHERE block <= ?1 AND instr(entries, ?3)",
+            (highest, probe.name, needle),
+        )
+        found = {block for (block,) in unsorted}
+        for entries, blocks in db.execute(
+            "SELECT entries, (SELECT entries FROM buckets WHERE id = shards.id * ?1 + ?1 - 1)"
+            " FROM shards CROSS JOIN buckets ON buckets.id = shards.id * ?1 + ?2"
+            " WHERE lowest <= ?3 AND instr(entries, ?4)",
+            (BUCKETS + 1, probe.value[0], highest, needle[1:]),
+        ):
+            for at in offsets(entries, needle[1:], ENTRY_BYTES, 1):
+                found.update(struct.unpack_from("<q", blocks, 8 * entries[at]))
+        return {block for block in found if block <= highest}
+
+    def waiting(self, limit: int) -> list[int]:
+        """Return the newest blocks that are yet to be indexed."""
+        sql = "SELECT block FROM indexed WHERE shard = ? ORDER BY block DESC LIMIT ?"
+        return [block for (block,) in self._db.execute(sql, (WAITING, limit))]
+
+    # Writing.
+
+    def add(self, block: int, entries: Entries) -> None:
+        """Index a waiting block. Every new block is one."""
+        count = len(entries.packed) // ENTRY_BYTES
+        sql = "UPDATE indexed SET shard = ?, count = ?, skipped = ? WHERE block = ?"
+        self._db.execute(sql, (_FRESH, count, entries.skipped or None, block))
+        self._db.execute("INSERT INTO fresh VALUES (?, ?)", (block, entries.packed))
+
+    def give_up(self, block: int) -> None:
+        """Leave a damaged block to the next search, which has it repaired."""
+        self._db.execute("UPDATE indexed SET shard = ? WHERE block = ?", (_UNREADABLE, block))
+
+    def shard_of(self, block: int) -> int:
+        """Return a block's shard, for `release`."""
+        return scalar(self._db, "SELECT shard FROM indexed WHERE block = ?", block)
+
+    def release_all(self) -> None:
+        """Delete the shards whose blocks an earlier release has deleted."""
+        for (shard,) in self._db.execute("SELECT id FROM shards").fetchall():
+            self.release(shard)
+
+    def release(self, shard: int) -> None:
+        """Delete a shard if little of it is still in use. Call it after deleting a block."""
+        db = self._db
+        if shard <= _FRESH:
+            return
+        live = scalar(db, "SELECT sum(count) FROM indexed WHERE shard = ?", shard)
+        if live * _MIN_LIVE_SHARE <= scalar(db, "SELECT count FROM shards WHERE id = ?", shard):
+            first = shard * (BUCKETS + 1)
+            db.execute("DELETE FROM buckets WHERE id BETWEEN ? AND ?", (first, first + BUCKETS))
+            db.execute("DELETE FROM shards WHERE id = ?", (shard,))
+            sql = "UPDATE indexed SET shard = ?, skipped = x'' WHERE shard = ?"
+            db.execute(sql, (WAITING, shard))
+
+    def seal(self) -> bool:
+        """Move the oldest fresh blocks into a shard, if they fill one. Return whether they did."""
+        sql = "SELECT block, count FROM indexed WHERE shard = ? ORDER BY block LIMIT ?"
+        blocks, total = [], 0
+        for block, count in self._db.execute(sql, (_FRESH, SHARD_BLOCKS)).fetchall():
+            blocks.append(block)
+            total += count
+            if total >= SHARD_ENTRIES or len(blocks) == SHARD_BLOCKS:
+                self._write_shard(blocks, total)
+                return True
+        return False
+
+    def _write_shard(self, blocks: list[int], total: int) -> None:
+        db, last = self._db, blocks[-1]
+        buckets: list[list[bytes]] = [[] for _ in range(BUCKETS)]
+        fresh = db.execute("SELECT block, entries FROM fresh WHERE block <= ? ORDER BY 1", (last,))
+        for block, packed in fresh:
+            entries, count = bytearray(packed), len(packed) // ENTRY_BYTES
+            entries[::ENTRY_BYTES] = bytes([blocks.index(block)]) * count
+            each = struct.iter_unpack(f"{ENTRY_BYTES}s", entries)
+            for bucket, entry in zip(packed[::ENTRY_BYTES], each, strict=True):
+                buckets[bucket] += entry
+        shard = scalar(db, "SELECT max(id) FROM shards") + 1
+        db.execute("INSERT INTO shards VALUES (?, ?, ?)", (shard, blocks[0], total))
+        db.execute("DELETE FROM fresh WHERE block <= ?", (last,))
+        # The row after the buckets lists the blocks.
+        rows = [*map(b"".join, buckets), struct.pack(f"<{len(blocks)}q", *blocks)]
+        numbered = [row for row in enumerate(rows, shard * (BUCKETS + 1)) if row[1]]
+        db.executemany("INSERT INTO buckets VALUES (?, ?)", numbered)
+        sql = "UPDATE indexed SET shard = ? WHERE shard = ? AND block <= ?"
+        db.execute(sql, (shard, _FRESH, last))

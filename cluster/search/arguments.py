@@ -1,0 +1,160 @@
+"""The arguments in a job's payload, as searches and lists see them: without sensitive values.
+
+The arguments of a task's call are its `args`. Any other payload is its own arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+MAX_SUMMARY: Final = 120
+_MAX_SUMMARY_TEXT: Final = 40
+MASK: Final = "***"
+"""Shown in place of a sensitive value."""
+_CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
+_DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
+_UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
+_decode: Final = msgspec.msgpack.Decoder().decode
+
+
+class Hidden:
+    """Takes the place of a sensitive value. It matches nothing."""
+
+
+_HIDDEN: Final = Hidden()
+
+
+def arguments_of(packed: bytes) -> Any:
+    """Decode the arguments of a stored payload. Sensitive ones are `Hidden`."""
+    return _arguments(_decoded(packed))
+
+
+def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
+    """Do what `arguments_of` does for many payloads, with a shortcut for the usual ones."""
+    try:
+        decoded = list(map(_decode, payloads))
+    except _UNDECODABLE:
+        decoded = list(map(_decoded, payloads))
+    return [
+        one
+        if type(one) is not dict
+        else args
+        if len(one) == 2
+        and type(args := one.get("args")) is dict
+        and type(one.get("task")) is str
+        and "kwargs" not in args
+        else _arguments(one)
+        for one in decoded
+    ]
+
+
+def _decoded(packed: bytes) -> Any:
+    try:
+        return _decode(packed)
+    except _UNDECODABLE:
+        return None
+
+
+def _arguments(payload: Any) -> Any:
+    if type(payload) is not dict:
+        return payload
+    if "sensitive" in payload:
+        payload = _masked(payload, _HIDDEN)
+    if not _is_call(payload):
+        return payload
+    args = payload.get("args")
+    if _is_django_call(args):
+        return {"args": args["args"], **args["kwargs"]} if args["args"] else args["kwargs"]
+    return args
+
+
+def _is_call(payload: dict[str, Any]) -> bool:
+    named = type(payload.get("task")) is str
+    return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
+
+
+def _is_django_call(args: Any) -> bool:
+    return type(args) is dict and args.keys() >= _DJANGO_KEYS and type(args["kwargs"]) is dict
+
+
+def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
+    listed = payload["sensitive"]
+    names = {one for one in (listed if type(listed) is list else [listed]) if type(one) is str}
+
+    def hide(values: Any) -> Any:
+        if type(values) is not dict:  # nothing tells which of them the names mean
+            return mask
+        return {name: mask if name in names else value for name, value in values.items()}
+
+    if not names:
+        return payload
+    if not _is_call(payload):
+        hidden: dict[str, Any] = hide(payload)
+        return hidden
+    if "args" not in payload:
+        return payload
+    args = hide(payload["args"])
+    if _is_django_call(args):
+        args["kwargs"] = hide(args["kwargs"])
+    return {**payload, "args": args}
+
+
+def masked_payload(packed: bytes) -> bytes:
+    """Return a stored payload with `MASK` in place of each sensitive argument."""
+    payload = _decoded(packed) if b"sensitive" in packed else None
+    if type(payload) is not dict or "sensitive" not in payload:
+        return packed
+    return msgspec.msgpack.encode(_masked(payload, MASK))
+
+
+def summarize(packed: bytes) -> str:
+    """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
+    arguments = arguments_of(packed)
+    if arguments is None:
+        return ""
+    text = ""
+    for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
+        text += piece
+        if len(text) > MAX_SUMMARY:
+            return text[: MAX_SUMMARY - 1] + "…"
+    return text
+
+
+def _pairs(values: dict[str, Any]) -> Iterator[str]:
+    for place, (name, value) in enumerate(values.items()):
+        yield f"{', ' if place else ''}{_shortened(str(name))}="
+        yield from _pieces(value)
+
+
+def _pieces(value: Any) -> Iterator[str]:
+    if type(value) is dict:
+        yield "{"
+        yield from _pairs(value)
+        yield "}"
+    elif type(value) is list:
+        yield "["
+        for place, item in enumerate(value):
+            yield ", " if place else ""
+            yield from _pieces(item)
+        yield "]"
+    elif type(value) is str:
+        yield f'"{_shortened(value)}"'
+    elif type(value) is bytes:
+        yield f"<{len(value)} bytes>"
+    elif value is _HIDDEN:
+        yield MASK
+    else:
+        yield msgspec.json.encode(value, enc_hook=repr).decode()
+
+
+def _shortened(text: str) -> str:
+    """Shorten a text, and escape quotes and whatever could act on a terminal."""
+    if len(text) > _MAX_SUMMARY_TEXT:
+        text = text[: _MAX_SUMMARY_TEXT - 1] + "…"
+    text = text.replace("\\", "\\\\").replace('"', '\\"')
+    if text.isprintable():
+        return text
+    return "".join([one if one.isprintable() else ascii(one)[1:-1] for one in text])

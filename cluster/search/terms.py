@@ -1,0 +1,175 @@
+"""The terms of a search, and whether an execution matches them.
+
+Values are compared whole, as text and without regard to case. Errors are compared word by word.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, Literal
+
+import msgspec
+
+from timeball.cluster.search.arguments import arguments_of
+
+Place = Literal["anywhere", "argument", "key", "partition_key", "concurrency_key"]
+_WORD: Final = re.compile(r"\w+")
+_NUMBER: Final = re.compile(r"-?[0-9]{1,309}(\.[0-9]+)?(e[-+][0-9]+)?")
+_NOT_STORED_AS_TEXT: Final = re.compile(r"true|false|null|[0-9-]{10}t[0-9:.]+z")
+
+
+class Term(msgspec.Struct, frozen=True, kw_only=True):
+    """One condition. It holds if one of the values is found, or all the words, or the id."""
+
+    values: tuple[str, ...] = ()
+    """The spellings of one value, in lower case."""
+    place: Place = "anywhere"
+    """Where the value must be. `key` is any of the three keys."""
+    path: str = ""
+    """For an argument: its names from the outermost, in lower case and joined by dots."""
+    words: tuple[str, ...] = ()
+    """Words of the attempts' errors."""
+    job: int = 0
+    nominal_ms: int | None = None
+    """None for any execution of `job`."""
+
+
+Query = tuple[tuple[Term, ...], ...]
+"""Alternatives, one of which must hold with all its terms. Empty for no condition."""
+
+
+class Content(msgspec.Struct, gc=False):
+    """What terms can find in an execution."""
+
+    job: int
+    nominal_ms: int
+    payload: bytes
+    idempotency_key: str
+    partition_key: str
+    concurrency_key: str
+    names: Sequence[str]
+    """Its tags, and the result of `names_of`."""
+    errors: Sequence[str]
+    """The types and messages of its attempts' errors."""
+
+    @property
+    def keys(self) -> tuple[str, str, str]:
+        """The three keys, which are empty if it lacks them."""
+        return self.idempotency_key, self.partition_key, self.concurrency_key
+
+
+def names_of(queue: str, task: str, schedule: str = "", workflow: int = 0) -> list[str]:
+    """Return the names that find an execution. A task is also found without its module."""
+    return [queue, task, task.rpartition(".")[2], schedule, f"wf-{workflow}" if workflow else ""]
+
+
+def words_of(text: str) -> list[str]:
+    """Split a text into words, in lower case."""
+    return _WORD.findall(text.lower())
+
+
+def text_of(value: Any) -> str | None:
+    """Return the text by which a scalar is found; None for bytes and for hidden values."""
+    kind = type(value)
+    if kind is str:
+        return str.lower(value)
+    if kind is float and value.is_integer():
+        return str(int(value))
+    if kind in (int, float, bool):
+        return str(value).lower()
+    if kind is datetime:
+        return msgspec.json.encode(value).decode().strip('"').lower()
+    return "null" if value is None else None
+
+
+class Matcher:
+    """Tests executions against a query."""
+
+    def __init__(self, query: Query) -> None:
+        self._query = query
+        self._needles = {term: _needles(term) for terms in query for term in terms}
+
+    def narrow(self, records: Sequence[tuple[int, bytes]]) -> set[int]:
+        """Return the places of the records that may match, without decoding any.
+
+        A record is a job id, and MessagePack in lower case that contains its `Content`.
+        """
+        found: set[int] = set()
+        for terms in self._query:
+            places = set(range(len(records)))
+            for term in terms:
+                needles = self._needles[term]
+                if needles is None or any(one.startswith("wf-") for one in term.values):
+                    continue  # a record does not contain the id of its workflow
+                kept = {at for at in places if records[at][0] == term.job}
+                for needle in needles:
+                    kept.update([at for at in places if records[at][1].find(needle) >= 0])
+                places = kept
+            found |= places
+        return found
+
+    def matches(self, content: Content) -> bool:
+        """Return whether an execution matches."""
+        return any(all(self._holds(term, content) for term in terms) for terms in self._query)
+
+    def _holds(self, term: Term, content: Content) -> bool:
+        if term.job == content.job and term.nominal_ms in (None, content.nominal_ms):
+            return True
+        if term.words and content.errors:
+            text = " ".join(content.errors).lower()
+            if term.words[0] in text and set(words_of(text)).issuperset(term.words):
+                return True
+        if any(label and label.lower() in term.values for label in _labels(term.place, content)):
+            return True
+        if not term.values or term.place not in ("anywhere", "argument"):
+            return False
+        needles, payload = self._needles[term], content.payload.lower()
+        if needles is not None and not any(needle in payload for needle in needles):
+            return False
+        path = term.path if term.place == "argument" else None
+        arguments = arguments_of(content.payload)
+        return arguments is not None and any(
+            text_of(value) in term.values for value in _scalars(arguments, path)
+        )
+
+
+def _labels(place: Place, content: Content) -> Sequence[str]:
+    if place == "anywhere":
+        return (*content.keys, *content.names)
+    if place == "key":
+        return content.keys
+    return () if place == "argument" else (getattr(content, place),)
+
+
+def _scalars(value: Any, path: str | None) -> Iterator[Any]:
+    """Yield the scalars at a path, or all if it is None. A list stands for its elements."""
+    if type(value) is list:
+        for item in value:
+            yield from _scalars(item, path)
+    elif type(value) is not dict:
+        if not path:
+            yield value
+    elif path is None:
+        for item in value.values():
+            yield from _scalars(item, None)
+    elif path:
+        for key, item in value.items():
+            name = str(key).lower()
+            if path == name or path.startswith(f"{name}."):
+                yield from _scalars(item, path[len(name) + 1 :])
+
+
+def _needles(term: Term) -> set[bytes] | None:
+    """Return bytes of which a match's lowered MessagePack has one; None if none are certain."""
+    texts = (*term.values, *sorted(term.words, key=len)[-1:])
+    if not all(map(str.isascii, texts)) or any(map(_NOT_STORED_AS_TEXT.fullmatch, term.values)):
+        return None
+    needles = set(map(str.encode, texts))
+    for text in filter(_NUMBER.fullmatch, term.values):
+        for kind in (int, float):
+            with suppress(ValueError, OverflowError):
+                needles.add(msgspec.msgpack.encode(kind(text)).lower())
+    return needles
