@@ -46,6 +46,12 @@ def use_the_commands(url):
     assert (found.stdout.count("Smtp: =HYPERLINK"), found.stderr) == (30, "")
     assert "\x1b" not in found.stdout + run("dead list").stdout + run("dead groups").stdout
     assert run("execution search --until 1h").stdout == "no results\n"
+    assert len(run("execution search 1042").stdout.splitlines()) == 2
+    assert run("execution search --arg order=1042").stdout == "no results\n"
+    first = run("execution search --text hyperlink --limit 20")
+    assert "The search is not complete: it searched the executions that finished" in first.stderr
+    rest = run(f"execution search error:hyperlink --cursor {first.stderr.split()[-1]}")
+    assert (first.stdout.count("Smtp"), rest.stdout.count("Smtp"), rest.stderr) == (20, 10, "")
     lines = run("execution export").stdout.splitlines()
     assert sorted(json.loads(line)["payload"] for line in lines) == list(range(1200))
     exported = run("execution export --format csv --error-type Smtp").stdout
