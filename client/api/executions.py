@@ -134,11 +134,12 @@ class ExecutionCalls(BaseClient):
         by_ms = self._policy.now_ms() + duration_ms(wait_ms, "wait_ms")
         polls = self._long_polls.get()
         early_returns = 0
+        max_wait_s = getattr(self._transport, "max_wait_s", MAX_WAIT_S)  # longer in a test
         while True:
             began_ms = self._policy.now_ms()
             call = read_call(path, response_type, {**query, "seen_index": self.seen_index})
             with polls.reserve() as may_wait:
-                wait_s = min(-(-(by_ms - began_ms) // 1_000), MAX_WAIT_S) if may_wait else 0
+                wait_s = min(-(-(by_ms - began_ms) // 1_000), max_wait_s) if may_wait else 0
                 if wait_s > 0:
                     call = call._replace(wait_ms=wait_s * 1_000, prefer=f"wait={wait_s}")
                 view = await self._call(call)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, closing
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self
 
+from timeball.client.api.client import Client
 from timeball.client.api.environment import wall_ms
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
@@ -24,6 +25,7 @@ from timeball.client.testing.cluster import (
 from timeball.client.testing.enqueued import Enqueued
 from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
+from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.transport import guards
 
@@ -33,9 +35,13 @@ _TEST_RUNNERS = ("_pytest", "pytest", "pluggy", "unittest")
 
 class _Redirect(Redirect):
     catalog: Catalog
+    worker: InlineWorker
 
     def note_task(self, task: Any) -> None:
         self.catalog.note(task)
+
+    def holding_jobs(self) -> AbstractContextManager[None]:
+        return self.worker.holding_jobs()
 
 
 class RecordingCluster:
@@ -93,12 +99,8 @@ class RecordingCluster:
                 cluster._environment,
                 spares_named=False,
             )
-            redirect.catalog = self._catalog
-
-            async def target() -> ProxyTarget:
-                return ProxyTarget(redirect.client)
-
-            worker.access = WorkerAccess(WORKER, redirect.sync_client, node.step(target()))
+            redirect.catalog, redirect.worker = self._catalog, worker
+            worker.access = WorkerAccess(WORKER, redirect.sync_client, _target(redirect.client))
             stack.enter_context(guards.forbidding())  # for the processes that the test starts
             stack.enter_context(redirect.applied())
             self._started, self._stack = (node, worker), stack.pop_all()
@@ -256,6 +258,16 @@ class ImmediateCluster(RecordingCluster):
     """
 
     _IMMEDIATE = True
+
+
+def _target(client: Client) -> ProxyTarget:
+    """Return a target whose event loop is closed, so that no hook is sent there to run."""
+
+    async def create() -> ProxyTarget:
+        return ProxyTarget(client)
+
+    with closing(SteppedLoop()) as loop:
+        return loop.run(create())
 
 
 def _name_of(task: Any) -> str:

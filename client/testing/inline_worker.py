@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import (
     ExecutionContext,
@@ -39,7 +41,8 @@ T = TypeVar("T")
 
 MAX_RUNS = 10_000
 """The most attempts in one call, beyond those of the jobs that were waiting when it began."""
-_MAX_IDLE_POLLS = 200
+_MAX_WAIT_S = 24 * 3_600
+"""A wait that may last this long has, in effect, no limit."""
 _PATIENCE_S = 5.0
 """How long, in real time, a wait for a result lets the tasks of other threads run."""
 
@@ -73,7 +76,6 @@ class InlineWorker:
         self._catalog = catalog
         self._rules = rules
         self._running: set[int] = set()
-        self._idle_polls = 0
 
     async def send(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Send a client's request, and run what it makes due or waits for."""
@@ -81,11 +83,21 @@ class InlineWorker:
             return await self._wait(send, blocking)
         if send.lane is Lane.POLLS:
             raise RuntimeError("a Worker cannot use an inline cluster: use a virtual cluster")
-        self._idle_polls = 0
         claim = self._rules.immediate and send.method != "GET" and not _depth.get()
         reply, delivery = self._node.step(self._node.send(send, claim))
         await self._run_from(delivery, blocking)
         return reply
+
+    @contextmanager
+    def holding_jobs(self) -> Iterator[None]:
+        """Run the jobs that a block creates only when it has ended."""
+        outer = _depth.set(_depth.get() + 1)
+        try:
+            yield
+        finally:
+            _depth.reset(outer)
+        if self._rules.immediate and not _depth.get():
+            run_sync(self.run_due(blocking=True))
 
     async def run_due(self, blocking: bool) -> None:
         """Run executions until none is due."""
@@ -102,7 +114,8 @@ class InlineWorker:
     async def _wait(self, send: Send, blocking: bool) -> Reply | NoReply:
         """Serve a long poll for a result: run jobs and advance the clock until there is one."""
         node, headers = self._node, dict(send.headers)
-        by_ms = node.cluster.now_ms + int(headers.pop("Prefer").removeprefix("wait=")) * 1_000
+        wait_s = int(headers.pop("Prefer").removeprefix("wait="))
+        by_ms = node.cluster.now_ms + wait_s * 1_000
         patient_until_s = time.monotonic() + _PATIENCE_S
         while True:
             reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
@@ -120,9 +133,7 @@ class InlineWorker:
             else:
                 due_ms = node.step(node.next_due_ms())
                 waits = any(e.due_ms > node.cluster.now_ms for e in node.step(node.unfinished()))
-                self._idle_polls = 0 if waits else self._idle_polls + 1
-                if self._idle_polls > _MAX_IDLE_POLLS:
-                    self._idle_polls = 0
+                if wait_s == _MAX_WAIT_S and not waits and (due_ms or by_ms) >= by_ms:
                     raise TimeStood(
                         "the test waits for a job that cannot run: check that its task is "
                         "imported or listed in `tasks=`, and that its queue is not paused"
@@ -230,6 +241,9 @@ def _real_error(error: BaseException) -> BaseException:
 
 class InlineTransport:
     """The transport of every `SyncClient` (`blocking`) or every `Client` of an inline cluster."""
+
+    max_wait_s = _MAX_WAIT_S
+    """The length of one long poll for a result."""
 
     def __init__(self, node: InlineNode, worker: InlineWorker, *, blocking: bool) -> None:
         self._node = node

@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import PurePath
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn
@@ -44,6 +44,10 @@ class Guard:
     def note_task(self, task: Any) -> None:
         """Learn of a task whose call is being encoded."""
 
+    def holding_jobs(self) -> AbstractContextManager[None]:
+        """Keep the jobs that a block creates from running inline until it has ended."""
+        return nullcontext()
+
 
 ACTIVE: list[Guard] = [Guard()] if os.environ.get(FORBID_VARIABLE, "0") not in ("", "0") else []
 """The guards of this process, innermost last."""
@@ -58,6 +62,11 @@ def guarded_route(own: Route, named_by_test: bool) -> Route:
             if (route := guard.route(own, named_by_test)) is not None:
                 return route
     return own
+
+
+def holding_jobs() -> AbstractContextManager[None]:
+    """Apply `Guard.holding_jobs` of the innermost guard, if there is one."""
+    return ACTIVE[-1].holding_jobs() if ACTIVE else nullcontext()
 
 
 @contextmanager

@@ -197,13 +197,12 @@ def test_a_task_that_enqueues_itself_is_stopped(timeball_immediate, monkeypatch)
         again.enqueue()
 
 
-def test_jobs_are_found_by_name_and_others_are_left_alone(timeball_immediate, monkeypatch):
+def test_jobs_are_found_by_name_and_others_are_left_alone(timeball_immediate):
     client = timeball_immediate.client()
     foreign = client.create(queue="mail", payload="for another service")
     client.create(queue="mail", payload={"task": "remind", "args": {"to": "ann"}})
     assert recipients() == ["ann"]
     assert client.execution(foreign.execution_id).attempts_used == 0
-    monkeypatch.setattr(inline_worker, "_MAX_IDLE_POLLS", 3)
     with pytest.raises(TimeStood, match="cannot run"):
         remind.result(client, foreign.execution_id)
     with pytest.raises(NotIdle, match="due but unclaimed"):
