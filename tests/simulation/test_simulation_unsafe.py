@@ -46,8 +46,6 @@ OF_TASKS_AND_WORKFLOWS = {
     "stale-completion-adds-follow-ups": (14, "follow-ups"),
     "step-result-lost-with-its-job": (3, "step_inputs"),
     "expired-step-strands-its-workflow": (4, "workflow_stuck"),
-    "submit-merges-into-a-leased-job": (5, "debounce_lost"),
-    "merge-keeps-the-due-time": (5, "debounce_early"),
 }
 """The seed and the broken rule of the faults that need a full run. The others use a basic one."""
 FIRST_SEED |= {name: seed for name, (seed, _) in OF_TASKS_AND_WORKFLOWS.items()}
@@ -75,6 +73,8 @@ SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "retry-loses-the-overlap-slot": ((), {"overlap"}),
     "receipts-are-not-consulted": (("lose_responses",), {"idempotency"}),
     "silence-counts-as-loss": (("slow", "wipe"), {"flow"}),
+    "submit-merges-into-a-leased-job": (("kill",), {"debounce_lost"}),
+    "merge-keeps-the-due-time": (("kill",), {"debounce_early"}),
     **{name: ((), {rule}) for name, (_, rule) in OF_TASKS_AND_WORKFLOWS.items()},
 }
 """For each bug: the fault kinds that expose it (empty: any), and the rules that it violates."""
@@ -128,6 +128,7 @@ def test_simulation_checkers_detect_each_injected_bug(name: str, tmp_path: Path)
             *(("--only", *kinds) if kinds else ()),
             *(() if name in OF_TASKS_AND_WORKFLOWS else ("--basic",)),
             *(("--early-pauses",) if name == "times-before-the-creation" else ()),
+            *(("--debounce",) if rules & {"debounce_lost", "debounce_early"} else ()),
         ],
         capture_output=True,
         text=True,
