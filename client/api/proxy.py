@@ -14,7 +14,7 @@ import inspect
 import itertools
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
@@ -80,11 +80,30 @@ class ProxyTarget:
         return await value if inspect.iscoroutine(value) else value
 
 
+class _SteppedProxy:
+    """Stands in for `SyncClient.stepped`: a `Client` whose coroutines block and never suspend."""
+
+    def __init__(self, perform: Callable[[Request], Any]) -> None:
+        self._perform = perform
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        if not inspect.iscoroutinefunction(getattr(Client, name, None)):
+            return self._perform(Request("call", name))
+
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            return self._perform(Request("call", name, args, kwargs))
+
+        return call
+
+
 class ClientProxy(SyncClient):
     """Passes each call to `perform`. Closing it does nothing: the worker owns the client."""
 
     def __init__(self, perform: Callable[[Request], Any]) -> None:
         self._perform = perform
+        self.stepped = cast("Client", _SteppedProxy(perform))
 
     @property
     def seen_index(self) -> int:

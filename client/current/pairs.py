@@ -11,7 +11,8 @@ from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ClientProxy, ProxyTarget, Request
-from timeball.client.api.sync_client import SyncClient, blocking, iterating
+from timeball.client.api.sync_client import SyncClient, blocking, iterating, run_sync
+from timeball.client.messages import JobCreated, NewJob
 from timeball.client.transport.scopes import PerProcess
 
 _WAITS = ("wait", "wait_for_workflow")
@@ -99,8 +100,28 @@ class ThreadedClient(Client):
     def new_request_id(self) -> str:
         return self._sync_client.new_request_id()
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self)["_sync_client"].stepped, name)
+
+    async def _create_one(self, request_id: str | None, job: NewJob) -> JobCreated:
+        create = self._sync_client.stepped._create_one
+        return await asyncio.to_thread(lambda: run_sync(create(request_id, job)))
+
     async def close(self) -> None:
         """Leave the `SyncClient` to its owner."""
+
+
+class SharedClient(Client):
+    """A client of the whole process. Closing it, as `async with` would, does nothing."""
+
+    async def close(self) -> None:
+        """Keep the connections. Each event loop closes its own when it ends."""
+
+
+class SharedSyncClient(SyncClient):
+    """A blocking client of the whole process. Closing it, as `with` would, does nothing."""
+
+    close = blocking(SharedClient.close)  # type: ignore[arg-type]
 
 
 def _in_thread(name: str) -> Callable[..., Any]:

@@ -25,7 +25,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.current.pairs import LoopPair, Pair
+from timeball.client.current.pairs import LoopPair, Pair, SharedClient, SharedSyncClient
 from timeball.client.times import Duration
 
 _VARIABLES = (
@@ -54,8 +54,8 @@ class Configuration:
         """Return the clients, which are new if the environment has changed."""
         variables, cached = [os.environ.get(name) for name in _VARIABLES], self._cached
         if cached is None or cached[0] != variables:
-            settings = self.connection()
-            pair = Pair(SyncClient(settings, **self.options), Client(settings, **self.options))
+            settings, options = self.connection(), self.options
+            pair = Pair(SharedSyncClient(settings, **options), SharedClient(settings, **options))
             cached = self._cached = variables, pair
         return cached[1]
 

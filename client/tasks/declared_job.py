@@ -112,7 +112,7 @@ def with_periodic_warning(task: str, is_declared: bool, created: Any) -> Any:
     what = "its recurring job" if is_declared else "a recurring job of its own"
     warning = (
         f"task {task!r} is periodic, so this is {what}, and nothing runs now: to run it once, use "
-        f"{task}.with_options(schedule=None).submit(client, ...)"
+        f"{task}.enqueue(...)"
     )
     return replace(created, warnings=[*created.warnings, warning])
 

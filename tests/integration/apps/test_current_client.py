@@ -75,7 +75,8 @@ from django.conf import settings
 
 backend = {"BACKEND": "timeball.client.django.TimeballBackend", "OPTIONS": {"URLS": urls}}
 settings.configure(TASKS={"default": backend})
-asyncio.run(blocking())
+with current_sync_client():  # closing it must not break later calls
+    asyncio.run(blocking())
 before = descriptors()
 for _ in range(10):
     asyncio.run(send.aenqueue())

@@ -135,4 +135,20 @@ RULES = (
         "True",
         ["test_an_old_server_gets_the_reports_without_output"],
     ),
+    Mutant(
+        "enqueue-keeps-the-schedule",
+        "`enqueue` runs a periodic task once.",
+        "client/tasks/enqueue.py::_once",
+        "task.with_options(schedule=None)",
+        "task",
+        ["test_a_periodic_task_is_enqueued_once"],
+    ),
+    Mutant(
+        "enqueue-loses-renamed-steps",
+        "`outputs_of` finds the steps of a task under all its names.",
+        "client/workflows/inputs.py::select",
+        "_renamed.get(wanted.task, {wanted.task})",
+        "{wanted.task}",
+        ["test_a_pending_workflow_survives_the_renaming_of_its_tasks"],
+    ),
 )

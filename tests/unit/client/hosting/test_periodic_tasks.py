@@ -401,7 +401,7 @@ async def test_submit_of_a_periodic_task_warns_that_it_does_not_run_now(cluster)
     (added,) = (await sync.submit(cluster.api, full=True)).warnings
     assert (await sync.submit_many(cluster.api, [{"full": True}]))[0].warnings == [added]
     assert ("its recurring job" in own, "a recurring job of its own" in added) == (True, True)
-    assert all("sync.with_options(schedule=None).submit(client" in each for each in (own, added))
+    assert all("use sync.enqueue(" in each for each in (own, added))
     once = await sync.with_options(schedule=None).submit(cluster.api, full=True)
     assert (once.warnings, await once.result(wait_ms=1_000)) == ([], True)
     assert (await sync.with_options(schedule=HOURLY).submit(cluster.api)).warnings == []

@@ -51,6 +51,18 @@ async def hourly(full: bool = False) -> bool:
     return full
 
 
+@app.task
+def schedule_in_thread() -> bool:
+    double.put_schedule("ann", Every(60_000), 1)
+    hourly.submit(current_sync_client())
+
+    async def in_loop():
+        await hourly.submit(current_client(), full=True)
+
+    asyncio.run(in_loop())
+    return double.delete_schedule("ann")
+
+
 @pytest.fixture
 async def cluster():
     async with VirtualCluster(patience_s=60) as cluster:
@@ -114,6 +126,12 @@ async def test_a_periodic_task_is_enqueued_once(client):
     first, second = [await client.execution(job.execution_id) for job in (now, later)]
     assert (first.due, second.due) == (True, False)
     assert now.warnings == []
+
+
+async def test_a_task_in_a_thread_manages_schedules(client):
+    async with Worker(client, tasks=[schedule_in_thread]):
+        assert await (await schedule_in_thread.aenqueue()).result()
+    assert len([each async for each in client.schedules()]) == 2
 
 
 async def test_a_recurring_schedule_is_refused(client):
