@@ -111,6 +111,9 @@ if TYPE_CHECKING:
     )
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied
+    from timeball.client.handlers.run_hooks import TaskRun
+    from timeball.client.handlers.timeouts import AttemptTimedOut
+    from timeball.client.hooks.enqueue import OutgoingJob
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
     from timeball.client.tasks import (
         App,
@@ -143,6 +146,7 @@ __all__ = [
     "App",
     "At",
     "AtRule",
+    "AttemptTimedOut",
     "Backoff",
     "Claimed",
     "Client",
@@ -196,6 +200,7 @@ __all__ = [
     "NotCaughtUp",
     "NotFound",
     "OutcomeUnknown",
+    "OutgoingJob",
     "Overloaded",
     "ParentResult",
     "PermissionDenied",
@@ -229,6 +234,7 @@ __all__ = [
     "Task",
     "TaskFailed",
     "TaskJob",
+    "TaskRun",
     "TimeRepaired",
     "TimeballError",
     "Timetable",
@@ -269,6 +275,9 @@ _LAZY = {
     " current_execution",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
+    "handlers.timeouts": "AttemptTimedOut",
+    "handlers.run_hooks": "TaskRun",
+    "hooks.enqueue": "OutgoingJob",
     "middleware": "CreateMiddleware HandlerMiddleware",
     "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
     "times": "ScheduleWarning",

@@ -16,6 +16,7 @@ the current request, and reacts to the response.
 | 0.5.0 | `reports_timeout` in a heartbeat | omits it | `NewerField` in `worker.heartbeats` |
 | 0.5.0 | `queues` in a declaration | omits them | `declare_without_queues` |
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
+| 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """
@@ -28,11 +29,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, msgpack
 from msgspec.structs import asdict, replace
 
 from timeball.client import messages, schedule_rules
 from timeball.client.errors import InvalidRequest, NotFound, TimeballError
+from timeball.client.headers import TRACE_HEADERS, is_call
 from timeball.client.messages import DeclarationResult, Failure, Report, Success
 
 T = TypeVar("T")
@@ -108,6 +110,26 @@ class OutputFallback(NewerField, Generic[Outcome]):
                 if not self.rejected_by(error, self._clock() * 1_000):
                     raise
         return await self._send([replace(item, output="") for item in items])
+
+
+def comparing_headers(body: bytes | None, error: TimeballError) -> bytes | None:
+    """If a request failed for `ignore_headers`, return it without that field.
+
+    Such a server compares the headers of a repeat. Traces always differ, so they are left out.
+    """
+    if body is None or not any(one.field.endswith("ignore_headers") for one in error.errors):
+        return None
+    request = msgpack.decode(body)
+    keyed = list(request["steps"].values()) if request.pop("ignore_headers", None) else []
+    holders = [request, *request.get("items", ())]  # completions have jobs too
+    for job in [request, *(job for one in holders for job in one.get("jobs") or ())]:
+        if (job.get("idempotency") or {}).pop("ignore_headers", None):
+            keyed.append(job)
+    for call in filter(is_call, (job.get("payload") for job in keyed)):
+        headers = {k: v for k, v in call.pop("headers", {}).items() if k not in TRACE_HEADERS}
+        if headers:
+            call["headers"] = headers
+    return msgpack.encode(request)
 
 
 def runs_so_far(view: messages.TimetableView, counts: Mapping[str, int] | None) -> int | None:

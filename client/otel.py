@@ -5,10 +5,10 @@
 
 Spans follow the semantic conventions for messaging: `send <queue>` and `process <queue>`.
 
-A job has no headers, so the context travels in the `headers` of a task's envelope, in the format
-of the global propagator (W3C `traceparent` and `baggage` by default). Jobs of plain handlers carry
-none, and their spans begin new traces. Neither does a job with an idempotency key: a repeat must
-be the same request, and its context would differ.
+The context travels in the headers of a task's job, in the format of the global propagator (W3C
+`traceparent` and `baggage` by default). Once this module is imported, steps and follow-ups get it
+too, although they pass through no client middleware. Jobs of plain handlers carry none, and their
+spans begin new traces. So do the runs of a recurring job.
 
 Needs the `otel` extra. The program's SDK decides which spans are exported.
 """
@@ -24,7 +24,8 @@ import msgspec
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.outcomes import RemoteError, error_type_of
 from timeball.client.handlers.process_scope import PROCESS_SCOPE
-from timeball.client.messages import JobCreated, NewJob
+from timeball.client.hooks.enqueue import PROPAGATORS
+from timeball.client.messages import JobCreated, NewJob, Recurring
 from timeball.client.middleware import Create, CreateMany, Handle, for_create_many
 from timeball.client.tasks import Envelope, InvalidArguments, envelope_of
 
@@ -83,12 +84,25 @@ def _task_of(payload: object) -> _Attributes:
     return {"timeball.task": payload.task} if isinstance(payload, Envelope) and payload.task else {}
 
 
+def _inject(headers: dict[str, str]) -> None:
+    """Replace an inherited context with the current one, if there is one."""
+    current: dict[str, str] = {}
+    propagate.inject(current)
+    if current:
+        for name in propagate.get_global_textmap().fields:
+            headers.pop(name, None)
+        headers.update(current)
+
+
+PROPAGATORS.append(_inject)
+
+
 def _with_context(job: NewJob) -> NewJob:
     envelope = job.payload
-    if not isinstance(envelope, Envelope) or job.idempotency_key is not None:
+    if not isinstance(envelope, Envelope) or isinstance(job.schedule, Recurring):
         return job
     headers = dict(envelope.headers)
-    propagate.inject(headers)
+    _inject(headers)
     return msgspec.structs.replace(job, payload=msgspec.structs.replace(envelope, headers=headers))
 
 

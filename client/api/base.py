@@ -14,6 +14,7 @@ from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.environment import Environment
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage
+from timeball.client.older_servers import comparing_headers
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
 from timeball.client.transport.async_http import AsyncTransport
@@ -226,7 +227,12 @@ class BaseClient:
             else max(1, duration_ms(timeout_ms, "timeout_ms")),
             self.attempt_timeout_ms,
         )
-        return await transport.drive(steps)
+        try:
+            return await transport.drive(steps)
+        except InvalidRequest as error:
+            if (body := comparing_headers(call.body, error)) is None or body == call.body:
+                raise
+        return await self._call(call._replace(body=body), timeout_ms)
 
 
 def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None]) -> Call[T]:

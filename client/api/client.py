@@ -25,6 +25,7 @@ from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.errors import TimeballError
+from timeball.client.headers import ignoring_headers
 from timeball.client.messages import NewJob
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
@@ -169,6 +170,7 @@ class Client(
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+        job = ignoring_headers(job)
         if self._batchers is not None and request_id is None and self._route is self._own:
             return await self._batchers.get().create(job)
         return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
@@ -183,7 +185,7 @@ class Client(
 
     async def _create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         results: list[messages.JobCreated] = []
-        for batch, _ in encode_batches(list(jobs)):
+        for batch, _ in encode_batches(list(map(ignoring_headers, jobs))):
             try:
                 results.extend(await self._create_batch(batch))
             except TimeballError as error:

@@ -34,7 +34,7 @@ class ProxyTarget:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
 
@@ -46,14 +46,14 @@ class ProxyTarget:
 
     def start(self, request: Request) -> Future[Any]:
         """Start a request; from any thread."""
-        if not self._loop.is_running():
+        if not self.loop.is_running():
             raise RuntimeError("the worker has stopped, so its client cannot be used")
-        return asyncio.run_coroutine_threadsafe(self._perform(request), self._loop)
+        return asyncio.run_coroutine_threadsafe(self._perform(request), self.loop)
 
     def perform(self, request: Request) -> Any:
         """Perform a request, blocking this thread. Raises RuntimeError in the event loop."""
         try:
-            in_loop = asyncio.get_running_loop() is self._loop
+            in_loop = asyncio.get_running_loop() is self.loop
         except RuntimeError:
             in_loop = False
         if in_loop:

@@ -10,6 +10,7 @@ from timeball.client import messages
 from timeball.client.api.base import paginate, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
 from timeball.client.times import Duration
 from timeball.client.transport.flow import Call, encode_request
@@ -39,7 +40,15 @@ class WorkflowCalls(ExecutionCalls):
             TooLarge: The graph exceeds a limit.
             KeyReused: The idempotency key was used for a different request.
         """
-        fields = {"steps": encode_steps(steps), "name": name, "idempotency_key": idempotency_key}
+        fields: dict[str, object] = {
+            "steps": encode_steps(steps),
+            "name": name,
+            "idempotency_key": idempotency_key,
+        }
+        if idempotency_key and any(
+            has_context(getattr(x, "payload", None)) for x in steps.values()
+        ):
+            fields["ignore_headers"] = True
         body = encode_request(fields)
         if len(body) > MAX_BODY_BYTES:
             raise TooLarge.at(

@@ -24,7 +24,9 @@ from timeball.client.django import jobs, transactions, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
-from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, Retry
+from timeball.client.hooks.enqueue import Call as OutgoingCall
+from timeball.client.hooks.enqueue import prepare
+from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks import Envelope
 from timeball.client.times import duration_ms, normalized
@@ -113,7 +115,8 @@ class TimeballBackend(backends.BaseTaskBackend):
             result_id=uuid.uuid4().hex if waits_for else "",
         )
         stored = msgspec.to_builtins(call.map_arguments(values.to_stored))
-        payload = Envelope(task.module_path, {"call": stored})
+        plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
+        payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         result = jobs.new_result(task, call, "", task.queue_name)
         client, retry = self.client, self.retry
 

@@ -109,7 +109,7 @@ class _Attempt:
         )
         if final or self._context.attempt >= self._context.max_attempts:
             self._finish(base.TaskResultStatus.FAILED)
-        return RemoteError(failure)
+        return RemoteError(failure, error)
 
     def _is_final(self, error: BaseException) -> bool:
         if isinstance(error, NonRetryable | RetryLater):

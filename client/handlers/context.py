@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from timeball.client.api.client import Client
@@ -16,6 +17,8 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
 from timeball.client.handlers.progress import pack_progress
+from timeball.client.headers import headers_in, is_reserved
+from timeball.client.hooks.calling import EXECUTION
 from timeball.client.messages import Delivery, NewStep, StepContext
 from timeball.client.times import Duration, duration_ms
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
@@ -122,6 +125,8 @@ class WorkerAccess(NamedTuple):
     name: str
     sync_client: SyncClient
     target: ProxyTarget | None
+    is_caused_by_signal: Callable[[BaseException], bool] = lambda _: False
+    """Whether the worker releases an attempt that ends with this error, because it is stopping."""
 
 
 class ExecutionContext:
@@ -146,6 +151,7 @@ class ExecutionContext:
         "error",
         "follow_ups",
         "is_interrupted",
+        "notes",
         "output",
         "packed_progress",
         "retry_on",
@@ -170,6 +176,8 @@ class ExecutionContext:
         """What the attempt has logged or printed, if anything (for the worker)."""
         self.retry_on: tuple[type[BaseException], ...] | None = None
         """The task's `retry_on`, once its function has been called (for the worker)."""
+        self.notes: dict[str, Any] = {}
+        """What hooks and error trackers have done. A handler's process sends them to the worker."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -300,6 +308,12 @@ class ExecutionContext:
         return self.delivery.payload
 
     @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers of a task's job, read-only. The jobs that it enqueues inherit them."""
+        stored = headers_in(self.delivery.payload)
+        return MappingProxyType({k: v for k, v in stored.items() if not is_reserved(k)})
+
+    @property
     def token(self) -> int:
         """The fencing token of this attempt."""
         return self.delivery.token
@@ -361,7 +375,7 @@ class ExecutionContext:
         self.interrupted.set()
 
 
-CURRENT: ContextVar[ExecutionContext] = ContextVar("timeball_execution")
+CURRENT: ContextVar[ExecutionContext] = EXECUTION
 """The execution that this task or thread handles (the worker sets this)."""
 
 

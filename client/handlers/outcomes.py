@@ -59,11 +59,15 @@ class Prepared(NamedTuple):
 
 
 class RemoteError(Exception):
-    """An error that was raised, and already rendered, in the handler's own process."""
+    """An error that was raised, and already rendered, in the handler's own process.
 
-    def __init__(self, failure: Failed) -> None:
+    `original` is that error, if this is still that process.
+    """
+
+    def __init__(self, failure: Failed, original: BaseException | None = None) -> None:
         super().__init__(f"{failure.error_type}: {failure.message}")
         self.failure = failure
+        self.original = original
 
 
 def error_type_of(error: BaseException) -> str:
@@ -83,6 +87,13 @@ def is_one_of(error: BaseException, names: Collection[str]) -> bool:
 
 def _unwrapped(error: BaseException) -> BaseException:
     return (error.__cause__ or error) if isinstance(error, HandlerExited) else error
+
+
+def original_error(error: BaseException) -> BaseException:
+    """Return the exception that the handler raised, as far as this process has it."""
+    if isinstance(error, RemoteError) and error.original is not None:
+        return error.original
+    return _unwrapped(error)
 
 
 def is_final(error: BaseException, context: ExecutionContext) -> bool:

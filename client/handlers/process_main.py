@@ -9,6 +9,7 @@ It exchanges pickles with its worker over one pipe:
                      Logged       what a log handler in this process has written
                      Record       a log record that no log handler in this process takes
                      Stack        where the handler was when its lease was lost
+                     Notes        the attempt's `notes`, if it has any
                      ClientCall   a call of `context.sync_client`
                      Finished     the outcome
 
@@ -115,6 +116,13 @@ class Stack(NamedTuple):
     text: str
 
 
+class Notes(NamedTuple):
+    """The `notes` of the handler of `token`."""
+
+    token: int
+    notes: dict[str, object]
+
+
 class Finished(NamedTuple):
     """The encoded result, the failure, or None if the handler ended because it was interrupted."""
 
@@ -202,10 +210,14 @@ class _Child:
             for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
                 with contextlib.suppress(AttributeError, OSError, ValueError):
                     stream.flush()
+            if context.notes:
+                self._send(Notes(context.token, context.notes))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             self._send(Finished(outcome, process_tree.has_children(), follow_ups))
 
-    def _send(self, message: Finished | Progress | Logged | Record | Stack | ClientCall) -> None:
+    def _send(
+        self, message: Finished | Progress | Logged | Record | Stack | Notes | ClientCall
+    ) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
 

@@ -33,6 +33,7 @@ from timeball.client.handlers.process_main import (
     Finished,
     Interrupt,
     Logged,
+    Notes,
     Record,
     Run,
     Stack,
@@ -172,6 +173,8 @@ class _Process:
                         context.add_output(message.text, message.replaces)
                     elif isinstance(message, Record):
                         log_for(context, message.restore())
+                    elif isinstance(message, Notes):
+                        context.notes.update(message.notes)
                     elif isinstance(message, Stack):
                         if isinstance(context.error, AttemptTimedOut):
                             context.error.stack = message.text

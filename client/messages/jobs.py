@@ -35,12 +35,15 @@ class Idempotency(Request, frozen=True):
     cluster's `idempotency_window_ms`). With `until="job_ends"` it is reserved until the job has
     ended and no worker holds it. `scope` is the whole cluster or the job's queue. `on_duplicate`
     applies to this request: return the existing job, or reject the request (`DuplicateJob`).
+    With `ignore_headers`, a repeat may have other `headers` in a task's payload. The Python client
+    sets it for a task's job.
     """
 
     window_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
     scope: KeyScope = "cluster"
     until: KeyUntil = "window_ends"
     on_duplicate: OnDuplicate = "return"
+    ignore_headers: bool | msgspec.UnsetType = msgspec.UNSET
 
     if TYPE_CHECKING:
 
@@ -50,6 +53,7 @@ class Idempotency(Request, frozen=True):
             scope: KeyScope = ...,
             until: KeyUntil = ...,
             on_duplicate: OnDuplicate = ...,
+            ignore_headers: bool | msgspec.UnsetType = ...,
         ) -> None: ...
 
 

@@ -72,11 +72,15 @@ NewSteps = Annotated[
 
 
 class NewWorkflow(Request, frozen=True, omit_defaults=True):
-    """A graph of named steps. `name` is a label for lists and need not be unique."""
+    """A graph of named steps. `name` is a label for lists and need not be unique.
+
+    `ignore_headers` is as in `Idempotency`.
+    """
 
     steps: NewSteps
     name: Annotated[str, Meta(max_length=MAX_STEP_NAME)] = ""
     idempotency_key: Key | None = None
+    ignore_headers: bool = False
 
 
 class WorkflowCreated(Answer, frozen=True):

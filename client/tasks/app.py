@@ -12,7 +12,9 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
 from timeball.client.handlers.executors import RunIn, is_async
+from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.tasks.declared_job import without_pile_up
@@ -44,7 +46,7 @@ class TaskKeywords(RunSettings, CreateKeywords, total=False):
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
 
 
-class App:
+class App(HookMethods):
     """The tasks of one application: ``app = App("shop", queue="shop")``, then ``@app.task``.
 
     An app has no connection. Its tasks use the current client; see `configure`.
@@ -82,6 +84,7 @@ class App:
         if isinstance(include, str):
             raise TypeError(f"app {name!r}: include takes a list, such as [{include!r}]")
         self.name = name
+        self._hooks = Hooks()
         self.include = tuple(include)
         self.module: str = sys._getframe(1).f_globals.get("__name__", "")
         """Where the app was created. A worker looks for start-up and shutdown hooks there too."""

@@ -87,7 +87,9 @@ async def submit_declared(
     """
 
     async def last(job: NewJob) -> JobCreated:
-        put = _definition(job.payload, {name: getattr(job, name) for name in DECLARABLE})
+        put = _definition(
+            _without_headers(job.payload), {name: getattr(job, name) for name in DECLARABLE}
+        )
         if all(getattr(put, n) == getattr(declared.job, n) for n in (*_IDENTITY, "requires")):
             request = ScheduleDeclaration((replace(declared, job=put),), submit=True)
             try:
@@ -115,6 +117,11 @@ def with_periodic_warning(task: str, is_declared: bool, created: Any) -> Any:
         f"{task}.enqueue(...)"
     )
     return replace(created, warnings=[*created.warnings, warning])
+
+
+def _without_headers(payload: object) -> object:
+    """Every submit and worker shares a declared job, so it has no request's context."""
+    return replace(payload, headers={}) if isinstance(payload, Envelope) else payload
 
 
 def _definition(payload: object, given: Mapping[str, Any]) -> JobPut:

@@ -14,7 +14,12 @@ from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
+from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
+from timeball.client.handlers.run_hooks import run_async, run_plain
+from timeball.client.headers import checked_headers
+from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
+from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
@@ -77,7 +82,7 @@ def _use_enqueue(task: Task[..., Any]) -> NoReturn:
     )
 
 
-class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
+class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
     In `Task[P, R]`, `P` stands for the function's parameters and `R` for its return type.
@@ -88,6 +93,7 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         aliases: Earlier names, whose jobs the task's workers also run.
         app: The `App` that the task belongs to, or None.
         options: The job options, as a dict.
+        headers: The headers that `with_options` has set.
     """
 
     def __init__(
@@ -107,6 +113,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         self.name = name or str(getattr(function, "__name__", type(function).__name__))
         self.aliases = checked_aliases(self.name, aliases)
         self.app = app
+        self.headers: Mapping[str, str] = {}
+        self._hooks = Hooks(self, app and app._hooks)
         self.options: Options = _checked(options or {}, self.name)
         self._limits: TaskLimits | None = None
         if retry_on is not None or soft_timeout_ms is not None:
@@ -152,14 +160,22 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         """The queue that the task's jobs are submitted to."""
         return self.options.get("queue", "default")
 
-    def with_options(self, **options: Unpack[Options]) -> Task[P, R]:
-        """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``."""
+    def with_options(
+        self, *, headers: Mapping[str, str] | None = None, **options: Unpack[Options]
+    ) -> Task[P, R]:
+        """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``.
+
+        `headers` are added to the task's: at most 32 strings, of 4 KiB together.
+        """
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
         if self._limits is not None:
             self._limits.hard_timeout(options.get("timeout_ms"))
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
         vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})
+        if headers is not None:
+            merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
+            changed.headers = checked_headers(merged, self.name)
         return changed
 
     @overload
@@ -206,6 +222,8 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
             create = partial(self._submit_declared, client, declared, payload)
             return self._bound(client, create, is_declared=True)
         create = partial(creator(self.app, client).create, payload=payload, **self.options)
+        if needs_preparing(self):
+            create = partial(create_prepared, client, self, create)
         return self._bound(client, create)
 
     @overload
@@ -245,7 +263,11 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
             except (TypeError, InvalidRequest) as error:
                 error.add_note(f"In calls[{index}]; nothing was submitted.")
                 raise
-        return self._bound(client, partial(creator(self.app, client).create_many, jobs))
+        create_many = creator(self.app, client).create_many
+        if needs_preparing(self):
+            prepared = [Call(self, job) for job in jobs]
+            return self._bound(client, partial(send_prepared, client, prepared, create_many))
+        return self._bound(client, partial(create_many, jobs))
 
     @overload
     def result(
@@ -327,8 +349,12 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
             del options["schedule"]
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        job = NewStep(payload=Envelope(self.name, plain, headers, types), **options)
-        return Step(self.name, job, parents, self._result_type)
+        job = NewStep(
+            payload=Envelope(self.name, plain, {**self.headers, **headers}, types), **options
+        )
+        step: Step[Any] = Step(self.name, job, parents, self._result_type)
+        step._call = Call(self, job, given)
+        return step
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`.
@@ -343,9 +369,9 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         for guard in guards.ACTIVE:
             guard.note_task(self)
         if (simple := self._simple.encode(args, kwargs)) is not None:
-            return Envelope(self.name, simple)
+            return Envelope(self.name, simple, {**self.headers})
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
-        return Envelope(self.name, plain, types=types)
+        return Envelope(self.name, plain, {**self.headers}, types)
 
     def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
         """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
@@ -393,7 +419,9 @@ class Task(EnqueueMethods[P, R], ScheduleMethods[P]):
         )
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
-        general = self._handle_async if is_async(self.function) else self._handle
+        general: Callable[[ExecutionContext], Any] = partial(run_plain, self._hooks, self._handle)
+        if is_async(self.function):
+            general = partial(run_async, self._hooks, self._handle_async)
         if run_in == "process" or self._limits is not None:  # a process needs one that pickles
             return general
         return self._simple.handler(self, general, self._result_type)

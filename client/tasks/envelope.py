@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
+from timeball.client.headers import TaskCall
 from timeball.client.messages.validation import explain
 from timeball.client.tasks.arguments import InvalidArguments, TypeHint
 
 
-class Envelope(msgspec.Struct, frozen=True, omit_defaults=True, dict=True):
+class Envelope(TaskCall, frozen=True, omit_defaults=True, dict=True):
     """The payload of a task's job: the task's name and its arguments by name.
 
     `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
     the annotations do not specify, such as bytes in a `dict[str, Any]`.
     """
 
-    task: str
-    args: dict[str, Any] = {}
-    headers: dict[str, str] = {}
-    types: list[TypeHint] = []
+    types: list[TypeHint] = msgspec.field(default_factory=list)
 
 
 def envelope_of(payload: object) -> Envelope:

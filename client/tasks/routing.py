@@ -73,6 +73,13 @@ class TaskRoute:
             check_importable(each.handling, f"the task {each.name!r}")
         return {queue: cls(queue, list(named.values())) for queue, named in queues.items()}
 
+    def task_of(self, context: ExecutionContext) -> Task[..., Any] | None:
+        """Return the task that a delivery names, if this route has it."""
+        try:
+            return self._tasks[context.delivery.payload["task"]]
+        except (KeyError, TypeError):
+            return None
+
     def __call__(self, context: ExecutionContext) -> HandlerSpec:
         try:
             return self._tasks[context.delivery.payload["task"]].handling

@@ -22,7 +22,7 @@ _HANDLER = """
     try:
         payload = context.delivery.payload
         args = payload["args"]
-        simple = len(payload) == 2 and type(args) is dict and {checks}
+        simple = len(payload) == 2 and not hooks and type(args) is dict and {checks}
     except (KeyError, TypeError, AttributeError):
         simple = False
     if not simple:
@@ -98,6 +98,7 @@ class SimpleCalls:
         would double the cost of a call.
         """
         names: dict[str, Any] = {"task": task, "general": general, "result_type": result_type}
+        names["hooks"] = task._hooks.of_run
         count, checks = [str(len(self._required))], []
         for position, (name, types) in enumerate(self._types.items()):
             names[f"types_{position}"] = types

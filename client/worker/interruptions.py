@@ -21,6 +21,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import post
+from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
 from timeball.client.transport.failover import Backoff
@@ -116,6 +117,7 @@ class Interruptions:
             if self.entries.pop(lease.delivery.token, None) is None:
                 self._log_timeout(lease)
             self._counts["lost"] += 1
+            self._reporter.notifier.notify(lease, error)
             self._report(lease, "stopped")
             self.on_change()
 
@@ -151,7 +153,7 @@ class Interruptions:
     def _log_timeout(self, lease: Lease) -> None:
         if isinstance(error := lease.context.error, AttemptTimedOut):
             text = f"AttemptTimedOut: {error.why}\n{error.stack}".rstrip()
-            log.error("%s failed: %s", self._describe(lease), text)
+            log.error("%s failed: %s", self._describe(lease), text, extra=OBSERVED)
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
         timed_out = isinstance(entry.lease.context.error, AttemptTimedOut)
@@ -178,6 +180,7 @@ class Interruptions:
     def _mark_stuck(self, entry: _Interrupted, blocks_loop: bool) -> None:
         lease, first = entry.lease, not entry.stuck
         entry.stuck = True
+        timed_out = isinstance(error := lease.context.error, AttemptTimedOut)
         if first:
             log.error(
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
@@ -185,7 +188,11 @@ class Interruptions:
                 (self._keeper.now_ms() - entry.since_ms) / 1_000,
                 ("it keeps its slot" if self.on_stuck is None else _REPLACING)
                 + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
+                extra=OBSERVED if timed_out else None,
             )
+        if first and isinstance(error, AttemptTimedOut):
+            notifier = self._reporter.notifier
+            (notifier.notify_while_blocked if blocks_loop else notifier.notify)(lease, error)
         if self.on_stuck is not None and (first or blocks_loop):
             self.on_stuck(blocks_loop)
 

@@ -25,9 +25,11 @@ from timeball.client.errors import ACCESS_ERRORS, TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
+from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
 from timeball.client.older_servers import OutputFallback
 from timeball.client.transport.failover import Backoff
+from timeball.client.worker.failures import FailureNotifier
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 
@@ -48,6 +50,10 @@ class FollowUpsRefused(NonRetryable):
 
     def __init__(self, cause: str) -> None:
         super().__init__(f"the handler finished, but its completion has follow-ups and {cause}")
+
+
+class CompletionRefused(Exception):
+    """The cluster has failed an attempt, because it refused its follow-ups or its result."""
 
 
 class ReportQueue(Generic[Item]):
@@ -151,7 +157,9 @@ class Reporter:
         started: Callable[[Lease, bool], None],
         denied: Callable[[Exception], None],
         keep_logs: KeepLogs,
+        notifier: FailureNotifier,
     ) -> None:
+        self.notifier = notifier
         self._keeper = keeper
         self._counts = counts
         self._describe = describe
@@ -227,7 +235,9 @@ class Reporter:
             " and is not retried" if early else "",
             f"{summary}\n{failure.backtrace.rstrip()}" if remote else summary,
             exc_info=None if remote or error.__traceback__ is None else error,
+            extra=OBSERVED,
         )
+        self.notifier.notify(lease, error)
         report = Failure(
             delivery.execution_id,
             delivery.token,
@@ -281,7 +291,9 @@ class Reporter:
                 if response.refusal:  # the cluster has failed the attempt
                     name = self._describe(lease)
                     what = "Result" if lease.context.follow_ups is None else "FollowUps"
-                    log.error("%s failed: %sRefused: %s", name, what, response.refusal)
+                    why = response.refusal
+                    log.error("%s failed: %sRefused: %s", name, what, why, extra=OBSERVED)
+                    self.notifier.notify_refusal(lease, CompletionRefused(why))
                 self._settle("failed" if response.refusal else "completed", [lease], [response])
 
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:

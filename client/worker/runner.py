@@ -32,6 +32,7 @@ from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import Prepared, encode_result
 from timeball.client.handlers.process_pool import ProcessPool
+from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.worker.heartbeats import LeaseKeeper
@@ -237,7 +238,7 @@ class HandlerRunner:
             self._lost(lease)
         elif not isinstance(outcome, BaseException):
             self._reporter.complete(lease, outcome)
-        elif is_released(outcome, context):
+        elif is_released(outcome, context) and not has_called_failure_hooks(context):
             self._reporter.release(lease)
         else:
             self._reporter.fail(lease, outcome)
@@ -255,6 +256,8 @@ class HandlerRunner:
                 result = await chosen.function(context)
             else:
                 result = await self._call_through_middleware(lease)
+            if context.follow_ups is not None:
+                await context.follow_ups.finish()
             outcome = None if result is None else encode_result(result)
         except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
             outcome = error

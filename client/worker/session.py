@@ -21,6 +21,7 @@ from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer
+from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
@@ -28,6 +29,7 @@ from timeball.client.worker.lease import NEVER_MS, Lease
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner, Route, RunnerEnvironment
+from timeball.client.worker.signals import is_caused_by_signal
 from timeball.client.worker.watchdog import Watchdog
 
 log = logging.getLogger("timeball.worker")
@@ -103,6 +105,12 @@ class Session:
             denied=self._fail,
             hold_timeouts=options.hold_timeouts,
         )
+        target = ProxyTarget(client)
+        access = WorkerAccess(
+            options.name, ClientProxy(target.perform), target, is_caused_by_signal
+        )
+        routes = {queue: served.route for queue, served in queues.items()}
+        self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
         self._reporter = reporter = Reporter(
             client,
             keeper,
@@ -112,6 +120,7 @@ class Session:
             started=lambda lease, ok: self.fetchers[lease.queue].runner.start_settled(lease, ok),
             denied=self._fail,
             keep_logs=options.keep_logs,
+            notifier=self._notifier,
         )
         self.interruptions = interruptions = Interruptions(
             client, keeper, reporter, counts, self._describe, options.keep_logs
@@ -123,14 +132,13 @@ class Session:
         enable_own_loggers()
         if options.keep_logs != "none":
             capture_log_records()
-        target = ProxyTarget(client)
         running = RunnerEnvironment(
             keeper,
             reporter,
             options.middleware,
             options.wall_clock_ms,
             client.surroundings.elsewhere,
-            WorkerAccess(options.name, ClientProxy(target.perform), target),
+            access,
             interruptions.ended,
         )
         fetching = FetcherEnvironment(
@@ -147,7 +155,7 @@ class Session:
         )
         self.fetchers: dict[str, Fetcher] = {}
         for queue, served in queues.items():
-            runner = options.runner(queue, served.route, served.concurrency, running)
+            runner = options.runner(queue, observed(served.route), served.concurrency, running)
             self.fetchers[queue] = fetcher = Fetcher(
                 queue, served.prefetch, runner, fetching, served.tasks
             )
@@ -257,7 +265,9 @@ class Session:
                 fetcher.wake()
             await self._wait_until(lambda: self.stopping, lambda: NEVER_MS)
             await self._drain(fetchers)
+            await self._notifier.close(self.running(), REPORT_GRACE_MS)
         finally:
+            self._notifier.cancel()
             watchdog.stop()
             self._admission.close()
             tasks = services + [task for fetcher in fetchers for task in fetcher.tasks()]

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import deque
 from collections.abc import Iterable, Mapping
+from contextvars import Context, copy_context
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from timeball.client.api.workflows import encode_steps
+from timeball.client.headers import ignoring_headers
+from timeball.client.hooks.calling import running_loop
+from timeball.client.hooks.enqueue import Call, aprepare, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
 from timeball.client.transport.flow import encode_request
 from timeball.client.workflows.steps import Graph, Step, Steps, flatten
@@ -26,24 +32,58 @@ class EncodedFollowUps(NamedTuple):
 
 
 class FollowUps:
-    """The follow-ups of one attempt. Each is encoded at once, so errors arise in the handler."""
+    """The follow-ups of one attempt. Each is encoded at once, so errors arise in the handler.
+
+    In an event loop, those with `before_enqueue` hooks wait for `finish`, which can await them.
+    """
 
     def __init__(self) -> None:
-        self.encoded = EncodedFollowUps([], {})
+        self._encoded = EncodedFollowUps([], {})
+        self._waiting: deque[tuple[Context, list[Call], list[str] | None]] = deque()
         self._graph = Graph()
         self._bytes = 0
 
+    @property
+    def encoded(self) -> EncodedFollowUps:
+        """All follow-ups. Without `finish`, the hooks of those that wait block this thread."""
+        while self._waiting:
+            variables, calls, names = self._waiting.popleft()
+            self._store(variables.run(prepare, calls), names)
+        return self._encoded
+
+    async def finish(self) -> None:
+        """Run the hooks that are waiting, with their callers' context variables."""
+        while self._waiting:
+            variables, calls, names = self._waiting.popleft()
+            self._store(await asyncio.create_task(aprepare(calls), context=variables), names)
+
     def add_jobs(self, items: Iterable[FollowUp | Iterable[FollowUp]]) -> None:
         """Add independent jobs. Raises TypeError, ValueError or `InvalidRequest`."""
-        encoded = [encode_request(_as_job(job)) for item in items for job in _listed(item)]
-        count = len(self.encoded.jobs) + len(encoded)
+        self._add([_as_call(job) for item in items for job in _listed(item)], None)
+
+    def _add(self, calls: list[Call], names: list[str] | None) -> None:
+        """Add steps with these names, or else jobs."""
+        if running_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
+            self._waiting.append((copy_context(), calls, names))
+        else:
+            self._store(prepare(calls), names)
+
+    def _store(self, jobs: list[Any], names: list[str] | None) -> None:
+        if names is None:
+            self._store_jobs(jobs)
+        else:
+            self._store_steps(dict(zip(names, jobs, strict=True)))
+
+    def _store_jobs(self, jobs: list[NewJob]) -> None:
+        encoded = [encode_request(ignoring_headers(job)) for job in jobs]
+        count = len(self._encoded.jobs) + len(encoded)
         if count > MAX_BATCH:
             raise ValueError(
                 f"{count} follow-up jobs, but a completion carries at most {MAX_BATCH}; "
                 "use add_steps"
             )
         self._count_bytes(sum(map(len, encoded)))
-        self.encoded.jobs.extend(encoded)
+        self._encoded.jobs.extend(encoded)
 
     def add_steps(self, items: Iterable[Steps | Mapping[str, NewStep]]) -> None:
         """Add steps and their ancestors. Raises like `add_jobs`."""
@@ -54,7 +94,10 @@ class FollowUps:
                 steps |= item
             else:
                 steps |= self._graph.add(flatten([item]))
-        count = len(self.encoded.steps) + len(steps)
+        self._add(self._graph.calls(steps), list(steps))
+
+    def _store_steps(self, steps: dict[str, NewStep]) -> None:
+        count = len(self._encoded.steps) + len(steps)
         if count > MAX_STEPS:
             raise ValueError(
                 f"{count} steps, but a completion adds at most {MAX_STEPS}; add steps that each "
@@ -62,18 +105,19 @@ class FollowUps:
             )
         encoded = {name: bytes(step) for name, step in encode_steps(steps).items()}
         self._count_bytes(sum(len(name) + len(step) + 2 for name, step in encoded.items()))
-        self.encoded.steps.update(encoded)
+        self._encoded.steps.update(encoded)
 
     def add_encoded(self, encoded: EncodedFollowUps) -> None:
         """Add what a handler has collected in another process. Raises ValueError."""
         self._graph.reserve(encoded.steps)
-        self.encoded.jobs.extend(encoded.jobs)
-        self.encoded.steps.update(encoded.steps)
+        self._encoded.jobs.extend(encoded.jobs)
+        self._encoded.steps.update(encoded.steps)
 
     def copy(self) -> FollowUps:
         """Return a copy that later additions do not change."""
         copied = FollowUps()
-        copied.add_encoded(self.encoded)
+        copied.add_encoded(self._encoded)
+        copied._waiting = self._waiting.copy()
         return copied
 
     def fields(self) -> dict[str, Any]:
@@ -98,11 +142,11 @@ def _listed(item: FollowUp | Iterable[FollowUp]) -> Iterable[FollowUp]:
     return cast("Iterable[FollowUp]", item if many else (item,))
 
 
-def _as_job(job: FollowUp) -> NewJob:
+def _as_call(job: FollowUp) -> Call:
     if isinstance(job, NewJob):
-        return job
+        return Call(None, job)
     if not isinstance(job, Step):
         raise TypeError(f"expected task.step(...) or a NewJob, got {job!r:.80}")
     if job._parents:
         raise ValueError(f"{job!r} waits for other steps, which a job cannot; use add_steps")
-    return job._job  # without `after` and `when`, it is encoded as a job
+    return job._call  # without `after` and `when`, it is encoded as a job

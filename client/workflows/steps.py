@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast, get_args, overload
 
 import msgspec
 
+from timeball.client.hooks.enqueue import Call
 from timeball.client.messages import NewStep, When
 from timeball.client.workflows.inputs import Added, Input, as_ranges, base_name
 
@@ -34,6 +35,8 @@ class Step(Generic[T_co]):
     ) -> None:
         self._task = task
         self._job = job
+        self._call = Call(None, job)
+        """`Task.step` replaces this, so that the task's hooks apply."""
         self._parents = dict.fromkeys(parents)
         self._decode = decode
         self._when: When = "success"
@@ -156,6 +159,7 @@ class Graph:
 
     def __init__(self) -> None:
         self.names: dict[Step[Any], str] = {}
+        self._calls: dict[str, Call] = {}
         self._taken: set[str] = set()
         self._numbers: Counter[str] = Counter()
 
@@ -167,9 +171,15 @@ class Graph:
         rendered = {}
         for step in self._parents_first(steps):
             self.names[step] = name = self._name(step)
+            self._calls[name] = step._call
             after = tuple(self.names[parent] for parent in step._parents)
             rendered[name] = msgspec.structs.replace(step._job, after=after, when=step._when)
         return rendered
+
+    def calls(self, steps: Mapping[str, NewStep]) -> list[Call]:
+        """Return rendered steps with their tasks, to be prepared for sending."""
+        plain = Call(None, NewStep())
+        return [self._calls.get(name, plain)._replace(job=job) for name, job in steps.items()]
 
     def reserve(self, names: Iterable[str]) -> None:
         """Reserve the names of steps that are already rendered. Raises ValueError."""

@@ -12,6 +12,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import NotFound
+from timeball.client.hooks.enqueue import send_prepared
 from timeball.client.messages import (
     MAX_DELAY_MS,
     NewStep,
@@ -111,6 +112,7 @@ class Workflow(Generic[T_co]):
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
         if not self.steps:
             raise ValueError("a workflow needs at least one step")
+        self._graph = graph
         self._results = [(graph.names[step], step._decode) for step in results]
 
     def __repr__(self) -> str:
@@ -147,10 +149,12 @@ class Workflow(Generic[T_co]):
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
             return kind(created.workflow_id, created.status, partial(self.result, client))
 
-        create = partial(
-            client.create_workflow, self.steps, name=self.name, idempotency_key=idempotency_key
-        )
-        return then(client, create, run)
+        def create(jobs: list[NewStep]) -> Any:
+            steps = dict(zip(names, jobs, strict=True))
+            return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)
+
+        names, calls = list(self.steps), self._graph.calls(self.steps)
+        return then(client, partial(send_prepared, client, calls, create), run)
 
     @overload
     def result(

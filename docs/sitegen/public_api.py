@@ -76,11 +76,12 @@ PAGES = {
         "Worker protocol", {}, WORKER_MESSAGES, "what workers and nodes send each other"
     ),
     "middleware": Page(
-        "Middleware and tracing",
+        "Hooks, middleware and tracing",
         {
-            CLIENT: "HandlerMiddleware CreateMiddleware",
+            CLIENT: "OutgoingJob TaskRun AttemptTimedOut HandlerMiddleware CreateMiddleware",
             f"{CLIENT}.middleware": "Handle Create CreateMany CreateManyMiddleware for_create_many",
             f"{CLIENT}.otel": "trace_create trace_handler",
+            f"{CLIENT}.sentry": "TimeballIntegration",
         },
         introduced_by=f"{CLIENT}.middleware",
     ),

@@ -24,6 +24,7 @@ PUBLIC_MODULES = (
     "timeball.client.middleware",
     "timeball.client.otel",
     "timeball.client.runners",
+    "timeball.client.sentry",
     "timeball.client.testing",
     "timeball.wheel",
 )

@@ -101,7 +101,9 @@ async def _create(
     key = parse_idempotency_key(call.request, body.idempotency_key)
     key = key or body.idempotency_key or ""
     require_unique_names(call)
-    graph = await parse_graph(call, body.steps, hashed=bool(key))
+    graph = await parse_graph(
+        call, body.steps, hashed=bool(key), ignore_headers=body.ignore_headers
+    )
     # A cluster-wide key would reveal, or block, the workflows of other queues.
     scope = "" if call.scope is None or not key else call.scope.request_id_prefix
     digest = fingerprint(body.name, graph.fingerprint) if key else b""

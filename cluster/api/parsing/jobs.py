@@ -20,7 +20,13 @@ from timeball.cluster.api.job_errors import no_such_job
 from timeball.cluster.api.parsing.debounce import parse_debounce
 from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
-from timeball.cluster.api.parsing.tasks import TaskNamer, called_task, check_task, with_task
+from timeball.cluster.api.parsing.tasks import (
+    TaskNamer,
+    called_task,
+    check_task,
+    with_task,
+    without_headers,
+)
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.schema import definitions, feature_levels, operations
@@ -157,8 +163,10 @@ class JobParser:
         request_hash = b""
         if key:
             given = () if options is None else (options.stored(),)
+            ignores = called and idempotency is not None and idempotency.ignore_headers is True
+            compared = without_headers(value) if ignores else value
             request_hash = fingerprint(
-                queue, value, plan.meaning, priority, partition_key, policy, timeout_ms, *given
+                queue, compared, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )
         # After the fingerprint, which must not depend on the feature level.
         if called and self._tasks().accepts(queue, called):

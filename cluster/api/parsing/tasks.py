@@ -24,6 +24,7 @@ from timeball.cluster.state.schema.definitions import Options
 MAX_TASKS_PER_QUEUE: Final = 1_000
 """Distinct tasks among a queue's stored jobs. Requests in flight may exceed it slightly."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types"})
+_OUTPUTS_HEADER: Final = "timeball-outputs"
 
 
 def called_task(payload: Any) -> str:
@@ -34,6 +35,15 @@ def called_task(payload: Any) -> str:
     if not isinstance(name, str) or len(name) > MAX_TASK_NAME:
         return ""
     return name if "args" in payload or _CALL_KEYS.issuperset(payload) else ""
+
+
+def without_headers(call: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a task's payload without its context. The types of a step's inputs are no context."""
+    rest = dict(call)
+    headers = rest.pop("headers", None)
+    if isinstance(headers, dict) and _OUTPUTS_HEADER in headers:
+        rest["headers"] = {_OUTPUTS_HEADER: headers[_OUTPUTS_HEADER]}
+    return rest
 
 
 def check_task(given: str, called: str, prefix: str) -> None:

@@ -19,6 +19,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.parsing.tasks import called_task, without_headers
 from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.runtime.promise import Promise
@@ -57,7 +58,12 @@ class ParsedGraph:
 
 
 async def parse_graph(
-    call: Call, steps: dict[str, messages.NewStep], prefix: str = "", *, hashed: bool = False
+    call: Call,
+    steps: dict[str, messages.NewStep],
+    prefix: str = "",
+    *,
+    hashed: bool = False,
+    ignore_headers: bool = False,
 ) -> ParsedGraph:
     """Check and convert steps. Errors name the step, with `prefix` before the field name.
 
@@ -73,7 +79,7 @@ async def parse_graph(
     _check_size(edges, workflows.MAX_GRAPH_EDGES, "names in `after`", field)
     parents = await _parents_of(names, specs, field, time_slice)
     order = await _parents_first(names, parents, field, time_slice)
-    builder = _Builder(call, len(names), hashed)
+    builder = _Builder(call, len(names), hashed, ignore_headers)
     for count, given in enumerate(order):
         slow = builder.add(given, names[given], specs[given], parents[given], field)
         if (slow or count % _STEPS_PER_CLOCK_CHECK == 0) and _is_over(time_slice):
@@ -173,10 +179,11 @@ def parse_one_shot(call: Call, parser: JobParser, spec: messages.NewJob, prefix:
 class _Builder:
     """Converts steps whose parents it has converted before."""
 
-    def __init__(self, call: Call, count: int, hashed: bool) -> None:
+    def __init__(self, call: Call, count: int, hashed: bool, ignore_headers: bool) -> None:
         self._call = call
         self._parser = JobParser(call.services)
         self._hashed = hashed
+        self._ignore_headers = ignore_headers
         self._places = [0] * count
         """The position in the graph of each position in the request."""
         self._count = 0
@@ -218,16 +225,20 @@ class _Builder:
         if job.options is not None and job.options.requires:
             self.requirements.add((job.queue, job.options.requires))
         if self._hashed:
-            self.digest ^= _digest_of(name, spec, job)
+            self.digest ^= _digest_of(name, spec, job, self._ignore_headers)
         return parsed.slow or len(after) > _STEPS_PER_CLOCK_CHECK
 
 
-def _digest_of(name: str, spec: messages.NewStep, job: operations.NewJob) -> int:
+def _digest_of(
+    name: str, spec: messages.NewStep, job: operations.NewJob, ignore_headers: bool
+) -> int:
     """Hash a step. The packed payload would depend on the order of its keys."""
     options = None if job.options is None else replace(job.options, task=spec.task).stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, job.retry)
     placing = (job.queue, job.priority, job.partition_key, options)
     payload = decode_value(spec.payload, "payload")
+    if ignore_headers and called_task(payload):
+        payload = without_headers(payload)
     return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))
 
 

@@ -113,11 +113,12 @@ def test_trace_context_travels_from_submit_to_the_handler(kit) -> None:
             traced, keyed, plain = (seen.body["payload"] for seen in peer.seen)
             wanted = f"{PARENT.trace_id:x}"
             assert traced["headers"]["traceparent"].split("-")[1] == wanted
-            # A repeat under the same key must be the same request.
-            assert keyed == {"task": "tell_trace"}
+            assert keyed == traced
             assert plain == {"plain": 1}
 
-            grants = [kit.delivery(n, payload=p) for n, p in enumerate((traced, keyed))]
+            grants = [
+                kit.delivery(n, payload=p) for n, p in enumerate((traced, {"task": "tell_trace"}))
+            ]
             peer.then(CLAIMS, kit.granted(*grants))
             async with Worker(client, tasks=[tell_trace], middleware=[trace_handler]):
                 await peer.until(lambda: sum(len(s.body["items"]) for s in peer.to(COMPLETE)) == 2)

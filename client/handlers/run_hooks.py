@@ -1,0 +1,198 @@
+"""Runs a task between its hooks, in the task's own thread, process or asyncio task.
+
+    before_run ──▶ the task ──▶ on_retry or on_failure, if it has failed ──▶ after_run
+
+A failure that does not pass through here, such as a crash, gets its hooks from the worker; see
+`worker.failures`. `claim` makes sure that only one of the two calls them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
+from types import MappingProxyType
+from typing import Any, Protocol
+
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.handlers.outcomes import Prepared, encode_result, is_final
+from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.hooks.calling import AsyncCaller, call_blocking
+from timeball.client.hooks.registry import Hook, HookKind, Hooks, name_of
+from timeball.client.workflows.inputs import INPUTS
+
+log = logging.getLogger("timeball.worker")
+
+OBSERVED = {"_observed": True}
+"""The `extra` of a log record about a failure, which observers learn of without the log."""
+
+
+class TaskRun:
+    """One attempt of a task, as its hooks see it.
+
+    Attributes:
+        task: The `Task`.
+        context: The attempt's `ExecutionContext`, with its `execution_id` and `attempt`.
+        result: What the function returned, once it has succeeded; else None.
+        error: What ended the attempt, unless it has succeeded; else None.
+    """
+
+    def __init__(self, task: Any, context: ExecutionContext) -> None:
+        self.task = task
+        self.context = context
+        self.result: Any = None
+        self.error: BaseException | None = None
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The job's headers."""
+        return self.context.headers
+
+    @cached_property
+    def arguments(self) -> Mapping[str, Any]:
+        """The call's arguments by name, as the function gets them.
+
+        They are as stored, in JSON, if they cannot be decoded or some are other steps' outputs.
+        Such outputs are left out.
+        """
+        payload = self.context.payload
+        stored = payload.get("args")
+        args = {k: v for k, v in stored.items() if k != INPUTS} if type(stored) is dict else {}
+        try:
+            decoded = self.task.arguments(copy.deepcopy(args), payload.get("types", ()))
+        except Exception:  # noqa: BLE001 (the attempt fails with this error, and reports it)
+            decoded = args
+        return MappingProxyType(decoded)
+
+
+class Observer(Protocol):
+    """An error tracker. It sees every handler of this process's workers, not only tasks."""
+
+    def wrap(self, handler: HandlerSpec) -> HandlerSpec:
+        """Return the handler to run. What it writes to `context.notes` reaches `failed`."""
+
+    def failed(self, context: ExecutionContext, error: BaseException) -> None:
+        """Record that an execution's last attempt has failed."""
+
+    def hook_failed(self, error: BaseException) -> None:
+        """Record an error in a hook."""
+
+    def flush(self) -> None:
+        """Send what has been recorded, blocking for a short time at most."""
+
+
+OBSERVERS: list[Observer] = []
+
+
+def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> object:
+    """Call a plain task's handler between its hooks."""
+    if not hooks.of_run:
+        return handler(context)
+    run, pid = TaskRun(hooks.task, context), os.getpid()
+    try:
+        for hook in hooks.of_run.get("before_run", ()):
+            call_blocking(hook, run)
+        return _succeeded(run, handler(context))
+    except BaseException as error:
+        run.error = error
+        raise
+    finally:
+        if os.getpid() == pid:  # else a child that the task forked is exiting
+            for kind, hook in _closing_hooks(hooks, run):
+                with logging_errors(kind, hook, run):
+                    call_blocking(hook, run)
+
+
+async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -> object:
+    """Await an async task's handler between its hooks."""
+    if not hooks.of_run:
+        return await handler(context)
+    run, caller = TaskRun(hooks.task, context), AsyncCaller()
+    try:
+        for hook in hooks.of_run.get("before_run", ()):
+            await caller.call(hook, run)
+        result = await handler(context)
+        if context.follow_ups is not None:
+            await context.follow_ups.finish()
+        return _succeeded(run, result)
+    except BaseException as error:
+        run.error = error
+        raise
+    finally:
+        if not isinstance(run.error, GeneratorExit):  # the event loop has been closed
+            for kind, hook in _closing_hooks(hooks, run):
+                with logging_errors(kind, hook, run):
+                    await caller.call(hook, run)
+
+
+def claim(context: ExecutionContext, name: str) -> bool:
+    """Return True for only the first call with this attempt and name; from any thread."""
+    mine = object()
+    return context.notes.setdefault(name, mine) is mine
+
+
+def claim_failure(context: ExecutionContext, final: bool) -> HookKind | None:
+    """Return the hooks that are still to be called for a failed attempt, if any."""
+    kind: HookKind = "on_failure" if final else "on_retry"
+    return kind if "on_failure" not in context.notes and claim(context, kind) else None
+
+
+def has_called_failure_hooks(context: ExecutionContext) -> bool:
+    """Return whether this attempt's hooks have been told that it has failed."""
+    return "on_failure" in context.notes or "on_retry" in context.notes
+
+
+@contextmanager
+def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
+    """Log an error in a hook that comes too late to change the attempt's outcome."""
+    try:
+        yield
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        log.exception(
+            "the %s hook %s of task %r (execution %s) failed",
+            kind,
+            name_of(hook),
+            run.task.name,
+            run.context.execution_id,
+            extra=OBSERVED,
+        )
+        for observer in OBSERVERS:
+            observer.hook_failed(error)
+
+
+def _succeeded(run: TaskRun, result: object) -> object:
+    encode_result(result)  # a result that cannot be stored is a failure
+    run.result = result.original if type(result) is Prepared else result
+    return result
+
+
+def _closing_hooks(hooks: Hooks, run: TaskRun) -> Iterator[tuple[HookKind, Hook]]:
+    context = run.context
+    if context.error is not None:
+        run.result, run.error = None, context.error
+    if run.error is not None and _is_failure(run.error, context):
+        kind = claim_failure(context, is_final(run.error, context))
+        if kind is not None:
+            yield from ((kind, hook) for hook in hooks.of_run.get(kind, ()))
+    if claim(context, "after_run"):
+        yield from (("after_run", hook) for hook in hooks.of_run.get("after_run", ()))
+
+
+def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
+    """Whether the cluster counts a failure. A process never learns why its lease was lost."""
+    if context.is_interrupted:
+        if context.cancelled:
+            return False
+        if context.error is not None:
+            return isinstance(context.error, AttemptTimedOut)
+        if isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+            return False
+    access = context.worker_access
+    return access is None or not access.is_caused_by_signal(error)

@@ -1,0 +1,154 @@
+"""Gives a task's jobs their headers and runs their `before_enqueue` hooks before they are sent.
+
+Every way to enqueue a task calls `prepare` or `aprepare`, in the caller's own thread and context.
+A job gets the headers of the running job, then those of its task's options, then the hooks'.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, partial
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from timeball.client.api.client import Client
+from timeball.client.headers import (
+    TRACE_HEADERS,
+    TaskCall,
+    checked_headers,
+    headers_in,
+    ignoring_headers,
+    is_passed_on,
+    is_reserved,
+)
+from timeball.client.hooks.calling import EXECUTION, AsyncCaller, call_blocking
+from timeball.client.hooks.registry import Hook
+from timeball.client.messages import NewJob, Recurring
+
+PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
+"""Each writes the current trace into a job's headers. The tracing integrations add theirs."""
+
+
+class OutgoingJob:
+    """A job, step or follow-up that is about to be sent, as a `before_enqueue` hook sees it.
+
+    Attributes:
+        task: The `Task`.
+        options: The job as a `NewJob`, with its `queue`, `priority`, `schedule` and so on.
+        headers: The job's headers, including those that it inherits. A hook may change this dict.
+    """
+
+    def __init__(
+        self,
+        task: Any,
+        options: NewJob,
+        headers: dict[str, str],
+        arguments: Mapping[str, Any] | None,
+    ) -> None:
+        self.task = task
+        self.options = options
+        self.headers = headers
+        self._arguments = arguments
+
+    @cached_property
+    def arguments(self) -> Mapping[str, Any]:
+        """The call's arguments by name. Another step's output is a placeholder."""
+        if self._arguments is not None:
+            return MappingProxyType(self._arguments)
+        call = self.options.payload
+        return MappingProxyType(self.task.arguments(copy.deepcopy(call.args), call.types))
+
+
+class Call(NamedTuple):
+    """A job to prepare. `task` is None for a job that no `Task` made, which has no hooks."""
+
+    task: Any
+    job: NewJob
+    arguments: Mapping[str, Any] | None = None
+    """The arguments, if they cannot be decoded from the job."""
+
+    @property
+    def hooks(self) -> tuple[Hook, ...]:
+        """The task's `before_enqueue` hooks."""
+        return () if self.task is None else self.task._hooks.before_enqueue
+
+
+def needs_preparing(task: Any) -> bool:
+    """Return False if `prepare` would not change a job of this task."""
+    return bool(task._hooks.before_enqueue or PROPAGATORS or EXECUTION.get(None) is not None)
+
+
+def prepare(calls: Iterable[Call]) -> list[Any]:
+    """Return the jobs to send. Raises what a hook raises, or an error about the headers."""
+    batch = _Batch(calls)
+    for hook, outgoing in batch.hooks():
+        call_blocking(hook, outgoing)
+    return batch.jobs()
+
+
+async def aprepare(calls: Iterable[Call]) -> list[Any]:
+    """Like `prepare`, without blocking the event loop."""
+    batch, caller = _Batch(calls), AsyncCaller()
+    for hook, outgoing in batch.hooks():
+        await caller.call(hook, outgoing)
+    return batch.jobs()
+
+
+def send_prepared(client: object, calls: Sequence[Call], send: Callable[[list[Any]], Any]) -> Any:
+    """Return `send(jobs)` for a `SyncClient`, or a coroutine that awaits it for a `Client`."""
+
+    async def awaited() -> Any:
+        return await send(await aprepare(calls))
+
+    return awaited() if isinstance(client, Client) else send(prepare(calls))
+
+
+def create_prepared(client: object, task: Any, create: partial[Any]) -> Any:
+    """Like `send_prepared`, for a `create` that has been given its payload and options."""
+    fields = {k: v for k, v in create.keywords.items() if v is not None and k != "request_id"}
+    calls = [Call(task, NewJob(**fields))]
+    return send_prepared(client, calls, lambda jobs: create(payload=jobs[0].payload))
+
+
+class _Batch:
+    def __init__(self, calls: Iterable[Call]) -> None:
+        running = EXECUTION.get(None)
+        inherited = {} if running is None else headers_in(running.payload)
+        self._context = {name: value for name, value in inherited.items() if is_passed_on(name)}
+        for propagate in PROPAGATORS:
+            propagate(self._context)
+        self._inherited = _of_application(self._context)
+        self._reserved = {k: v for k, v in self._context.items() if k not in self._inherited}
+        self._calls = [(call, self._outgoing(call)) for call in calls]
+
+    def hooks(self) -> Iterator[tuple[Hook, OutgoingJob]]:
+        for call, outgoing in self._calls:
+            if outgoing is not None:
+                yield from ((hook, outgoing) for hook in call.hooks)
+
+    def jobs(self) -> list[NewJob]:
+        return [call.job if one is None else self._job(one) for call, one in self._calls]
+
+    def _outgoing(self, call: Call) -> OutgoingJob | None:
+        payload = call.job.payload
+        if not isinstance(payload, TaskCall) or not (self._context or call.hooks):
+            return None
+        headers = self._inherited | _of_application(payload.headers)
+        return OutgoingJob(call.task, call.job, headers, call.arguments)
+
+    def _job(self, outgoing: OutgoingJob) -> NewJob:
+        job, headers = outgoing.options, outgoing.headers
+        if headers != self._inherited:
+            headers = checked_headers(headers, job.payload.task)
+        own = {name: value for name, value in job.payload.headers.items() if is_reserved(name)}
+        headers = self._reserved | own | headers
+        if isinstance(job.schedule, Recurring):  # each run is a trace of its own
+            headers = {name: value for name, value in headers.items() if name not in TRACE_HEADERS}
+        return ignoring_headers(replace(job, payload=replace(job.payload, headers=headers)))
+
+
+def _of_application(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in headers.items() if not is_reserved(name)}

@@ -1,0 +1,199 @@
+"""Passes a worker's failed attempts to error trackers, and to hooks that have not seen them.
+
+Most failures reach their hooks inside the task; see `handlers.run_hooks`. These do not: a handler
+that is stuck or whose process has ended, an error in middleware, and a completion that the cluster
+refuses. Their hooks run here, in a thread of the worker, while the failure is reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import AbstractContextManager
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.context import CURRENT, ExecutionContext, WorkerAccess, post
+from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.handlers.outcomes import is_final, original_error
+from timeball.client.handlers.run_hooks import (
+    OBSERVERS,
+    TaskRun,
+    claim,
+    claim_failure,
+    logging_errors,
+)
+from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.hooks.calling import call_blocking
+from timeball.client.hooks.registry import HookKind, Hooks
+from timeball.client.tasks.routing import TaskRoute
+from timeball.client.worker.lease import Lease
+
+log = logging.getLogger("timeball.worker")
+
+_MAX_THREADS = 16
+_BLOCKED_WAIT_S = 3.0
+"""How long hooks may delay the replacement of a process whose event loop is blocked."""
+
+Route = Callable[[ExecutionContext], HandlerSpec]
+
+
+def observed(route: Route) -> Route:
+    """Return a route whose handlers the error trackers wrap, if there are any."""
+    if not OBSERVERS:
+        return route
+
+    def choose(context: ExecutionContext) -> HandlerSpec:
+        handler = route(context)
+        for observer in OBSERVERS:
+            handler = observer.wrap(handler)
+        return handler
+
+    return choose
+
+
+class FailureNotifier:
+    """Gets each failed attempt of one worker, at least once. `routes` are by queue."""
+
+    def __init__(
+        self,
+        routes: Mapping[str, Route],
+        access: WorkerAccess,
+        outside_loop: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self._routes = routes
+        self._access = access
+        self._outside_loop = outside_loop
+        self._loop = asyncio.get_running_loop()
+        self._variables = copy_context()
+        self._threads = asyncio.Semaphore(_MAX_THREADS)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def notify(self, lease: Lease, error: BaseException) -> None:
+        """Record a failure, and start its hooks."""
+        if work := self._record(lease, error, in_worker_loop=True):
+            self._start(self._call(work))
+
+    def notify_refusal(self, lease: Lease, error: BaseException) -> None:
+        """Like `notify`, for an attempt that the cluster has failed, and may retry."""
+
+        async def run() -> None:
+            final = is_final(error, lease.context) or await self._is_dead(lease)
+            if work := self._record(lease, error, in_worker_loop=True, final=final):
+                await self._call(work)
+
+        if OBSERVERS or self._hooks_of(lease) is not None:
+            self._start(run())
+
+    def notify_while_blocked(self, lease: Lease, error: BaseException) -> None:
+        """Like `notify`, from another thread while the loop is blocked. It waits for the hooks."""
+        if work := self._record(lease, error, in_worker_loop=False):
+            self._start_thread(work).join(_BLOCKED_WAIT_S)
+        _flush()
+
+    async def close(self, abandoned: list[Lease], wait_ms: int) -> None:
+        """Wait for the hooks that are running, and let the error trackers send their events."""
+        for lease in abandoned:
+            if isinstance(lease.context.error, AttemptTimedOut):
+                self.notify(lease, lease.context.error)
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=wait_ms / 1_000)
+        if self._tasks:
+            log.error("abandoning the hooks of %d failed attempts", len(self._tasks))
+            self.cancel()
+        if OBSERVERS:
+            await self._in_thread(_flush)
+
+    def cancel(self) -> None:
+        """Stop waiting for hooks."""
+        for task in self._tasks:
+            task.cancel()
+
+    def _record(
+        self, lease: Lease, error: BaseException, in_worker_loop: bool, final: bool = False
+    ) -> Callable[[], None] | None:
+        """Tell the error trackers. Return a function that calls the hooks, if any are due."""
+        context, hooks = lease.context, self._hooks_of(lease)
+        if not (hooks or OBSERVERS) or (context.is_interrupted and context.cancelled):
+            return None
+        final = final or is_final(error, context)
+        if final and claim(context, "observed"):
+            for observer in OBSERVERS:
+                observer.failed(context, error)
+        if hooks is None:
+            return None
+        task = hooks.task
+        kinds = [claim_failure(context, final)]
+        if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):
+            kinds.append("after_run")
+        due = [kind for kind in kinds if kind is not None and kind in hooks.of_run]
+        if not due:
+            return None
+        context.worker_access = self._access  # if the handler has not started
+        run = TaskRun(task, context)
+        run.error = original_error(error)
+        return partial(_call_hooks, hooks, due, run, in_worker_loop)
+
+    def _hooks_of(self, lease: Lease) -> Hooks | None:
+        route = self._routes[lease.queue]
+        task = route.task_of(lease.context) if isinstance(route, TaskRoute) else None
+        return task._hooks if task is not None and task._hooks.of_run else None
+
+    async def _is_dead(self, lease: Lease) -> bool:
+        assert self._access.target is not None
+        delivery = lease.delivery
+        try:
+            view = await self._access.target.client.execution(delivery.execution_id)
+        except TimeballError as error:
+            log.warning("cannot tell whether %s is retried: %s", delivery.execution_id, error)
+            return False
+        return view.state == "dead" and view.attempts[-1].token == delivery.token
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := self._loop.create_task(work, context=self._variables.copy()))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _call(self, work: Callable[[], None]) -> None:
+        async with self._threads:
+            await self._in_thread(work)
+
+    async def _in_thread(self, work: Callable[[], None]) -> None:
+        ended = asyncio.Event()
+
+        def run() -> None:
+            try:
+                work()
+            finally:
+                post(self._loop, ended.set)
+
+        with self._outside_loop():
+            self._start_thread(run)
+            await ended.wait()
+
+    def _start_thread(self, work: Callable[[], None]) -> threading.Thread:
+        run = partial(self._variables.copy().run, work)
+        thread = threading.Thread(target=run, name="timeball-hooks", daemon=True)
+        thread.start()
+        return thread
+
+
+def _call_hooks(hooks: Hooks, kinds: list[HookKind], run: TaskRun, in_worker_loop: bool) -> None:
+    CURRENT.set(run.context)
+    for kind in kinds:
+        for hook in hooks.of_run[kind]:
+            with logging_errors(kind, hook, run):
+                call_blocking(hook, run, in_worker_loop)
+    if (database := sys.modules.get("django.db")) and sys.modules[
+        "django.conf"
+    ].settings.configured:
+        database.connections.close_all()  # those of this thread, which ends
+
+
+def _flush() -> None:
+    for observer in OBSERVERS:
+        observer.flush()

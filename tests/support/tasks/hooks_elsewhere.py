@@ -1,0 +1,15 @@
+"""Hooks in a module that their task's module does not import."""
+
+import os
+from functools import partial
+
+from support.tasks.hooked import recorded
+
+
+def record(kind, run):
+    with open(run.headers["file"], "a") as file:
+        print(kind, type(run.error).__name__, os.getpid(), file=file)
+
+
+for kind in ("before_run", "after_run", "on_retry", "on_failure"):
+    getattr(recorded, kind)(partial(record, kind))

@@ -1,0 +1,159 @@
+"""The Sentry integration, with the real SDK and a transport that keeps the events."""
+
+import asyncio
+import json
+import logging
+
+import pytest
+import sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.scope import global_event_processors
+from sentry_sdk.transport import Transport
+
+from support.tasks import hooked
+from timeball.client import Retry, Worker, task
+from timeball.client.handlers.run_hooks import OBSERVERS
+from timeball.client.hooks.enqueue import PROPAGATORS
+from timeball.client.sentry import TimeballIntegration
+from timeball.client.testing import VirtualCluster
+
+CARD = "4242" * 4
+TRACE = "ab" * 16
+ONCE = Retry(max_attempts=1)
+slow = pytest.mark.slow
+
+
+class Events(Transport):
+    """Delivers events only when it is flushed, as a process that ends would need."""
+
+    def __init__(self):
+        super().__init__()
+        self.queued, self.sent = [], []
+
+    def capture_envelope(self, envelope):
+        self.queued += filter(None, [envelope.get_event()])
+
+    def flush(self, timeout, callback=None):
+        self.sent = list(self.queued)
+
+
+def init(**options):
+    sentry_sdk.init(
+        dsn="http://key@127.0.0.1/1",
+        transport=(events := Events()),
+        default_integrations=False,  # they would patch this process for all later tests
+        integrations=[
+            TimeballIntegration(**options),
+            LoggingIntegration(event_level=logging.ERROR),
+            DedupeIntegration(),
+        ],
+    )
+    return events
+
+
+@pytest.fixture
+async def cluster(monkeypatch):
+    """Also undoes what the integrations do to this process."""
+    monkeypatch.setattr(logging.Logger, "callHandlers", logging.Logger.callHandlers)
+    for name in ("_processed_integrations", "_installed_integrations"):
+        monkeypatch.setattr(sentry_sdk.integrations, name, set())
+    saved = [(one, list(one)) for one in (PROPAGATORS, OBSERVERS, global_event_processors)]
+    async with VirtualCluster(patience_s=60) as cluster:
+        yield cluster
+    for registry, content in saved:
+        registry[:] = content
+    sentry_sdk.get_client().close()
+    sentry_sdk.get_global_scope().set_client(None)
+
+
+async def run(client, one, *args, **worker_options):
+    async with Worker(client, tasks=[one], **worker_options):
+        with sentry_sdk.isolation_scope():
+            sentry_sdk.continue_trace({"sentry-trace": f"{TRACE}-{'1' * 16}"})
+            job = await one.submit(client, *args)
+        return await client.wait(job.execution_id)
+
+
+def exception_of(event):
+    value = event["exception"]["values"][-1]
+    frames = value.get("stacktrace", {}).get("frames", [{}])
+    return value["type"], [frame.get("function") for frame in frames]
+
+
+@pytest.mark.parametrize(
+    "one",
+    [hooked.in_loop, hooked.in_thread, pytest.param(hooked.in_process, marks=slow)],
+    ids=lambda one: one.__qualname__,
+)
+async def test_a_final_failure_gives_one_event_and_a_retry_none(cluster, one):
+    events = init()
+    view = await run(cluster.client(), one, "decline", CARD)
+    [event] = events.sent
+    kind, functions = exception_of(event)
+    assert (len(view.attempts), kind, functions[-2:]) == (2, "Declined", [one.__qualname__, "_act"])
+    assert event["tags"] == {
+        "timeball.task": one.name,
+        "timeball.queue": "default",
+        "timeball.execution_id": view.execution_id,
+        "bank": "first",
+    }
+    assert event["contexts"]["trace"]["trace_id"] == TRACE
+    assert event["contexts"]["timeball"]["attempt"] == 2
+    assert CARD not in json.dumps(event)
+    assert "bank" not in sentry_sdk.get_isolation_scope()._tags
+
+
+async def test_arguments_are_sent_on_request_except_sensitive_ones(cluster):
+    events, client = init(send_arguments=True), cluster.client()
+    call = {"task": hooked.in_loop.name, "args": {"action": "decline", "card": CARD}}
+    async with Worker(client, tasks=[hooked.in_loop]):
+        for payload in (call, {**call, "sensitive": ["card"]}):
+            await client.wait((await client.create(payload=payload, retry=ONCE)).execution_id)
+    plain, sensitive = events.sent
+    assert plain["contexts"]["timeball"]["arguments"] == call["args"]
+    assert sensitive["contexts"]["timeball"]["arguments"]["action"] == "decline"
+    assert CARD not in json.dumps(sensitive)
+
+
+async def test_a_timeout_gives_an_event_with_the_handlers_stack(cluster):
+    events = init()
+    await run(cluster.client(), hooked.in_loop.with_options(timeout_ms=1_000), "hang")
+    [event] = events.sent
+    assert exception_of(event) == ("AttemptTimedOut", ["in_loop", "sleep"])
+    assert event["contexts"]["trace"]["trace_id"] == TRACE
+
+
+@slow
+async def test_a_process_that_dies_gives_an_event(cluster):
+    events = init()
+    await run(cluster.client(), hooked.in_process.with_options(retry=ONCE), "crash")
+    [event] = events.sent
+    assert event["fingerprint"] == ["ProcessDied", hooked.in_process.name]
+    assert event["contexts"]["trace"]["trace_id"] == TRACE
+
+
+async def test_handlers_that_are_no_tasks_each_get_a_scope(cluster):
+    events, client, both = init(), cluster.client(), asyncio.Barrier(2)
+
+    async def handler(context):
+        sentry_sdk.set_tag("job", context.payload)
+        await both.wait()
+        raise ValueError(context.payload)
+
+    async with Worker(client, "default", handler):
+        for job in [await client.create(payload=name, retry=ONCE) for name in "ab"]:
+            await client.wait(job.execution_id)
+    seen = {(one["tags"]["job"], one["exception"]["values"][0]["value"]) for one in events.sent}
+    assert seen == {("a", "a"), ("b", "b")}
+
+
+async def test_an_error_that_middleware_handles_gives_no_event_but_one_in_a_hook_does(cluster):
+    async def forgive(context, call_next):
+        with pytest.raises(hooked.Declined):
+            await call_next(context)
+
+    events, one = init(), task(hooked.in_loop.function)
+    one.after_run(lambda _: 1 / 0)
+    await run(cluster.client(), one, "decline", middleware=[forgive])
+    assert [exception_of(event)[0] for event in events.sent] == ["ZeroDivisionError"]
