@@ -200,14 +200,12 @@ class Supervisor:
 
     def hand_over(self, abandoned: Abandoned) -> NoReturn:
         """Run the program again in this process, as this supervisor; from any thread."""
+        health = self.health.save() if self.health else None  # first, because it waits
         self._stopping = True  # start no other process
         processes = [(x.popen.pid, x.link.fileno(), x.retiring, x.last) for x in self._processes()]
         ours, theirs = socket.socketpair()  # not the environment, since it contains the API key
         ours.setblocking(False)
-        handover = _Handover(
-            processes, self._spared, abandoned, self.health.save() if self.health else None
-        )
-        ours.sendall(msgspec.msgpack.encode(handover))
+        ours.sendall(msgspec.msgpack.encode(_Handover(processes, self._spared, abandoned, health)))
         for descriptor in (theirs.fileno(), *(process[1] for process in processes)):
             os.set_inheritable(descriptor, True)
         os.chdir(self._directory)
