@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from timeball.client.headers import is_reserved
 from timeball.client.messages import JobView
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
@@ -54,7 +55,8 @@ def decode(recorded: Recorded, task: Task[..., Any] | None) -> Enqueued:
     job, args, headers = recorded.job, {}, {}
     with suppress(InvalidArguments):
         envelope = envelope_of(job.payload)
-        args, headers = envelope.args, envelope.headers
+        args = envelope.args
+        headers = {name: text for name, text in envelope.headers.items() if not is_reserved(name)}
         if task is not None:
             args = _arguments(task, task.arguments(envelope.args, envelope.types))
     due = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=recorded.due_ms)

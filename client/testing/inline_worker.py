@@ -25,7 +25,7 @@ from timeball.client.handlers.context import (
     WorkerAccess,
 )
 from timeball.client.handlers.executors import check_importable
-from timeball.client.handlers.outcomes import RemoteError, encode_result, failed, is_final
+from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
 from timeball.client.messages import ENDED, Delivery, Failure, Success
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
@@ -155,7 +155,7 @@ class InlineWorker:
                 self._running.remove(delivery.token)
             retrying.discard(delivery.job_id)
             if error is not None:
-                real = _real_error(error)
+                real = original_error(error)
                 real.add_note(
                     f"In task {delivery.task!r}, attempt {delivery.attempt} of "
                     f"{delivery.max_attempts}, which the test ran inline."
@@ -232,11 +232,6 @@ def _has_ended(reply: Reply | NoReply) -> bool:
     if isinstance(reply, NoReply) or reply.status != 200:
         return True
     return msgspec.msgpack.decode(reply.body, type=_State).state in {*ENDED, "failed"}
-
-
-def _real_error(error: BaseException) -> BaseException:
-    """A Django task's error is rendered for its report while the original is being handled."""
-    return (error.__context__ or error) if isinstance(error, RemoteError) else error
 
 
 class InlineTransport:

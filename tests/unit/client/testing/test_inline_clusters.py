@@ -1,6 +1,7 @@
 """`ImmediateCluster` and `RecordingCluster`."""
 
 import asyncio
+import os
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -55,6 +56,11 @@ def flaky(failures: int) -> int:
     if (attempt := current_execution().attempt) <= failures:
         raise ConnectionError(f"attempt {attempt}")
     return attempt
+
+
+@task(run_in="process")
+def process_id() -> int:
+    return os.getpid()
 
 
 def recipients():
@@ -219,6 +225,32 @@ def test_app_middleware_wraps_a_plain_task_that_stays_in_this_thread(timeball_im
         return threading.get_ident()
 
     assert thread.enqueue().result() == threading.get_ident() + 1
+
+
+def test_hooks_run_and_headers_pass_on(timeball_immediate):
+    app, calls = App("hooked"), []
+
+    @app.before_enqueue
+    def add_tenant(job):
+        job.headers["tenant"] = "acme"
+
+    @app.on_failure
+    async def note_failure(run):
+        calls.append(run.error)
+
+    @app.task(retry_on=(ConnectionError,))
+    def parent() -> None:
+        remind.enqueue(current_execution().headers["tenant"])
+        raise KeyError("final")
+
+    with pytest.raises(KeyError) as raised:
+        parent.enqueue()
+    assert calls == [raised.value]
+    assert timeball_immediate.assert_enqueued(remind, "acme").headers == {"tenant": "acme"}
+
+
+def test_a_task_for_a_process_runs_inline(timeball_immediate):
+    assert process_id.enqueue().result() == os.getpid()
 
 
 def test_recorded_jobs_run_only_on_request(timeball_recording):
