@@ -18,7 +18,7 @@ import aiohttp
 import yaml
 
 from support.programs import program
-from timeball.client import Client, Retry, messages
+from timeball.client import Client, Cron, Retry, messages
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -150,6 +150,8 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
             assert (await values(api, selector, label)).keys() <= {"timeball", "mail"}
 
         await client.create(queue="mail")  # so that there is an oldest due job
+        await client.put_job("digest", queue="reports", schedule=Cron("0 9 1 1 *"))
+        await client.pause_queue("reports")  # so that there is an unhealthy schedule
         named = re.findall(r"\btimeball_\w+", (CONFIGS / "alerts.yml").read_text() + GUIDE)
         for name in sorted(set(named)):
             await values(api, f'count({{__name__=~"{name}(_count)?"}})')
