@@ -115,6 +115,9 @@ if TYPE_CHECKING:
     from timeball.client.handlers.timeouts import AttemptTimedOut
     from timeball.client.hooks.enqueue import OutgoingJob
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
+    from timeball.client.outbox.errors import NotCommitted, RowRefused
+    from timeball.client.outbox.outbox import Outbox, OutboxStatus
+    from timeball.client.outbox.table import StoredRow
     from timeball.client.tasks import (
         App,
         Envelope,
@@ -198,7 +201,10 @@ __all__ = [
     "NewStep",
     "NonRetryable",
     "NotCaughtUp",
+    "NotCommitted",
     "NotFound",
+    "Outbox",
+    "OutboxStatus",
     "OutcomeUnknown",
     "OutgoingJob",
     "Overloaded",
@@ -215,6 +221,7 @@ __all__ = [
     "Report",
     "Retry",
     "RetryLater",
+    "RowRefused",
     "RunIn",
     "Schedule",
     "SchedulePreviewed",
@@ -227,6 +234,7 @@ __all__ = [
     "StepContext",
     "StepView",
     "StorageFull",
+    "StoredRow",
     "Success",
     "SyncClient",
     "SyncTaskJob",
@@ -279,6 +287,9 @@ _LAZY = {
     "handlers.run_hooks": "TaskRun",
     "hooks.enqueue": "OutgoingJob",
     "middleware": "CreateMiddleware HandlerMiddleware",
+    "outbox.errors": "NotCommitted RowRefused",
+    "outbox.outbox": "Outbox OutboxStatus",
+    "outbox.table": "StoredRow",
     "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
     "times": "ScheduleWarning",
     "transport.failover": "Backoff",

@@ -20,6 +20,7 @@ from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.leases import LeaseCalls
+from timeball.client.api.outbox import OutboxCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
@@ -38,6 +39,7 @@ class Client(
     ClusterCalls,
     DeadLetterCalls,
     LeaseCalls,
+    OutboxCalls,
     QueueCalls,
     TimetableCalls,
     WorkerCalls,

@@ -237,6 +237,9 @@ class SyncClient:
     retry_workflow = blocking(Client.retry_workflow)
     parent_results = iterating(Client.parent_results)
 
+    send_outbox_rows = blocking(Client.send_outbox_rows)
+    release_outbox_rows = blocking(Client.release_outbox_rows)
+
     claim = blocking(Client.claim)
     withdraw_claims = blocking(Client.withdraw_claims)
     start = blocking(Client.start)

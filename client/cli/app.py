@@ -20,6 +20,7 @@ _BUILT_IN = {
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",
+    "outbox": "commands.outbox",
     "queue": "commands.queues",
     "schedule": "commands.schedules",
     "stats": "commands.history",

@@ -20,7 +20,7 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, transactions, values
+from timeball.client.django import jobs, outbox_rows, transactions, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
@@ -99,12 +99,13 @@ class TimeballBackend(backends.BaseTaskBackend):
         DEFINED.setdefault(task.module_path, task)
 
     def enqueue(self, task: DjangoTask, args: Any, kwargs: Any) -> TaskResult:
-        """Create the job, at once or with `ENQUEUE_ON_COMMIT` when the transaction commits.
+        """Create the job, at once or through the outbox or `ENQUEUE_ON_COMMIT` after the commit.
 
         Raises as `Client.create` does.
         """
         self.validate_task(task)
-        waits_for = self._transactions_to_wait_for(task)
+        outbox = outbox_rows.open_outbox(self.options.get("URLS"))
+        waits_for = [] if outbox else self._transactions_to_wait_for(task)
         call = Call(
             args=normalize_json(args),
             kwargs=normalize_json(kwargs),
@@ -112,13 +113,14 @@ class TimeballBackend(backends.BaseTaskBackend):
             priority=int(task.priority),
             enqueued_at=jobs.to_utc(timezone.now()),
             run_after=task.run_after and jobs.to_utc(task.run_after),
-            result_id=uuid.uuid4().hex if waits_for else "",
+            result_id=uuid.uuid4().hex if outbox or waits_for else "",
         )
         stored = msgspec.to_builtins(call.map_arguments(values.to_stored))
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         result = jobs.new_result(task, call, "", task.queue_name)
-        client, retry = self.client, self.retry
+        client = outbox_rows.writer(outbox, call.result_id) if outbox else self.client
+        retry = self.retry
 
         def create() -> None:
             created = client.create(
@@ -131,7 +133,8 @@ class TimeballBackend(backends.BaseTaskBackend):
                 tags=[_RESULT_TAG + call.result_id] if call.result_id else [],
             )
             jobs.update(result, id=call.result_id or created.execution_id)
-            signals.task_enqueued.send(type(self), task_result=result)
+            notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
+            outbox_rows.when_committed(outbox, notify)
 
         if not waits_for:
             create()
@@ -148,8 +151,9 @@ class TimeballBackend(backends.BaseTaskBackend):
         if transactions.open_transactions():
             warnings.warn(
                 f"{task.module_path} is enqueued inside a transaction, so it may run before the "
-                f"commit, or despite a rollback; set ENQUEUE_ON_COMMIT in TASKS[{self.alias!r}]"
-                "['OPTIONS'] to True to wait for the commit, or to False to accept this",
+                f"commit, or despite a rollback; use an outbox, or set ENQUEUE_ON_COMMIT in "
+                f"TASKS[{self.alias!r}]['OPTIONS'] to True to wait for the commit, or to False to "
+                "accept this",
                 RuntimeWarning,
                 stacklevel=4,  # the caller of `Task.enqueue`
             )
@@ -159,7 +163,10 @@ class TimeballBackend(backends.BaseTaskBackend):
         """Return a result from any process, for as long as the cluster retains its execution."""
         try:
             own = _OWN_ID.fullmatch(str(result_id))
-            execution_id = _execution_id(self.client, result_id) if own else str(result_id)
+            found = outbox_rows.find(result_id) if own else str(result_id)
+            if isinstance(found, outbox_rows.Unsent):
+                return found.as_result(_find)
+            execution_id = found or _execution_id(self.client, result_id)
             execution = self.client.execution(execution_id, consistency="strong")
             envelope = msgspec.convert(self.client.job(execution.job_id).payload, Envelope)
             call = msgspec.convert(envelope.args.get("call"), Call)

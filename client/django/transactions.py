@@ -7,14 +7,12 @@ from collections.abc import Callable
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from timeball.client.outbox.adapters.django import is_in_atomic
+
 
 def open_transactions() -> list[BaseDatabaseWrapper]:
     """Return this thread's connections that are inside `atomic()`, other than a `TestCase`'s."""
-    return [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
-    ]
+    return list(filter(is_in_atomic, connections.all(initialized_only=True)))
 
 
 def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], None]) -> None:

@@ -17,6 +17,7 @@ from timeball.client.messages.executions import *
 from timeball.client.messages.job_updates import *
 from timeball.client.messages.jobs import *
 from timeball.client.messages.options import *
+from timeball.client.messages.outbox import *
 from timeball.client.messages.queues import *
 from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *

@@ -17,6 +17,7 @@ from timeball.client.handlers.limits.task_limits import RetryOn
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
+from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
@@ -57,11 +58,13 @@ class App(HookMethods):
         middleware: Wraps each run of the app's tasks in any worker, inside the worker's own.
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
             the client's own. In a blocking call it may await nothing except `call_next`.
+        outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
         **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout_ms`.
             `run_in` applies only to the functions that can run there.
 
     Attributes:
         name: The app's name.
+        outboxes: Its outboxes, as a tuple.
 
     Raises:
         TypeError: A default is unknown, or makes sense only for one task, as `schedule` does.
@@ -75,6 +78,7 @@ class App(HookMethods):
         include: Sequence[str] = (),
         middleware: Sequence[HandlerMiddleware] = (),
         create_middleware: Sequence[CreateMiddleware] = (),
+        outbox: Outbox | Sequence[Outbox] | None = None,
         **defaults: Unpack[TaskDefaults],
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
@@ -90,6 +94,7 @@ class App(HookMethods):
         """Where the app was created. A worker looks for start-up and shutdown hooks there too."""
         self.middleware = tuple(middleware)
         self.create_middleware = tuple(create_middleware)
+        self.outboxes = as_outboxes(outbox)
         allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]
         self._defaults = job_fields(_without_none(defaults), allowed, f"app {name!r}")
         self._tasks: dict[str, Task[..., Any]] = {}

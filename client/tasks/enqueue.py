@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
-from timeball.client.current import current_client, current_sync_client
 from timeball.client.messages import Recurring
+from timeball.client.outbox import adapters, routing
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
 from timeball.client.times import Duration
 
@@ -21,6 +21,23 @@ CallArguments = Mapping[str, Any] | tuple[Any, ...]
 class EnqueueMethods(Generic[P, R]):
     """A base of `Task`. Each method passes the current client to a method that takes one."""
 
+    app: Any
+    _connection: adapters.Borrowed | None = None
+
+    def using(self, connection: object, /) -> Self:
+        """Return a copy whose `enqueue` methods write to the outbox in a connection's transaction.
+
+        The job exists if and only if that transaction commits. The cluster is not contacted, so the
+        ids in the result name the outbox row; `result` and `get_result` follow it to its job.
+
+        Args:
+            connection: A session or connection of SQLAlchemy, a connection of psycopg 3, `sqlite3`
+                or Django, or the alias of a Django database. An async one needs `aenqueue`.
+        """
+        bound = object.__new__(type(self))
+        vars(bound).update(vars(self), _connection=adapters.borrow(connection))
+        return bound
+
     @overload
     def enqueue(
         self: EnqueueMethods[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
@@ -31,7 +48,8 @@ class EnqueueMethods(Generic[P, R]):
         """Create a job that calls the function once with these arguments, also if it is periodic.
 
         It uses `current_sync_client`, and blocks until the cluster has stored the job. It also
-        works in an event loop, but blocks that loop; there, prefer `aenqueue`.
+        works in an event loop, but blocks that loop; there, prefer `aenqueue`. After `using`, or
+        inside `atomic()` in a Django project with an outbox, it writes to the outbox instead.
 
         Raises:
             TypeError: The arguments do not match the function's signature, or `with_options` has
@@ -40,7 +58,7 @@ class EnqueueMethods(Generic[P, R]):
                 unchanged.
             TimeballError: As for `Client.create`.
         """
-        return _once(self).submit(current_sync_client(), *args, **kwargs)
+        return _once(self).submit(self._sync_client(), *args, **kwargs)
 
     @overload
     async def aenqueue(
@@ -50,7 +68,7 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[R]: ...
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        return await _once(self).submit(current_client(), *args, **kwargs)
+        return await _once(self).submit(await self._client(), *args, **kwargs)
 
     @overload
     def enqueue_many(
@@ -60,7 +78,7 @@ class EnqueueMethods(Generic[P, R]):
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[SyncTaskJob[R]]: ...
     def enqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
         """Enqueue one job per call, in batches. See `submit_many` for the calls and the result."""
-        return _once(self).submit_many(current_sync_client(), calls)
+        return _once(self).submit_many(self._sync_client(), calls)
 
     @overload
     async def aenqueue_many(
@@ -70,7 +88,7 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> JobsOf[TaskJob[R]]: ...
     async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
         """Like `enqueue_many`, for async code."""
-        return await _once(self).submit_many(current_client(), calls)
+        return await _once(self).submit_many(await self._client(), calls)
 
     @overload
     def get_result(
@@ -84,7 +102,9 @@ class EnqueueMethods(Generic[P, R]):
     def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
     def get_result(self: Any, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
         """Wait for an execution and return its result: `result` with the current client."""
-        return self.result(current_sync_client(), execution_id, wait_ms=wait_ms)
+        return self.result(
+            routing.reading_sync_client(execution_id, self.app), execution_id, wait_ms=wait_ms
+        )
 
     @overload
     async def aget_result(
@@ -100,7 +120,15 @@ class EnqueueMethods(Generic[P, R]):
         self: Any, execution_id: str, /, *, wait_ms: Duration | None = None
     ) -> Any:
         """Like `get_result`, for async code."""
-        return await self.result(current_client(), execution_id, wait_ms=wait_ms)
+        return await self.result(
+            routing.reading_client(execution_id, self.app), execution_id, wait_ms=wait_ms
+        )
+
+    def _sync_client(self) -> Any:
+        return routing.enqueuing_sync_client(self._connection, self.app)
+
+    async def _client(self) -> Any:
+        return await routing.enqueuing_client(self._connection, self.app)
 
 
 def _once(task: Any) -> Any:

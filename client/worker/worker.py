@@ -27,6 +27,9 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.outbox.outbox import outboxes_of
+from timeball.client.outbox.relay import Relay
+from timeball.client.outbox.waiting import uses_network
 from timeball.client.tasks import App, Task, TaskRoute
 from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.routing import tasks_in
@@ -145,6 +148,7 @@ class Worker:
         self._queues: dict[str, QueueOptions] = {}
         self._declarer = Declarer(client)
         self._counts: Counter[str] = Counter()
+        self._relays_outboxes = True
         self._session: Session | None = None
         self._early_stop_ms: int | None = None
         """The grace period of a `stop` that came before the start, as from another thread."""
@@ -294,6 +298,10 @@ class Worker:
         )
         offered = ExitStack()
         offered.enter_context(working_with(self.client))
+        if self._relays_outboxes and uses_network(self.client):
+            cluster = self.client.connection_settings
+            for outbox in outboxes_of(self._declarer.tasks, cluster.urls):
+                offered.callback(Relay(outbox.database, cluster, outbox.keep_sent_ms).stop)
         session.task.add_done_callback(lambda _: offered.close())
         if self._early_stop_ms is not None:
             session.request_stop(self._early_stop_ms)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, run_sync, then
-from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import NotFound
 from timeball.client.hooks.enqueue import send_prepared
 from timeball.client.messages import (
@@ -20,6 +20,7 @@ from timeball.client.messages import (
     WorkflowCreated,
     WorkflowSummary,
 )
+from timeball.client.outbox import adapters, routing
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Graph, Step, Steps, flatten
 
@@ -107,6 +108,7 @@ class Workflow(Generic[T_co]):
     ) -> None: ...
     def __init__(self, result: Steps, /, *others: Steps, name: str = "") -> None:
         self.name = name
+        self._connection: adapters.Borrowed | None = None
         self._is_group = not isinstance(result, Step)
         results, graph = list(flatten([result])), Graph()
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
@@ -118,21 +120,33 @@ class Workflow(Generic[T_co]):
     def __repr__(self) -> str:
         return f"<workflow {self.name!r} of {len(self.steps)} steps>"
 
+    def using(self, connection: object, /) -> Self:
+        """Return a copy that enqueues in a connection's transaction; see `Task.using`."""
+        bound = copy.copy(self)
+        bound._connection = adapters.borrow(connection)
+        return bound
+
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
-        return self.submit(current_sync_client(), idempotency_key=idempotency_key)
+        client = routing.enqueuing_sync_client(self._connection)
+        return self.submit(client, idempotency_key=idempotency_key)
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        return await self.submit(current_client(), idempotency_key=idempotency_key)
+        client = await routing.enqueuing_client(self._connection)
+        return await self.submit(client, idempotency_key=idempotency_key)
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Wait for a run and return its result: `result` with the current client."""
-        return self.result(current_sync_client(), workflow_id, wait_ms=wait_ms)
+        return self.result(
+            routing.reading_sync_client(workflow_id, None), workflow_id, wait_ms=wait_ms
+        )
 
     async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Like `get_result`, for async code."""
-        return await self.result(current_client(), workflow_id, wait_ms=wait_ms)
+        return await self.result(
+            routing.reading_client(workflow_id, None), workflow_id, wait_ms=wait_ms
+        )
 
     @overload
     def submit(

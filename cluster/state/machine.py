@@ -25,6 +25,7 @@ from timeball.cluster.state.apply import (
     job_updates,
     jobs,
     leases,
+    outbox,
     queues,
     receipts,
     rewind,
@@ -39,6 +40,7 @@ from timeball.cluster.state.entry_checks import check_level, check_limits
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.indexes.outbox import RowReceipts
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -149,6 +151,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
     operations.ReplayArchived: archived_letters.replay_archived,
     operations.PurgeArchived: archived_letters.purge_archived,
+    operations.SendRow: outbox.send_row,
+    operations.ReleaseRows: outbox.release_rows,
 }
 
 
@@ -402,6 +406,11 @@ class StateMachine:
     def declarations(self) -> Declarations:
         """What is known about the jobs that are declared in code."""
         return self._store.declarations
+
+    @property
+    def row_receipts(self) -> RowReceipts:
+        """What the rows of outbox tables have created."""
+        return self._store.outbox
 
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""

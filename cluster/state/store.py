@@ -25,6 +25,7 @@ from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.indexes.outbox import RowReceipts
 from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -121,6 +122,7 @@ class Store:
         """Each worker's instruction and the log time at which it was given, oldest first."""
         self.api_keys = ApiKeys()
         self.declarations = Declarations()
+        self.outbox = RowReceipts()
         self.memory = MemoryAccount()
         self.workflows = Workflows(self.memory)
         # Derived from the records:
@@ -242,6 +244,7 @@ class Store:
             + self.claims.size
             + self.receipts.size
             + self.declarations.size
+            + self.outbox.size
             + self.api_keys.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))

@@ -46,6 +46,7 @@ PAGES = {
     "workflows": Page(
         "Workflows", {CLIENT: "Workflow Step WorkflowRun SyncWorkflowRun WorkflowFailed"}
     ),
+    "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
     "clients": Page(
         "Clients",
         {
@@ -124,6 +125,7 @@ INTERNAL = {
     "MethodNotAllowed": "among",
     "EventsGone": "before",
     "NotFound": "at",
+    "Outbox": "database keep_sent_ms",
     "QueueDraining": "at",
     "Signal": "calling set",
     "SyncClient": "stepped",

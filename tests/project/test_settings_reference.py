@@ -70,4 +70,5 @@ def test_settings_reference_lists_every_environment_variable():
     code = "".join(path.read_text("utf-8") for path in sources)
     used = set(re.findall(r'"(TIMEBALL_[A-Z_]*[A-Z])"', code))
     used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS + STEP_FIELDS}
-    assert rows("Environment variables").keys() == used
+    django_settings = {"TIMEBALL_OUTBOX_DATABASES"}
+    assert rows("Environment variables").keys() == used - django_settings

@@ -67,6 +67,10 @@ class HostedWorker(Worker):
         """Set the modules whose periodic tasks it declares; see `Declarer`."""
         self._declarer.modules, self._declarer.force = modules, force
 
+    def leave_outboxes(self) -> None:
+        """Do not relay: another process of this worker does, and one connection is enough."""
+        self._relays_outboxes = False
+
     def begin(self, grace_ms: int) -> Session:
         """Start, with the grace period for a stop that the cluster requests."""
         session = self._start()

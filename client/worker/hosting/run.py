@@ -161,6 +161,8 @@ def run_worker(
             except (TypeError, ValueError) as error:
                 raise WorkerStartError(str(error)) from error
             worker.declare_for(application.modules, force=reload and first)
+            if link is not None and link.slot > 1:
+                worker.leave_outboxes()
             await check_schedules(connection, periodic)
 
             def ready() -> None:

@@ -114,7 +114,7 @@ class _PendingCreate(Deferred):
         created = _results_of(result, 1)[0]
         if created.status not in _EXISTING:
             raise create_error(self._services, created, "", self._over)
-        message = _render_created(self._services, created, self._recurs, self._warnings)
+        message = render_created(self._services, created, self._recurs, self._warnings)
         is_new = created.status is _CREATED and not result.repeated
         headers = {"Location": f"/v1/jobs/{message.job_id}"}
         return HandlerResult(message, 201 if is_new else 200, headers)
@@ -225,7 +225,7 @@ async def _render_batch(
             continue
         recurs, place = number in batch.timetables, number if minimal else None
         if result.status in _EXISTING:
-            results.append(_render_created(services, result, recurs, warnings, place))
+            results.append(render_created(services, result, recurs, warnings, place))
         else:
             over = batch.timetables.get(number)
             problem = create_error(services, result, _PREFIXES[number], over).problem()
@@ -236,13 +236,14 @@ async def _render_batch(
     return results
 
 
-def _render_created(
+def render_created(
     services: Services,
     created: Created,
     recurs: bool,
     warnings: list[str] | None,
     place: int | None = None,
 ) -> messages.JobCreated:
+    """Return the response for a job that exists."""
     job, nominal_ms = created.job, created.nominal_ms
     # A duplicate may refer to an earlier job, whose schedule has a different anchor.
     stored = services.state.job(job) if recurs or services.state.has_debounced else None

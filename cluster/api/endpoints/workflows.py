@@ -99,8 +99,15 @@ async def _create(
 ) -> WorkflowResult:
     require_level(call.services.state)
     key = parse_idempotency_key(call.request, body.idempotency_key)
-    key = key or body.idempotency_key or ""
     require_unique_names(call)
+    parsed = await parse_workflow(call, body, key or body.idempotency_key or "")
+    return parsed if isinstance(parsed, WorkflowResult) else await write.propose(parsed)
+
+
+async def parse_workflow(
+    call: Call, body: messages.NewWorkflow, key: str
+) -> operations.CreateWorkflow | WorkflowResult:
+    """Upload a workflow's draft and return the operation that creates it, or a known result."""
     graph = await parse_graph(
         call, body.steps, hashed=bool(key), ignore_headers=body.ignore_headers
     )
@@ -112,7 +119,7 @@ async def _create(
         if earlier is not None:
             return earlier
     part = await upload_draft(call.services, graph)
-    return await write.propose(operations.CreateWorkflow(part, body.name, key, scope, digest))
+    return operations.CreateWorkflow(part, body.name, key, scope, digest)
 
 
 @endpoints.declare(

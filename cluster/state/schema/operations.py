@@ -676,6 +676,39 @@ class SetBudget(Operation, frozen=True, tag=40):
     budget: Budget
 
 
+class SendRow(Operation, frozen=True, tag=43):
+    """Create an outbox row's `job` or `workflow`, unless `key` has a receipt. See `apply.outbox`.
+
+    The entry at `seen_index` was committed before the row was read from its database.
+    """
+
+    LEVEL = feature_levels.OUTBOX
+    NEW_WORK = True
+
+    key: str
+    seen_index: int
+    job: NewJob | None = None
+    workflow: CreateWorkflow | None = None
+
+    def required_level(self) -> int:
+        """Return the highest level that the row or its content needs."""
+        work = self.workflow or self.job
+        return max(self.LEVEL, work.required_level() if work else 0)
+
+    def item_count(self) -> int:
+        """Return the weight of the job or workflow."""
+        return self.workflow.item_count() if self.workflow else 1
+
+
+class ReleaseRows(Operation, frozen=True, tag=44):
+    """Allow the receipts of outbox rows to be forgotten. Result: None."""
+
+    LEVEL = feature_levels.OUTBOX
+    ITEMS = "keys"
+
+    keys: Sequence[str]
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

@@ -16,6 +16,7 @@ from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
 from timeball.cluster.state.snapshot import sections
@@ -145,6 +146,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.API_KEYS, list[ApiKey]),
         (sections.WORKFLOWS, list[AnyWorkflowRecord]),
         (sections.DECLARATIONS, list[Declaration]),
+        (sections.OUTBOX, list[RowReceipt]),
         (sections.END, list[int]),
     )
 }

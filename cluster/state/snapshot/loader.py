@@ -158,6 +158,11 @@ class SnapshotLoader(JobLoader):
                 if not declaration.is_valid() or store.declarations.get(declaration.name):
                     refuse(f"the declaration {declaration.name!r} is invalid or appears twice")
                 store.declarations.put(declaration)
+        elif kind == sections.OUTBOX:
+            for row in content:
+                if store.outbox.find(row.key) or not 0 <= row.released_index <= store.applied_index:
+                    refuse(f"the receipt of outbox row {row.key!r} is invalid or appears twice")
+                store.outbox.put(row)
         elif kind == sections.REQUESTS:
             for request in content:
                 self._past(request.since_ms)

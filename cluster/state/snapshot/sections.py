@@ -22,6 +22,7 @@ RECEIPTS = 12
 API_KEYS = 13
 WORKFLOWS = 14
 DECLARATIONS = 15
+OUTBOX = 16
 
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
@@ -29,6 +30,7 @@ LEVELS: Final[dict[int, int]] = {
     API_KEYS: feature_levels.API_KEYS,
     WORKFLOWS: feature_levels.WORKFLOWS,
     DECLARATIONS: feature_levels.DECLARATIONS,
+    OUTBOX: feature_levels.OUTBOX,
 }
 """The feature level that introduced each kind of record, in stream order.
 

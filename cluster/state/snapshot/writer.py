@@ -150,6 +150,7 @@ class SnapshotWriter(ChangeListener):
         self._receipts = iter(store.receipts)
         self._api_keys = iter(store.api_keys)
         self._declarations = iter(store.declarations)
+        self._row_receipts = store.outbox.all()
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -272,6 +273,8 @@ class SnapshotWriter(ChangeListener):
             yield sections.WORKFLOWS, _encode(record)
         for declaration in self._declarations:
             yield sections.DECLARATIONS, _encode(declaration)
+        for row_receipt in self._row_receipts:
+            yield sections.OUTBOX, _encode(row_receipt)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

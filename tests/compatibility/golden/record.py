@@ -72,6 +72,7 @@ from timeball.cluster.state.schema.operations import (
     PutJob,
     RaiseLevel,
     Release,
+    ReleaseRows,
     Replay,
     ReplayArchived,
     ReportProgress,
@@ -79,6 +80,7 @@ from timeball.cluster.state.schema.operations import (
     RetryWorkflow,
     RevokeApiKey,
     RewindLogTime,
+    SendRow,
     SetBudget,
     SkipExpired,
     Start,
@@ -265,6 +267,8 @@ class Recorder:
         if rng.random() < 0.02:
             max_bytes = rng.choice([0, 0, -1, 100_000, 200_000, 400_000])
             return SetBudget(Budget(max_bytes, rng.choice([50, 90, 100]), "a"))
+        if rng.random() < 0.04:
+            return self.outbox_operation(index)
         if rng.random() < 0.15:
             return self.workflow_operation()
         if rng.random() < 0.1:
@@ -337,6 +341,17 @@ class Recorder:
                     return self.configure()
                 jobs = self.machine.list_jobs(limit=50).items
                 return CancelJobs([job.id for job in self.some(jobs, 2)] + [12])
+
+    def outbox_operation(self, index: int) -> AnyOperation:
+        """Send or release a row, which may have been sent or released before."""
+        rng = self.rng
+        key, seen_index = f"row{rng.randrange(40)}", rng.choice([0, index - 1, index - 1, index])
+        if rng.random() < 0.4:
+            return ReleaseRows([key, *self.some(self.machine.row_receipts.held, 3)])
+        if rng.random() < 0.7:
+            return SendRow(key, seen_index, self.job())
+        part = GraphPart([StepDefinition("a", NewJob("mail", b"\xc0"))])
+        return SendRow(key, seen_index, workflow=CreateWorkflow(part))
 
     def scheduled_workflow(self) -> AnyOperation:
         """Put or trigger a job that has steps, or start some of its occurrences."""

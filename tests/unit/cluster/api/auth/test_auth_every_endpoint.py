@@ -17,6 +17,7 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
+    "(send|release)OutboxRows|"
     "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
@@ -34,6 +35,7 @@ GRANTED = {
 """The operation ids that each role may call, as the security guide states them."""
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
+HARMLESS |= {"releaseOutboxRows"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listWorkflows", "listWorkers", "listWorkerExecutions"}
@@ -81,6 +83,8 @@ def sample(endpoint, ids):
         "createJob": {"queue": queue},
         "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
         "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
+        "sendOutboxRows": {"rows": [{"key": "k" * 32, "job": {"queue": queue}}], "seen_index": 0},
+        "releaseOutboxRows": {"keys": ["k" * 32]},
         "putJob": {"queue": queue, "schedule": HOURLY},
         "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]

@@ -1,0 +1,140 @@
+"""`timeball outbox`: inspect an application's outbox, and retry the rows that were refused."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+import msgspec
+
+from timeball.client.cli import output
+from timeball.client.outbox import table
+from timeball.client.outbox.outbox import Outbox, outboxes_of
+from timeball.client.outbox.table import StoredRow
+from timeball.client.worker.hosting import django_project
+from timeball.client.worker.hosting.discovery import WorkerStartError, discover
+
+_OVERDUE_MS = 60_000
+_ALL = 1_000_000
+
+
+@click.group()
+def outbox() -> None:
+    """Inspect the outbox in an application's database, and retry refused rows.
+
+    These commands use the database, not the cluster. In a Django project they need no options.
+    """
+
+
+def _with_outboxes(command: Callable[..., None]) -> Callable[..., None]:
+    @click.option("--app", "module", metavar="MODULE", help="The module that a worker is given.")
+    @click.option("--database", metavar="URL", help="Or a PostgreSQL URL, or a SQLite file.")
+    @functools.wraps(command)
+    def run(module: str | None, database: str | None, **arguments: Any) -> None:
+        try:
+            command(_find(module, database), **arguments)
+        except (click.ClickException, click.exceptions.Exit, BrokenPipeError):
+            raise
+        except WorkerStartError as error:
+            raise click.ClickException(str(error)) from error
+        except Exception as error:  # each database library has its own
+            first_line = str(error).strip().partition("\n")[0]
+            raise click.ClickException(f"{type(error).__name__}: {first_line}") from error
+
+    return run
+
+
+def _find(module: str | None, database: str | None) -> list[Outbox]:
+    if module and database:
+        raise click.UsageError("give --app or --database, not both")
+    if database:
+        return [Outbox(database)]
+    tasks = discover([module] if module else [], allow_empty=True).tasks
+    if not django_project.is_ready() and (settings := django_project.settings_module()):
+        django_project.set_up(settings)
+    if found := outboxes_of(tasks):
+        return found
+    raise click.UsageError(
+        "no outbox was found: give --database, or --app with an App that has one"
+    )
+
+
+@outbox.command()
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@_with_outboxes
+def status(outboxes: list[Outbox], as_json: bool) -> None:
+    """Count the rows without a job. Exits with 1 if one is refused, or has waited for a minute."""
+    found = [(each.name, each.status()) for each in outboxes]
+    if as_json:
+        click.echo(msgspec.json.encode([{"database": name, **s._asdict()} for name, s in found]))
+    else:
+        rows = [
+            (name, s.pending, f"{s.oldest_pending_ms // 1_000} s", s.refused, s.relay or "none")
+            for name, s in found
+        ]
+        click.echo(output.table(("database", "pending", "oldest", "refused", "relay"), rows))
+    if any(s.refused or s.oldest_pending_ms > _OVERDUE_MS for _, s in found):
+        raise click.exceptions.Exit(1)
+
+
+@outbox.command("list")
+@click.option("--pending", is_flag=True, help="List the rows that wait for a relay instead.")
+@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Most rows.")
+@_with_outboxes
+def list_rows(outboxes: list[Outbox], pending: bool, limit: int) -> None:
+    """List the rows that the cluster has refused, oldest first."""
+    state: table.State = "pending" if pending else "refused"
+    rows = [_cells(row) for each in outboxes for row in each.rows(state, limit=limit)]
+    header = ("key", "since", "queue", "name", "error")
+    click.echo(output.table(header, rows) if rows else f"no {state} rows")
+
+
+def _cells(row: StoredRow) -> tuple[str, ...]:
+    since = datetime.fromtimestamp(row.changed_ms // 1_000, UTC).isoformat()
+    error = row.result.problem.detail if row.result and row.result.problem else ""
+    return row.key, since, row.queue, row.name, error
+
+
+@outbox.command()
+@click.argument("keys", nargs=-1, metavar="[KEY]...")
+@click.option("--all", "everything", is_flag=True, help="All refused rows.")
+@_with_outboxes
+def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
+    """Let the relay send refused rows again."""
+    _change(outboxes, keys, everything, Outbox.retry, "will be sent again")
+
+
+@outbox.command()
+@click.argument("keys", nargs=-1, metavar="[KEY]...")
+@click.option("--all", "everything", is_flag=True, help="All refused rows.")
+@_with_outboxes
+def discard(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
+    """Give up refused rows, and erase their arguments."""
+    _change(outboxes, keys, everything, Outbox.discard, "discarded")
+
+
+def _change(
+    outboxes: list[Outbox],
+    keys: tuple[str, ...],
+    everything: bool,
+    change: Callable[[Outbox, list[str]], list[str]],
+    outcome: str,
+) -> None:
+    if bool(keys) == everything:
+        raise click.UsageError("give the keys of rows, or --all")
+    changed = []
+    for each in outboxes:
+        changed += change(each, list(keys) or [row.key for row in each.rows(limit=_ALL)])
+    click.echo(f"{len(changed)} {'row' if len(changed) == 1 else 'rows'} {outcome}")
+    if missing := [key for key in keys if key not in changed]:
+        raise click.ClickException(f"no refused row has the key {', '.join(missing)}")
+
+
+@outbox.command()
+@click.argument("dialect", type=click.Choice(["postgresql", "sqlite"]))
+def schema(dialect: str) -> None:
+    """Print the SQL that creates the tables, for a migration."""
+    click.echo("".join(f"{statement};\n" for statement in table.schema(dialect)), nl=False)

@@ -1,0 +1,165 @@
+"""The adapter for Django's connections, and the databases that a project has given an outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.apps import apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from timeball.client.api.connection import resolve
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+
+APP = "timeball.client.django.outbox"
+SETTING = "TIMEBALL_OUTBOX_DATABASES"
+_VENDORS = ("postgresql", "sqlite")
+
+
+def aliases() -> list[str]:
+    """Return the databases that have an outbox. Raises `ImproperlyConfigured`."""
+    if not (apps.apps_ready and apps.is_installed(APP)):
+        return []
+    given = getattr(settings, SETTING, ["default"])
+    if not isinstance(given, list | tuple) or not all(each in connections for each in given):
+        raise ImproperlyConfigured(f"{SETTING} must list aliases in DATABASES, got {given!r}")
+    return list(given)
+
+
+def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
+    """Whether rows belong to this cluster. If `TASKS` names several, they belong to the first."""
+    backends = getattr(settings, "TASKS", {})
+    clusters = [
+        set(resolve(backends[alias].get("OPTIONS", {}).get("URLS"), "").urls)
+        for alias in sorted(backends, key=lambda each: each != "default")
+        if "timeball" in backends[alias].get("BACKEND", "").lower()
+    ]
+    others = [each for each in clusters if each.isdisjoint(clusters[0])]
+    return all(each.isdisjoint(resolve(urls, "").urls) for each in others)
+
+
+def check_vendor(alias: str) -> None:
+    """Raise `ImproperlyConfigured` if a database cannot have an outbox."""
+    if (vendor := connections[alias].vendor) not in _VENDORS:
+        raise ImproperlyConfigured(
+            f"the outbox needs PostgreSQL or SQLite, and database {alias!r} is {vendor}: "
+            f"leave it out of {SETTING}"
+        )
+
+
+def is_in_atomic(connection: BaseDatabaseWrapper) -> bool:
+    """Whether a connection is inside `atomic()`, other than a `TestCase`'s."""
+    return not all(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+
+
+def alias_in_transaction() -> str | None:
+    """Return the first database with an outbox on which this thread has a transaction."""
+    for alias in aliases():
+        connection = connections[alias]
+        is_manual = connection.connection is not None and not connection.autocommit
+        if is_in_atomic(connection) or (is_manual and not connection.in_atomic_block):
+            return alias
+    return None
+
+
+async def alias_in_transaction_async() -> str | None:
+    """Like `alias_in_transaction`, for the thread in which this coroutine's queries run."""
+    return await sync_to_async(alias_in_transaction)() if aliases() else None
+
+
+class _Connection(Borrowed):
+    def __init__(self, alias: str, is_async: bool = False) -> None:
+        self._alias = alias
+        self.is_async = is_async
+
+    def for_async_caller(self) -> Borrowed:
+        return _Connection(self._alias, is_async=True)
+
+    async def describe(self) -> tuple[str, Database]:
+        check_vendor(self._alias)
+        return connections[self._alias].vendor, database(self._alias)
+
+    async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
+        rows: list[Any] = await self._run(lambda: shared(self._alias).execute(sql, parameters))
+        return rows
+
+    async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
+        await self._run(partial(_after_commit, self._alias, lambda: relay(shared(self._alias))))
+
+    async def _run(self, function: Callable[[], Any]) -> Any:
+        return await sync_to_async(function)() if self.is_async else function()
+
+
+def borrow(connection: object) -> Borrowed | None:
+    """Wrap an alias or a connection. Raises ValueError if its database has no outbox."""
+    alias = connection if isinstance(connection, str) else getattr(connection, "alias", None)
+    if alias is None:
+        return None
+    if alias not in aliases():
+        raise ValueError(
+            f"the Django database {alias!r} has no outbox: add {APP!r} to INSTALLED_APPS, and "
+            f"list the database in {SETTING} unless it is the default one"
+        )
+    return _Connection(alias)
+
+
+def database(alias: str) -> Database:
+    """Describe a database of the project."""
+    return Database(alias, partial(_connect, alias))
+
+
+def shared(alias: str) -> Link:
+    """Return this thread's own connection, which sees the rows of its open transaction."""
+    connection = connections[alias]
+    return Link(connection.vendor, partial(_execute, connection), lambda: None, None)
+
+
+def _connect(alias: str) -> Link:
+    if any(getattr(block, "_from_testcase", False) for block in connections[alias].atomic_blocks):
+        return shared(alias)
+    connection = connections.create_connection(alias)
+    connection.ensure_connection()
+    connection.set_autocommit(True)
+    driver = connection.connection
+
+    def close() -> None:
+        if connection.vendor == "postgresql":
+            driver.close()  # a pool must not hand out a connection that listens
+        connection.close()
+
+    def execute(sql: str, parameters: Sequence[Any]) -> list[Any]:
+        try:
+            return _execute(connection, sql, parameters)
+        finally:
+            connection.queries_log.clear()
+
+    return Link(connection.vendor, execute, close, driver)
+
+
+def _execute(connection: BaseDatabaseWrapper, sql: str, parameters: Sequence[Any]) -> list[Any]:
+    with connection.cursor() as cursor:
+        cursor.execute(sql.replace("?", "%s"), list(parameters))
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+def _after_commit(alias: str, action: Callable[[], object]) -> None:
+    """Like `on_commit`. In a `TestCase`, the end of the outermost `atomic()` is the commit."""
+    connection = connections[alias]
+    if not any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
+        connection.on_commit(action)
+    elif not is_in_atomic(connection):
+        action()
+    else:
+
+        def savepoint_commit(name: str) -> None:
+            type(connection).savepoint_commit(connection, name)
+            if not is_in_atomic(connection):
+                del vars(connection)["savepoint_commit"]
+                action()
+
+        vars(connection)["savepoint_commit"] = savepoint_commit

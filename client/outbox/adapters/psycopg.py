@@ -1,0 +1,66 @@
+"""The adapter for psycopg 3, blocking and async."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.rows import tuple_row
+
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+
+_DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 10, "tcp_user_timeout": 30_000}
+"""A relay must notice a server that has vanished without closing the connection."""
+_databases: WeakKeyDictionary[Any, Database] = WeakKeyDictionary()
+
+
+class _Connection(Borrowed):
+    def __init__(self, connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any]) -> None:
+        self._connection = connection
+        self.is_async = isinstance(connection, psycopg.AsyncConnection)
+
+    async def describe(self) -> tuple[str, Database]:
+        if self._connection not in _databases:
+            info = self._connection.info
+            _databases[self._connection] = database(info.dsn, password=info.password or None)
+        return "postgresql", _databases[self._connection]
+
+    async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
+        if isinstance(self._connection, psycopg.Connection):
+            return _execute(self._connection, sql, parameters)
+        async with psycopg.AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
+            await cursor.execute(sql.replace("?", "%s"), parameters)
+            return await cursor.fetchall() if cursor.description else []
+
+
+def borrow(connection: object) -> Borrowed | None:
+    """Wrap a connection."""
+    if isinstance(connection, psycopg.Connection | psycopg.AsyncConnection):
+        return _Connection(connection)
+    return None
+
+
+def database(conninfo: str, **more: Any) -> Database:
+    """Describe the database at a URL or connection string."""
+    given: dict[str, Any] = _DEFAULTS | conninfo_to_dict(conninfo, **more)
+    name = f"{given.get('host', '')}:{given.get('port', 5432)}/{given.get('dbname', '')}"
+    # Prepared statements do not work through every connection pooler.
+    return Database(name, lambda: adopt(psycopg.connect(prepare_threshold=None, **given)))
+
+
+def adopt(connection: psycopg.Connection[Any]) -> Link:
+    """Take over a new connection."""
+    connection.commit()
+    connection.autocommit = True
+    return Link("postgresql", partial(_execute, connection), connection.close, connection)
+
+
+def _execute(connection: psycopg.Connection[Any], sql: str, parameters: Sequence[Any]) -> list[Any]:
+    # Not `connection.cursor()`, whose class may expect other placeholders.
+    with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
+        cursor.execute(sql.replace("?", "%s"), parameters)
+        return cursor.fetchall() if cursor.description else []

@@ -1,0 +1,88 @@
+"""The adapter for SQLAlchemy 2: sessions, connections and engines, blocking and async."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import re
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine, text
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+from sqlalchemy.util import greenlet_spawn
+
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+
+
+class _Connection(Borrowed):
+    def __init__(self, given: Any) -> None:
+        self._given = given
+        self.is_async = inspect.iscoroutinefunction(given.execute)
+
+    async def describe(self) -> tuple[str, Database]:
+        engine: Engine = await self._run(lambda connection: connection.engine)
+        return engine.dialect.name, database(engine)
+
+    async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
+        rows: list[Any] = await self._run(partial(_execute, sql=sql, parameters=parameters))
+        return rows
+
+    async def _run(self, function: Callable[[Connection], Any]) -> Any:
+        given = self._given
+        is_session = hasattr(given, "flush")
+        if not self.is_async:
+            return function(given.connection() if is_session else given)
+        return await (await given.connection() if is_session else given).run_sync(function)
+
+
+def borrow(connection: object) -> Borrowed | None:
+    """Wrap a session, a scoped session or a connection."""
+    is_usable = hasattr(connection, "execute") and hasattr(connection, "rollback")
+    return _Connection(connection) if is_usable else None
+
+
+def database(given: Any) -> Database:
+    """Describe the database of an `Engine` or `AsyncEngine`."""
+    engine: Engine = getattr(given, "sync_engine", given)
+    name = engine.url.set(query={}).render_as_string(hide_password=True)
+    return Database(name, partial(_connect, engine))
+
+
+def _connect(engine: Engine) -> Link:
+    """Connect as the engine does, but outside its pool, which belongs to the application's loop."""
+    with ExitStack() as stack:
+        loop = asyncio.new_event_loop() if engine.dialect.is_async else None
+        if loop is not None:
+            stack.callback(loop.close)
+
+        def run(function: Callable[..., Any], *args: Any) -> Any:
+            if loop is None:
+                return function(*args)
+            return loop.run_until_complete(greenlet_spawn(function, *args))
+
+        pool = engine.pool
+        if not isinstance(pool, StaticPool | SingletonThreadPool):  # these are in-memory databases
+            pool = pool.recreate()
+            stack.callback(run, pool.dispose)
+        connection = run(Connection, engine, run(pool.connect))
+        stack.callback(run, connection.close)
+
+        def execute(sql: str, parameters: Sequence[Any]) -> list[Any]:
+            with connection.begin():
+                return _execute(connection, sql, parameters)
+
+        if engine.dialect.name == "postgresql":
+            run(partial(connection.execution_options, isolation_level="AUTOCOMMIT"))
+        driver = connection.connection.driver_connection
+        return Link(engine.dialect.name, partial(run, execute), stack.pop_all().close, driver)
+
+
+def _execute(connection: Connection, sql: str, parameters: Sequence[Any]) -> list[Any]:
+    numbers = itertools.count()
+    statement = text(re.sub(r"\?", lambda _: f":p{next(numbers)}", sql))
+    result = connection.execute(statement, {f"p{n}": value for n, value in enumerate(parameters)})
+    return list(result) if result.returns_rows else []

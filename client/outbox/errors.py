@@ -1,0 +1,26 @@
+"""Why a job that was written to an outbox does not exist."""
+
+from __future__ import annotations
+
+from timeball.client.errors import TimeballError
+
+
+class NotCommitted(LookupError):
+    """The job's transaction was rolled back or is still open, so there is nothing to wait for."""
+
+
+class RowRefused(Exception):
+    """The cluster has refused a committed row, which stays in the outbox.
+
+    Attributes:
+        key: The row's key, for `timeball outbox retry`.
+        error: What a direct enqueue would have raised.
+    """
+
+    def __init__(self, key: str, error: TimeballError) -> None:
+        super().__init__(key, error)
+        self.key = key
+        self.error = error
+
+    def __str__(self) -> str:
+        return f"outbox row {self.key} has no job: {type(self.error).__name__}: {self.error}"

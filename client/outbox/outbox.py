@@ -1,0 +1,172 @@
+"""`Outbox`: a database whose committed rows become jobs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from os import PathLike
+from typing import Any, NamedTuple
+
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.errors import Conflict
+from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
+from timeball.client.outbox import adapters, table
+from timeball.client.outbox.adapters.base import Database, Engine
+from timeball.client.outbox.table import State, StoredRow, Table
+from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
+from timeball.client.times import Duration, duration_ms
+
+KEEP_SENT_MS = 3_600_000
+_DISCARDED = RowResult("refused", problem=Conflict("an operator discarded the row").problem())
+
+
+class OutboxStatus(NamedTuple):
+    """The health of an outbox.
+
+    Attributes:
+        pending: The number of committed rows that have no job yet.
+        oldest_pending_ms: How long the oldest of them has waited; 0 if there is none.
+        refused: The number of rows that the cluster has refused.
+        relay: The name of the active relay; empty if there is none.
+    """
+
+    pending: int
+    oldest_pending_ms: int
+    refused: int
+    relay: str
+
+
+class Outbox:
+    """The outbox tables in one database: ``App("shop", outbox=Outbox(engine))``.
+
+    The app's workers relay the rows that `Task.using` writes there. Every method opens a connection
+    of its own, and blocks.
+
+    Args:
+        database: A SQLAlchemy `Engine` or `AsyncEngine`, a PostgreSQL URL or connection string for
+            psycopg 3, the path of a SQLite file, or a function that returns a new psycopg 3 or
+            `sqlite3` connection.
+        keep_sent_ms: How long a sent row is kept, without its arguments, for its handle to find.
+
+    Attributes:
+        name: The database's name in messages.
+    """
+
+    def __init__(
+        self,
+        database: Engine | str | PathLike[str] | Callable[[], Any] | Database,
+        *,
+        keep_sent_ms: Duration = KEEP_SENT_MS,
+    ) -> None:
+        self.database = adapters.database(database)
+        self.name = self.database.name
+        self.keep_sent_ms = duration_ms(keep_sent_ms, "keep_sent_ms")
+        if self.keep_sent_ms < 0:
+            raise ValueError(f"keep_sent_ms must be at least 0, got {self.keep_sent_ms}")
+
+    def __repr__(self) -> str:
+        return f"<outbox of {self.name}>"
+
+    def create_tables(self) -> None:
+        """Create the tables unless they exist. In a Django project, a migration does this."""
+        with closing(self.database.connect()) as link:
+            for statement in table.schema(link.dialect):
+                link.execute(statement)
+
+    def relay(self, client: SyncClient | None = None) -> None:
+        """Send the pending rows now, as a worker does. For tests and scripts.
+
+        The rows of a full queue stay pending. Raises as `Client.create` does.
+
+        Args:
+            client: Default: `current_sync_client`.
+        """
+        with closing(self.database.connect()) as link:
+            relay_once(link, client)
+
+    def created(
+        self, handle_id: str, *, wait_ms: Duration | None = None
+    ) -> JobCreated | WorkflowCreated:
+        """Wait until a row has been relayed, and return the cluster's ids for it.
+
+        Args:
+            handle_id: The `job_id`, `execution_id` or `workflow_id` that an enqueue returned.
+            wait_ms: The longest wait; 0 only checks. Default: no limit.
+
+        Raises:
+            NotCommitted: The transaction was rolled back, or is still open.
+            RowRefused: The cluster has refused the row.
+            TimeoutError: The row is still pending.
+        """
+        limit_ms = None if wait_ms is None else duration_ms(wait_ms, "wait_ms")
+        return wait_for_row([self.database], handle_id, limit_ms)
+
+    def status(self) -> OutboxStatus:
+        """Count the rows that have no job."""
+        with self._table() as rows:
+            oldest, time_ms = rows.rows("pending", 1), table.now_ms()
+            holder, seen_ms = rows.relay() or ("", 0)
+            return OutboxStatus(
+                rows.count("pending"),
+                max(time_ms - oldest[0].changed_ms, 0) if oldest else 0,
+                rows.count("refused"),
+                holder if time_ms - seen_ms < 3 * table.LEASE_MS else "",
+            )
+
+    def rows(self, state: State = "refused", *, limit: int = 100) -> list[StoredRow]:
+        """Return the oldest rows in a state."""
+        with self._table() as rows:
+            return rows.rows(state, limit)
+
+    def retry(self, keys: Iterable[str]) -> list[str]:
+        """Make refused rows pending again. Return the keys of those that were refused."""
+        return self._change(keys, lambda rows, key: rows.move([key], "refused", "pending"))
+
+    def discard(self, keys: Iterable[str]) -> list[str]:
+        """Give up refused rows, and erase their arguments. Return the keys of those that were."""
+        return self._change(keys, lambda rows, key: rows.discard({key: _DISCARDED}))
+
+    def _change(self, keys: Iterable[str], change: Callable[[Table, str], None]) -> list[str]:
+        if isinstance(keys, str):
+            raise TypeError(f"expected a list of keys, such as [{keys!r}]")
+        changed = []
+        with self._table() as rows:
+            for key in keys:
+                row = rows.find(key.removeprefix(ID_PREFIX))
+                if row is not None and row.state == "refused":
+                    change(rows, row.key)
+                    changed.append(key)
+        return changed
+
+    @contextmanager
+    def _table(self) -> Iterator[Table]:
+        with closing(self.database.connect()) as link:
+            yield Table(link)
+
+
+def as_outboxes(given: Outbox | Sequence[Outbox] | None) -> tuple[Outbox, ...]:
+    """Check the `outbox` argument of an app. Raises TypeError."""
+    outboxes = (
+        () if given is None else tuple(given) if isinstance(given, list | tuple) else (given,)
+    )
+    for each in outboxes:
+        if not isinstance(each, Outbox):
+            raise TypeError(f"expected Outbox(database), got {type(each).__name__}")
+    return outboxes
+
+
+def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
+    """Return the outboxes of this process's Django project; with `urls`, only for that cluster."""
+    if "django.db" not in sys.modules:
+        return []
+    from timeball.client.outbox.adapters import django
+
+    aliases = django.aliases() if not urls or django.is_outbox_cluster(urls) else []
+    return [Outbox(django.database(alias)) for alias in aliases]
+
+
+def outboxes_of(tasks: Iterable[Any], urls: Sequence[str] = ()) -> list[Outbox]:
+    """Return the outboxes that a worker of these tasks, at the cluster `urls`, relays."""
+    declared = (each for task in tasks if task.app is not None for each in task.app.outboxes)
+    return [*dict.fromkeys(declared), *django_outboxes(urls)]

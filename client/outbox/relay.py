@@ -1,0 +1,126 @@
+"""The thread in which a worker relays an outbox. It outlasts outages of either server."""
+
+from __future__ import annotations
+
+import math
+import os
+import secrets
+import socket
+import threading
+import time
+from contextlib import closing
+
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.errors import TimeballError
+from timeball.client.older_servers import lacks_route
+from timeball.client.outbox.adapters.base import Database, Link
+from timeball.client.outbox.sender import Sender, log
+from timeball.client.outbox.table import LEASE_MS, Table, now_ms
+
+_TEND_S = LEASE_MS / 3_000
+"""How often the active relay renews its lease and cleans up."""
+_STANDBY_S = 0.5
+_MIN_RETRY_S, _MAX_RETRY_S = 0.1, 2.0
+_REPEAT_LOG_S = 60.0
+_REQUEST_TIMEOUT_MS = 5_000
+_STOP_S = 1.0
+_MAX_UNRELEASED = 1_000
+_PRUNE_S = 0.25
+
+
+class Relay:
+    """Sends an outbox's rows while it has the lease, and otherwise stands by.
+
+    It uses one database connection. Stopping it, or killing it at any point, loses nothing.
+    """
+
+    def __init__(self, database: Database, cluster: ConnectionSettings, keep_ms: int) -> None:
+        self._database = database
+        self._cluster = cluster
+        self._keep_ms = keep_ms
+        self._name = f"{socket.gethostname()[:200]}-{os.getpid()}-{secrets.token_hex(3)}"
+        self._stopped = threading.Event()
+        self._interrupt, self._interrupter = socket.socketpair()
+        self._retry_s = 0.0
+        self._error, self._logged_s = "", -math.inf
+        self._report_s = 0.0
+        self._thread = threading.Thread(target=self._run, name="timeball-outbox", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Hand the lease over and end. A relay that waits for a server is left to end later."""
+        self._stopped.set()
+        self._interrupter.close()
+        self._thread.join(_STOP_S)
+
+    def _run(self) -> None:
+        with self._interrupt, SyncClient(self._cluster, timeout_ms=_REQUEST_TIMEOUT_MS) as client:
+            while not self._stopped.wait(self._retry_s):
+                try:
+                    with closing(self._database.connect()) as link:
+                        self._use(link, client)
+                except Exception as error:  # noqa: BLE001 - each driver has its own
+                    self._failed(error)
+
+    def _use(self, link: Link, client: SyncClient) -> None:
+        table = Table(link)
+        sender = Sender(table, client)
+        while not self._stopped.is_set():
+            try:
+                sender.refresh()
+                self._serve(link, table, sender)
+            except TimeballError as error:
+                self._failed(error)
+                self._stopped.wait(self._retry_s)
+        if (table.relay() or [""])[0] == self._name:
+            table.take_lease(self._name, "")
+
+    def _serve(self, link: Link, table: Table, sender: Sender) -> None:
+        tend_s = yield_until_s = 0.0
+        while not self._stopped.is_set():
+            if (time_s := time.monotonic()) >= tend_s or sender.unreleased >= _MAX_UNRELEASED:
+                # A relay whose API key lacks a queue works on, but leaves the lease to any other.
+                if not table.take_lease(self._name, "" if time_s < yield_until_s else self._name):
+                    link.listen(False)
+                    self._recovered()
+                    self._stopped.wait(_STANDBY_S)
+                    continue
+                link.listen(True)
+                self._tend(table, sender)
+                tend_s = time.monotonic() + _TEND_S
+            if not sender.send():
+                self._recovered()
+                link.wait(self._interrupt)
+            elif sender.lacks_permission:
+                yield_until_s = time.monotonic() + 3 * _TEND_S
+
+    def _tend(self, table: Table, sender: Sender) -> None:
+        sender.release()
+        until_s = time.monotonic() + _PRUNE_S
+        while table.prune(now_ms() - self._keep_ms) and time.monotonic() < until_s:
+            continue
+        if until_s >= self._report_s:
+            self._report_s = until_s + 10 * _REPEAT_LOG_S
+            if refused := table.count("refused"):
+                log.warning(
+                    "the outbox of %s has %d refused rows; see `timeball outbox list`",
+                    *(self._database.name, refused),
+                )
+
+    def _failed(self, error: Exception) -> None:
+        self._retry_s = min(max(2 * self._retry_s, _MIN_RETRY_S), _MAX_RETRY_S)
+        kind, detail = type(error).__name__, str(error).strip().partition("\n")[0]
+        if isinstance(error, TimeballError) and lacks_route(error):
+            detail = "the cluster runs a release without the outbox: upgrade every node"
+        if kind != self._error or time.monotonic() >= self._logged_s + _REPEAT_LOG_S:
+            self._error, self._logged_s = kind, time.monotonic()
+            log.error(
+                "cannot relay the outbox of %s, and keeps trying: %s: %s",
+                *(self._database.name, kind, detail),
+            )
+
+    def _recovered(self) -> None:
+        if self._error:
+            log.info("relaying the outbox of %s works again", self._database.name)
+        self._error, self._retry_s = "", 0.0

@@ -1,0 +1,116 @@
+"""Turns committed rows into jobs, each exactly once. Decision 0038 has the argument."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from timeball.client import errors
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.messages import MAX_BODY_BYTES, RowResult
+from timeball.client.outbox.table import BATCH, NewRow, Table
+
+log = logging.getLogger("timeball.outbox")
+
+_REQUEST_BYTES = MAX_BODY_BYTES // 8
+_FINAL = (errors.InvalidRequest, errors.NotFound, errors.DuplicateJob)
+"""After any other refusal, such as by a full queue, a row stays pending."""
+_MIN_PAUSE_S, _MAX_PAUSE_S = 0.25, 8.0
+_MAX_PAUSED_QUEUES = 900
+"""Each is a parameter of a statement."""
+
+
+class Sender:
+    """One relay's side of the protocol. Any number of them may work on one table at once."""
+
+    def __init__(self, table: Table, client: SyncClient) -> None:
+        self._table = table
+        self._client = client
+        self._seen_index = 0
+        self._paused: dict[str, tuple[float, float]] = {}
+        """The queues that take no jobs at present: until when, and for how long."""
+        self.unreleased = 0
+        """About how many rows this sender has sent since the last `release`."""
+        self.lacks_permission = False
+        """Whether the latest rows included one that this client's API key may not submit."""
+
+    def refresh(self) -> None:
+        """Ask the cluster for its log index. Raises if this client cannot relay."""
+        self._seen_index = self._client.send_outbox_rows([], seen_index=0).applied_index
+
+    def send(self) -> bool:
+        """Send the oldest pending rows. Return whether there were any."""
+        time_s = time.monotonic()
+        paused = [queue for queue, (until_s, _) in self._paused.items() if until_s > time_s]
+        seen_index = self._seen_index  # it must be older than the read
+        rows = self._table.pending(paused[-_MAX_PAUSED_QUEUES:], _REQUEST_BYTES)
+        if rows:
+            self.lacks_permission = False
+            self._send(rows, seen_index)
+        return bool(rows)
+
+    def release(self) -> None:
+        """Let the cluster forget the rows that are marked as sent, by whichever relay."""
+        keys = self._table.keys("sent")
+        while keys:
+            self._seen_index = self._client.release_outbox_rows(keys).applied_index
+            self._table.move(keys, "sent", "done")
+            keys = self._table.keys("sent") if len(keys) == BATCH else []
+        self.unreleased = 0
+
+    def _send(self, rows: Sequence[NewRow], seen_index: int) -> None:
+        """Send rows. If some make the cluster refuse the whole request, send the others apart."""
+        encoded: list[Any] = [
+            {"key": row.key, row.kind: msgspec.Raw(row.body) if row.body else None} for row in rows
+        ]
+        try:
+            sent = self._client.send_outbox_rows(encoded, seen_index=seen_index)
+        except (errors.InvalidRequest, errors.PermissionDenied) as error:
+            parts = [rows[: len(rows) // 2], rows[len(rows) // 2 :]]
+            if isinstance(error, errors.PermissionDenied):
+                self.lacks_permission = True
+                queues = dict.fromkeys(row.queue for row in rows)
+                parts = [[row for row in rows if row.queue == queue] for queue in queues]
+            if len(rows) == 1 or len(parts) == 1:
+                self._record(rows, [RowResult("refused", problem=error.problem())] * len(rows))
+            else:
+                for part in parts:
+                    self._send(part, seen_index)
+        else:
+            self._seen_index = sent.applied_index
+            self._record(rows, sent.results)
+
+    def _record(self, rows: Sequence[NewRow], results: Sequence[RowResult]) -> None:
+        accepted: dict[str, RowResult] = {}
+        refused: dict[str, RowResult] = {}
+        waiting: dict[str, errors.TimeballError] = {}
+        for row, result in zip(rows, results, strict=True):
+            if result.status == "accepted":
+                accepted[row.key] = result
+                self._paused.pop(row.queue, None)
+            elif result.problem is not None:
+                error = errors.from_problem(result.problem)
+                if isinstance(error, _FINAL):
+                    refused[row.key] = result
+                    log.error(
+                        "the cluster refused outbox row %s (%r in queue %r): %s; the row is kept, "
+                        "see `timeball outbox list`",
+                        *(row.key, row.name, row.queue, error),
+                    )
+                else:
+                    waiting[row.queue] = error
+        self._table.mark_sent(accepted)
+        self._table.mark_refused(refused)
+        self.unreleased += len(accepted)
+        for queue, error in waiting.items():
+            self._pause(queue, error)
+
+    def _pause(self, queue: str, error: errors.TimeballError) -> None:
+        _, before_s = self._paused.pop(queue, (0.0, 0.0))
+        pause_s = min(max(2 * before_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
+        self._paused[queue] = (time.monotonic() + pause_s, pause_s)
+        log.warning("outbox rows for queue %r wait %g s: %s", queue, pause_s, error)

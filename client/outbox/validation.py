@@ -1,0 +1,95 @@
+"""Checks a job before it is written, while the caller can still handle the error and roll back.
+
+The cluster checks it again. What depends on the cluster's settings or state is found only then.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from typing import Any, TypeVar
+
+import msgspec
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, TooLarge
+from timeball.client.messages import NewJob, NewWorkflow
+from timeball.client.messages.validation import explain
+from timeball.client.outbox.table import NewRow
+from timeball.client.transport.flow import encode
+
+T = TypeVar("T")
+
+_MAX_WORKFLOW_BYTES = messages.MAX_BODY_BYTES - 1_024
+
+
+def job_row(body: bytes) -> NewRow:
+    """Return the row for an encoded `NewJob`. Raises `InvalidRequest`."""
+    job = _decode(body, NewJob)
+    _check(job, "")
+    name = job.payload.get("task", "") if isinstance(job.payload, dict) else job.task
+    return NewRow(uuid.uuid4().hex, "job", job.queue, _storable(name), body)
+
+
+def workflow_row(body: bytes) -> NewRow:
+    """Return the row for an encoded `NewWorkflow`. Raises `InvalidRequest`."""
+    if len(body) > _MAX_WORKFLOW_BYTES:
+        raise TooLarge.at("steps", f"{len(body)} bytes; at most {_MAX_WORKFLOW_BYTES} fit")
+    workflow = _decode(body, NewWorkflow)
+    if len(workflow.steps) > messages.MAX_STEPS:
+        raise TooLarge.at("steps", f"more than {messages.MAX_STEPS:,} steps: split the workflow")
+    for name, step in workflow.steps.items():
+        _check(step, f"steps.{name}.")
+        if step.idempotency_key is not None:
+            detail = "not allowed for a step: give the workflow an idempotency key"
+            raise InvalidRequest.at(f"steps.{name}.idempotency_key", detail)
+    queues = ",".join(sorted({step.queue for step in workflow.steps.values()}))
+    return NewRow(uuid.uuid4().hex, "workflow", queues[:255], _storable(workflow.name), body)
+
+
+def _decode(body: bytes, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(body, type=kind)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest.at(*explain(error, kind, msgspec.msgpack.decode(body))) from None
+
+
+def _check(job: NewJob, prefix: str) -> None:
+    if (size := len(encode(job.payload))) > messages.MAX_PAYLOAD_BYTES:
+        detail = f"has {size} bytes; at most {messages.MAX_PAYLOAD_BYTES} fit"
+        raise TooLarge.at(f"{prefix}payload", detail)
+    retry, rule, debounce = job.retry, job.idempotency, job.debounce
+    is_timed = job.schedule or job.expires_at or job.expires_after_ms
+    faults = (
+        (not re.match(messages.QUEUE_NAME, job.queue), "queue", f"expected {messages.NAME_RULE}"),
+        (rule is not None and not job.idempotency_key, "idempotency", "requires `idempotency_key`"),
+        (
+            rule is not None and rule.window_ms and rule.until == "job_ends",
+            "idempotency.window_ms",
+            "cannot be combined with until=job_ends; set only one of them",
+        ),
+        (
+            bool(retry.delays_ms) != (retry.backoff == "list"),
+            "retry.delays_ms",
+            'is needed with backoff "list", and allowed only with it',
+        ),
+        (
+            max(retry.delays_ms or [retry.initial_ms]) > retry.max_ms,
+            "retry.max_ms",
+            "must be at least the policy's delay",
+        ),
+        (debounce and is_timed, "debounce", "cannot be combined with a schedule or an expiry"),
+        (debounce and debounce.delay_ms is None, "debounce.delay_ms", "is required"),
+        (
+            debounce and 0 < (debounce.max_wait_ms or 0) < (debounce.delay_ms or 0),
+            "debounce.max_wait_ms",
+            "must be at least delay_ms",
+        ),
+    )
+    for is_faulty, field, detail in faults:
+        if is_faulty:
+            raise InvalidRequest.at(prefix + field, detail)
+
+
+def _storable(name: Any) -> str:
+    return str(name).replace("\0", "")[:255]

@@ -1,0 +1,101 @@
+"""Follows a row from its transaction to its job."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing
+
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.current import current_client, current_sync_client
+from timeball.client.errors import from_problem
+from timeball.client.messages import JobCreated, WorkflowCreated
+from timeball.client.outbox.adapters.base import Database, Link
+from timeball.client.outbox.errors import NotCommitted, RowRefused
+from timeball.client.outbox.sender import Sender, log
+from timeball.client.outbox.table import StoredRow, Table, now_ms
+from timeball.client.transport.async_http import AsyncTransport
+from timeball.client.transport.sync_http import SyncTransport
+
+ID_PREFIX = "outbox:"
+"""With a row's key after it, this stands for the ids that the cluster has yet to assign."""
+UNRELAYED_MS = 60_000
+NO_RELAY = (
+    "no worker is relaying the outbox of %s, so its rows do not become jobs; start a worker whose "
+    "App or Django settings declare this outbox"
+)
+_MIN_POLL_S, _MAX_POLL_S = 0.002, 0.1
+
+
+def underlying_client() -> Client | None:
+    """Return the current client's own state; None in a task's process, which has only a proxy."""
+    for client in (getattr(current_sync_client(), "stepped", None), current_client()):
+        if isinstance(client, Client) and "direct_urls" in vars(client):
+            return client
+    return None
+
+
+def uses_network(client: Client) -> bool:
+    """Whether a client reaches a real cluster, and not a test's."""
+    return isinstance(client._transport, AsyncTransport | SyncTransport)
+
+
+def is_test_cluster() -> bool:
+    """Whether the current client talks to a cluster in this process, which has no relay."""
+    client = underlying_client()
+    return client is not None and not uses_network(client)
+
+
+def relay_once(link: Link, client: SyncClient | None = None) -> None:
+    """Send the rows that are pending, and release them."""
+    sender = Sender(Table(link), client or current_sync_client())
+    while sender.send():
+        sender.release()
+
+
+def wait_for_row(
+    databases: Sequence[Database], handle_id: str, wait_ms: int | None
+) -> JobCreated | WorkflowCreated:
+    """Return what a row in one of the databases has created; see `Outbox.created`."""
+    key = handle_id.removeprefix(ID_PREFIX)
+    for database in databases:
+        with closing(database.connect()) as link:
+            if (row := _poll(database, link, key, wait_ms)) is not None:
+                return created_by(row)
+    raise NotCommitted(
+        f"outbox row {key} does not exist: its transaction was rolled back or has not committed "
+        "yet, or it was sent so long ago that the row has been deleted"
+    )
+
+
+def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
+    """Return a row's job or workflow. Raises `RowRefused`, or TimeoutError if it is pending."""
+    if row.result is None:
+        raise TimeoutError(
+            f"outbox row {row.key} has not been relayed yet; see `timeball outbox status`"
+        )
+    if row.result.problem is not None:
+        raise RowRefused(row.key, from_problem(row.result.problem))
+    created = row.result.job or row.result.workflow
+    assert created is not None
+    return created
+
+
+def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> StoredRow | None:
+    table, began_s, pause_s = Table(link), time.monotonic(), _MIN_POLL_S
+    if is_test_cluster():
+        relay_once(link)
+        return table.find(key)
+    check_s = 3.0
+    while (row := table.find(key)) is not None and row.state == "pending":
+        waited_s = time.monotonic() - began_s
+        if wait_ms is not None and waited_s * 1_000 >= wait_ms:
+            break
+        if waited_s >= check_s:
+            check_s += UNRELAYED_MS / 1_000
+            if now_ms() - (table.relay() or ("", 0))[1] > waited_s * 1_000:
+                log.warning(NO_RELAY, database.name)
+        time.sleep(pause_s)
+        pause_s = min(2 * pause_s, _MAX_POLL_S)
+    return row

@@ -1,0 +1,170 @@
+"""Clients whose creates insert rows instead of sending requests.
+
+A task or workflow uses one in place of the current client, so encoding, hooks and middleware are
+those of a direct enqueue. The ids in their results name rows. A wait for such an id first waits for
+the row's job, and then continues with the current client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.current import current_client, current_sync_client
+from timeball.client.messages import JobCreated, JobsCreated, WorkflowCreated
+from timeball.client.outbox import table
+from timeball.client.outbox.adapters.base import Borrowed, Database
+from timeball.client.outbox.sender import log
+from timeball.client.outbox.validation import job_row, workflow_row
+from timeball.client.outbox.waiting import (
+    ID_PREFIX,
+    NO_RELAY,
+    UNRELAYED_MS,
+    is_test_cluster,
+    relay_once,
+    underlying_client,
+    wait_for_row,
+)
+from timeball.client.times import duration_ms
+from timeball.client.transport.flow import Call
+
+T = TypeVar("T")
+
+_READS = ("wait", "execution", "wait_for_workflow", "workflow")
+"""What a handle calls. Each takes an id first."""
+_THREAD_WAIT_MS = 1_000
+"""An async wait keeps a thread for at most this long after it was cancelled."""
+_checked_s: dict[str, float] = {}
+"""When this process last looked for a relay of each database."""
+
+
+class _Batch(msgspec.Struct):
+    jobs: list[msgspec.Raw]
+
+
+class Writer(Client):
+    """Writes to `connection`. Its handles look for their rows in `databases`, or else there.
+
+    `key` is for a caller that writes one job, and needs to know the row's key beforehand.
+    """
+
+    def __init__(
+        self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
+    ) -> None:
+        self._key = key
+        self._connection = connection
+        self._databases = databases
+        self._middleware = getattr(underlying_client(), "_middleware", ())
+        self._batchers = None
+        self._ids: dict[str, str] = {}
+
+    def new_request_id(self) -> str:
+        return "unused"
+
+    async def _call(self, call: Call[T], timeout_ms: object = None) -> T:  # noqa: ARG002
+        assert call.body is not None
+        if call.path == "/v1/workflows":
+            [name] = await self._write([workflow_row(call.body)])
+            return cast("T", WorkflowCreated("created", name))
+        if call.path == "/v1/jobs":
+            row = job_row(call.body)
+            [name] = await self._write([row._replace(key=self._key or row.key)])
+            return cast("T", JobCreated("created", name, name))
+        assert call.path == "/v1/jobs/batch", call.path
+        jobs = msgspec.msgpack.decode(call.body, type=_Batch).jobs
+        names = await self._write([job_row(bytes(job)) for job in jobs])
+        return cast("T", JobsCreated([JobCreated("created", name, name) for name in names], 0))
+
+    async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
+        connection = self._connection
+        assert connection is not None
+        dialect, database = await connection.describe()
+        self._databases = self._databases or [database]
+        try:
+            for statement in table.inserts(dialect, rows):
+                await connection.execute(*statement)
+        except Exception as error:
+            if "timeball_outbox" in (text := str(error).partition("\n")[0]) and (
+                "no such table" in text or "does not exist" in text
+            ):
+                error.add_note("Create the outbox's tables: migrate, or Outbox.create_tables().")
+            raise
+        if is_test_cluster():
+            await connection.relay_at_commit(relay_once)
+        elif time.monotonic() >= _checked_s.get(database.name, -math.inf) + UNRELAYED_MS / 1_000:
+            _checked_s[database.name] = time.monotonic()
+            seen = await connection.execute(table.LAST_RELAYED)
+            if not seen or table.now_ms() - seen[0][0] > UNRELAYED_MS:
+                log.warning(NO_RELAY, database.name)
+        return [ID_PREFIX + row.key for row in rows]
+
+    def resolve(self, given: str, wait_ms: int) -> str:
+        """Return the cluster's execution or workflow id for an id that may name a row."""
+        if given.startswith(ID_PREFIX) and given not in self._ids:
+            made = wait_for_row(self._databases, given, wait_ms)
+            self._ids[given] = (
+                made.execution_id if isinstance(made, JobCreated) else made.workflow_id
+            )
+        return self._ids.get(given, given)
+
+    async def _read(self, name: str, given: str, options: Mapping[str, Any]) -> Any:
+        limit = _Limit(options)
+        while given.startswith(ID_PREFIX):
+            left_ms = limit.left_ms()
+            try:
+                given = await asyncio.to_thread(self.resolve, given, min(left_ms, _THREAD_WAIT_MS))
+            except TimeoutError:
+                if left_ms <= _THREAD_WAIT_MS:
+                    raise
+        return await getattr(current_client(), name)(given, **limit.options())
+
+
+def _reading(name: str) -> Callable[..., Any]:
+    async def read(self: Writer, given: str, /, **options: Any) -> Any:
+        return await self._read(name, given, options)
+
+    return read
+
+
+for _name in _READS:
+    setattr(Writer, _name, _reading(_name))
+
+
+class SyncWriter(SyncClient):
+    """The blocking form of `Writer`."""
+
+    def __init__(
+        self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
+    ) -> None:
+        self.stepped = self._writer = Writer(connection, databases, key)
+
+    def _invoke(
+        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        if method.__name__ not in _READS:
+            return super()._invoke(method, args, kwargs)
+        limit = _Limit(kwargs)
+        resolved = self._writer.resolve(args[0], limit.left_ms())
+        return getattr(current_sync_client(), method.__name__)(resolved, **limit.options())
+
+
+class _Limit:
+    """Shares a call's `wait_ms` between the wait for the relay and the wait for the job."""
+
+    def __init__(self, options: Mapping[str, Any]) -> None:
+        self._options = options
+        self._wait_ms = duration_ms(options.get("wait_ms", 0), "wait_ms")
+        self._began_s = time.monotonic()
+
+    def left_ms(self) -> int:
+        return max(self._wait_ms - int((time.monotonic() - self._began_s) * 1_000), 0)
+
+    def options(self) -> dict[str, Any]:
+        return {k: self.left_ms() if k == "wait_ms" else v for k, v in self._options.items()}

@@ -1,0 +1,157 @@
+"""Endpoints with which relays send the rows of outbox tables (decision 0038)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from timeball.client import messages
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    TimeballError,
+)
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import encode_workflow_id
+from timeball.cluster.api.endpoints.jobs import render_created
+from timeball.cluster.api.endpoints.workflows import parse_workflow
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.job_errors import create_error
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.services import Services, all_results
+from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
+from timeball.cluster.api.workflows.errors import refusal_error
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.outbox import RowReceipt
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.workflows import WorkflowResult
+
+endpoints = Endpoints("outbox")
+
+_ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded)
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/outbox/send",
+    id="sendOutboxRows",
+    summary="Create the job or workflow of each outbox row, unless the row has one",
+    permission=permissions.SUBMIT,
+    body=messages.OutboxRows,
+    replies={200: Reply(messages.RowsSent, "One result per row, in order.")},
+    problems=(CONFLICT,),
+)
+async def send_rows(call: Call) -> HandlerResult:
+    services = call.services
+    outcomes: list[object] = []
+    jobs: dict[int, ParsedJob] = {}
+    proposed: dict[int, Promise[Any]] = {}
+    await services.admit_batch()
+    try:
+        await services.time_slice.begin()
+        body: messages.OutboxRows = call.body()
+        _require_level(services)
+        _require_scope(call, body.rows)
+        for place, row in enumerate(body.rows):
+            outcome: object
+            try:
+                outcome = await _parse(call, row)
+            except _ROW_ERRORS as error:
+                known = services.state.row_receipts.find(row.key)
+                outcome = known if known is not None and known.id else error
+            if isinstance(outcome, ParsedJob):
+                jobs[place] = outcome
+                send = operations.SendRow(row.key, body.seen_index, outcome.job)
+                proposed[place] = services.propose(send)
+            elif isinstance(outcome, operations.CreateWorkflow):
+                send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
+                proposed[place] = services.propose(send)
+            outcomes.append(outcome)
+            if services.time_slice.clock() >= services.time_slice.ends_s:
+                await services.time_slice.yield_now()
+    finally:
+        services.batch_turns.release()
+    for place, result in zip(proposed, await all_results(list(proposed.values())), strict=True):
+        outcomes[place] = result
+    results = []
+    await services.time_slice.begin()
+    for place, row in enumerate(body.rows):
+        results.append(_render(services, row, jobs.get(place), outcomes[place]))
+        if services.time_slice.clock() >= services.time_slice.ends_s:
+            await services.time_slice.yield_now()
+    return HandlerResult(messages.RowsSent(results, services.state.applied_index))
+
+
+def _require_scope(call: Call, rows: list[messages.OutboxRow]) -> None:
+    if call.scope is not None:
+        for place, row in enumerate(rows):
+            for job in (row.job, *(row.workflow.steps.values() if row.workflow else ())):
+                if job is not None:
+                    call.scope.require(job.queue, f"rows[{place}].")
+
+
+async def _parse(
+    call: Call, row: messages.OutboxRow
+) -> ParsedJob | operations.CreateWorkflow | WorkflowResult:
+    if row.workflow is not None and row.job is None:
+        return await parse_workflow(call, row.workflow, row.workflow.idempotency_key or "")
+    if row.job is None or row.workflow is not None:
+        raise InvalidRequest.at("job", "a row has either `job` or `workflow`")
+    job = row.job if call.scope is None else call.scope.confine(row.job, "")
+    return JobParser(call.services, row.key).build(job, "")
+
+
+def _render(
+    services: Services, row: messages.OutboxRow, parsed: ParsedJob | None, outcome: object
+) -> messages.RowResult:
+    if isinstance(outcome, RowReceipt) and outcome.is_workflow:
+        outcome = WorkflowResult(ChangeStatus(outcome.status), outcome.id)
+    match outcome:
+        case RowReceipt():
+            created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
+            recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)
+            job = render_created(services, created, recurs, warnings)
+            return messages.RowResult("accepted", job=job)
+        case WorkflowResult(status=ChangeStatus.CREATED | ChangeStatus.UNCHANGED):
+            is_new, name = outcome.status is ChangeStatus.CREATED, encode_workflow_id(outcome.id)
+            workflow = messages.WorkflowCreated("created" if is_new else "duplicate", name)
+            return messages.RowResult("accepted", workflow=workflow)
+        case WorkflowResult():
+            steps = row.workflow.steps.values() if row.workflow else ()
+            error = refusal_error(services.state, outcome, [step.queue for step in steps])
+        case Created():
+            error = create_error(services, outcome, "", parsed.over if parsed else None)
+        case TimeballError():
+            error = outcome
+        case _:
+            return messages.RowResult("stale")
+    return messages.RowResult("refused", problem=error.problem())
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/outbox/release",
+    id="releaseOutboxRows",
+    summary="Let the cluster forget outbox rows that are marked as sent",
+    permission=permissions.SUBMIT,
+    body=messages.RowKeys,
+    replies={200: Reply(messages.RowsReleased, "The keys are released.")},
+    problems=(CONFLICT,),
+)
+async def release_rows(call: Call) -> HandlerResult:
+    body: messages.RowKeys = call.body()
+    _require_level(call.services)
+    await call.services.propose(operations.ReleaseRows(body.keys))
+    return HandlerResult(messages.RowsReleased(call.services.state.applied_index))
+
+
+def _require_level(services: Services) -> None:
+    if (level := services.state.level) < feature_levels.OUTBOX:
+        raise Conflict(
+            f"the outbox needs feature level {feature_levels.OUTBOX}, and the cluster is at level"
+            f" {level}: upgrade every node"
+        )

@@ -1,0 +1,29 @@
+"""The outbox in a real Django project."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+PROJECT = Path(__file__).with_name("project")
+
+
+def test_django_project_enqueues_through_its_outboxes(shared_cluster, database, tmp_path):
+    variables = {
+        "PYTHONPATH": str(PROJECT),
+        "DJANGO_SETTINGS_MODULE": "outbox_settings",
+        "DATABASE": database,
+        "QUEUE": "django-outbox",
+        "TIMEBALL_URLS": ",".join(shared_cluster.urls),
+    }
+    done = subprocess.run(
+        [sys.executable, PROJECT / "outbox_checks.py"],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Ran 2 tests" in done.stderr

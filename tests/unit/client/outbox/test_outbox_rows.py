@@ -1,0 +1,165 @@
+"""What a row keeps of a direct enqueue, and what becomes of one that the cluster does not take."""
+
+import sqlite3
+from datetime import timedelta
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from timeball.client import (
+    After,
+    App,
+    Debounce,
+    Idempotency,
+    InvalidRequest,
+    NotFound,
+    Outbox,
+    Retry,
+    RowRefused,
+    SyncClient,
+    use_client,
+)
+from timeball.client.cli.commands.outbox import outbox as command
+from timeball.client.outbox import table
+from timeball.client.testing import ImmediateCluster, allow_real_cluster
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"priority": 10},
+        {"queue": "no spaces"},
+        {"tags": ["t" * 65]},
+        {"idempotency": Idempotency(window_ms=5)},
+        {"idempotency_key": "k", "idempotency": Idempotency(window_ms=5, until="job_ends")},
+        {"retry": Retry(initial_ms=10, max_ms=5)},
+        {"retry": Retry(backoff="list")},
+        {"debounce": Debounce("k", 10, 5)},
+        {"debounce": Debounce("k", 10), "schedule": After(5)},
+    ],
+    ids=str,
+)
+def test_invalid_option_is_rejected_at_the_call_as_in_a_direct_enqueue(shop, options):
+    with pytest.raises(InvalidRequest):
+        shop.send.with_options(**options).enqueue(1)
+    with pytest.raises(InvalidRequest):
+        shop.commit(1, **options)
+    assert shop.states() == []
+
+
+def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop):
+    bound = shop.send.using(shop.connection)
+    with pytest.raises(InvalidRequest, match="number"):
+        bound.enqueue("seven")
+    with pytest.raises(InvalidRequest, match="payload"):
+        bound.enqueue_many([(1,), (2, "x" * 70_000)])
+    assert shop.states() == []
+    with pytest.raises(TypeError, match="connection or session"):
+        shop.send.using(shop.outbox)
+    with pytest.raises(TypeError, match="opens its own connections"):
+        Outbox(shop.connection)
+    with pytest.raises(TypeError, match="expected Outbox"):
+        App("shop", outbox="shop.db")
+    with pytest.raises(ValueError, match="in-memory"):
+        shop.send.using(sqlite3.connect(":memory:")).enqueue(1)
+
+
+def test_enqueue_runs_middleware_and_warns_of_a_missing_relay_without_a_cluster(shop, caplog):
+    async def tag(job, call_next):
+        return await call_next(replace(job, tags=("seen",)))
+
+    with allow_real_cluster(), use_client(SyncClient("http://127.0.0.1:1", middleware=[tag])):
+        job = shop.commit(1)
+        with pytest.raises(TimeoutError, match="not been relayed"):
+            job.result(wait_ms=0)
+    assert "no worker is relaying" in caplog.text
+    shop.outbox.relay()
+    assert shop.client.job(shop.outbox.created(job.job_id).job_id).tags == ("seen",)
+
+
+def test_idempotency_key_and_debounce_work_across_direct_and_relayed_jobs(shop):
+    direct = shop.send.with_options(idempotency_key="k").enqueue(1)
+    repeat = shop.commit(1, idempotency_key="k")
+    for number in (2, 3, 4):
+        shop.commit(number, debounce=Debounce("d", 60_000))
+    shop.outbox.relay()
+    assert shop.outbox.created(repeat.job_id).job_id == direct.job_id
+    assert shop.numbers() == [1, 4]
+
+
+def test_delay_starts_when_the_cluster_accepts_the_job(shop):
+    job = shop.commit(1, schedule=After(60_000))
+    shop.cluster.advance(hours=1)
+    [fire] = shop.outbox.created(job.job_id).next_fires
+    assert shop.cluster.now.fromisoformat(fire) == shop.cluster.now + timedelta(minutes=1)
+
+
+def test_refused_row_is_kept_reported_and_blocks_no_other(shop, tmp_path, caplog):
+    def run(*words):
+        return CliRunner().invoke(command, [*words, "--database", str(tmp_path / "shop.db")])
+
+    shop.send.with_options(idempotency_key="k", idempotency=Idempotency(1_000)).enqueue(0)
+    unknown, reused = shop.commit(1, queue="other"), shop.commit(2, idempotency_key="k")
+    shop.commit(3)
+    shop.outbox.relay()
+    assert shop.numbers() == [0, 3]
+    assert "the cluster refused outbox row" in caplog.text
+    with pytest.raises(RowRefused) as refusal:
+        unknown.result()
+    assert isinstance(refusal.value.error, NotFound)
+    assert run("status").exit_code == 1
+    assert "queue 'other' is not in" in run("list").output
+
+    shop.cluster.advance(seconds=2)
+    assert run("retry", reused.job_id).output == "1 row will be sent again\n"
+    assert run("discard", "--all").output == "1 row discarded\n"
+    assert run("retry", unknown.job_id).exit_code == 1
+    shop.outbox.relay()
+    assert (shop.numbers(), shop.states()) == ([0, 3, 2], ["done"] * 3)
+    assert run("status").exit_code == 0
+    with pytest.raises(RowRefused, match="discarded"):
+        unknown.result()
+    shop.table.prune(table.now_ms() - 60_000)
+    assert len(shop.states()) == 3
+    shop.table.prune(table.now_ms())
+    assert shop.states() == []
+
+
+def test_rows_of_a_full_queue_wait_and_do_not_starve_other_queues(shop):
+    shop.client.update_queue("mail", max_pending=1)
+    with shop.connection:
+        shop.send.using(shop.connection).enqueue_many([(n,) for n in range(table.BATCH + 5)])
+    shop.commit(-1, queue="bills")
+    sender = shop.sender()
+    while -1 not in shop.numbers():
+        assert sender.send()
+        sender._paused = dict.fromkeys(sender._paused, (float("inf"), 1.0))
+    assert shop.numbers() == [0, -1]
+    shop.client.update_queue("mail", max_pending=1_000)
+    shop.outbox.relay()
+    assert shop.numbers()[2:] == list(range(1, table.BATCH + 5))
+
+
+def test_one_relay_has_the_lease_until_it_leaves_or_falls_silent(shop, monkeypatch):
+    take = shop.table.take_lease
+    assert [take("a", "a"), take("b", "b"), take("a", ""), take("b", "b")] == [1, 0, 1, 1]
+    later_ms = table.now_ms() + table.LEASE_MS
+    monkeypatch.setattr(table, "now_ms", lambda: later_ms)
+    assert take("a", "a")
+
+
+def test_immediate_cluster_runs_a_relayed_job_inline(tmp_path):
+    outbox, ran = Outbox(tmp_path / "db"), []
+    outbox.create_tables()
+
+    @App("shop", outbox=outbox).task
+    def note(number: int) -> None:
+        ran.append(number)
+
+    with ImmediateCluster() as cluster, sqlite3.connect(tmp_path / "db") as connection:
+        note.using(connection).enqueue(7)
+        connection.commit()
+        outbox.relay()
+        assert ran == [7]
+        cluster.assert_enqueued(note, 7)
