@@ -190,6 +190,10 @@ class Session:
         in_slots = [lease for one in self.fetchers.values() for lease in list(one.runner.running)]
         return list({*in_slots, *self.interruptions.running()})
 
+    def is_full(self) -> bool:
+        """Return whether every slot is occupied; from any thread."""
+        return all(one.runner.busy >= one.runner.concurrency for one in self.fetchers.values())
+
     def held(self) -> list[Lease]:
         """List the leases that are running, waiting or not yet reported; from any thread."""
         return list({*self.running(), *list(self._keeper.leases.values())})

@@ -14,10 +14,12 @@ import asyncio
 import atexit
 import contextlib
 import logging
+import math
 import multiprocessing
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, NoReturn, cast
 
@@ -111,6 +113,8 @@ class WorkerProcess:
         self._starting: asyncio.Future[Any] | None = None
         self._signalled = False
         self._recycled = False
+        self._full_until_s = math.inf
+        """A replacement is still to be asked for: when a slot is free, or at this time."""
         self._deadline = ExitDeadline(self._tick, self._exit)
 
     async def run(
@@ -172,7 +176,16 @@ class WorkerProcess:
         self._recycled = True
         if self._probe is not None:
             self._probe.count_restart(reason)
-        if self._link is not None:
+        self._full_until_s = time.monotonic() + self._drain_ms / 1_000
+        self._ask_for_replacement()
+
+    def _ask_for_replacement(self) -> None:
+        """While every slot is busy, a replacement would only exceed the concurrency."""
+        session = self._session
+        if self._link is None or session is None or self._full_until_s == math.inf:
+            return
+        if time.monotonic() >= self._full_until_s or not session.is_full():
+            self._full_until_s = math.inf
             self._link.send(Status("retiring"))
 
     def _watch_for_stuck_handlers(self, session: Session) -> None:
@@ -185,6 +198,9 @@ class WorkerProcess:
         """Start another process, and end this one when its other jobs have ended."""
         assert self._session is not None
         self._retire("stuck")
+        if self._recycled:
+            self._full_until_s = 0.0
+            self._ask_for_replacement()
         if blocks_loop:  # no other job can end
             self._exit_code = 0
             self._exit()
@@ -207,6 +223,7 @@ class WorkerProcess:
         if session is not None and session.stopping and not session.task.done():
             self._deadline.within(session.grace_left_ms() / 1_000 + _STOP_S)
         if self._link is not None:
+            self._ask_for_replacement()
             self._link.send(None)
             self._send_report()
 

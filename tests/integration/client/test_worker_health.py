@@ -133,6 +133,15 @@ async def test_recycling_replaces_a_busy_process_at_once_and_keeps_the_counters(
     assert await health.value("restarts_total", reason="recycled") == 2
 
 
+async def test_recycling_does_not_exceed_the_concurrency_before_the_drain_time(project):
+    slow, second = await project.call("work", "go"), await project.call("work")
+    worker = await project.run("worker tasks --max-jobs 1 --concurrency 1 --drain 1h")
+    await worker.expect("working")
+    assert (await project.client.wait(second, wait_ms=2_000)).state != "succeeded"
+    (project.directory / "go").touch()
+    assert await project.result(slow) != await project.result(second)
+
+
 async def test_the_port_and_the_counters_outlast_the_switch_to_a_supervisor(project):
     health = Endpoint()
     worker = await project.run(f"worker tasks --kill-grace 0s --health {health.address}")
