@@ -15,6 +15,7 @@ from timeball.client.outbox.adapters.base import Database, Link
 from timeball.client.outbox.errors import NotCommitted, RowRefused
 from timeball.client.outbox.sender import Sender, log
 from timeball.client.outbox.table import StoredRow, Table, now_ms
+from timeball.client.transport import guards
 from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.sync_http import SyncTransport
 
@@ -50,8 +51,9 @@ def is_test_cluster() -> bool:
 def relay_once(link: Link, client: SyncClient | None = None) -> None:
     """Send the rows that are pending, and release them."""
     sender = Sender(Table(link), client or current_sync_client())
-    while sender.send():
-        sender.release()
+    with guards.holding_jobs():  # an inline task may fail, or write rows of its own
+        while sender.send():
+            sender.release()
 
 
 def wait_for_row(

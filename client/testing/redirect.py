@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from random import Random
@@ -73,6 +74,10 @@ class Redirect(Guard):
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Redirect all clients, and make the cluster's own the current client."""
+        if "django.db" in sys.modules:
+            from timeball.client.testing.django_commits import treat_atomic_as_commit
+
+            treat_atomic_as_commit()
         with guards.guarding(self), use_client(self.client, self.sync_client):
             yield
 

@@ -148,18 +148,9 @@ def _execute(connection: BaseDatabaseWrapper, sql: str, parameters: Sequence[Any
 
 
 def _after_commit(alias: str, action: Callable[[], object]) -> None:
-    """Like `on_commit`. In a `TestCase`, the end of the outermost `atomic()` is the commit."""
+    """Like `on_commit`. In a `TestCase`, the test's cluster calls it when `atomic()` ends."""
     connection = connections[alias]
-    if not any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
+    if is_in_atomic(connection):
         connection.on_commit(action)
-    elif not is_in_atomic(connection):
-        action()
     else:
-
-        def savepoint_commit(name: str) -> None:
-            type(connection).savepoint_commit(connection, name)
-            if not is_in_atomic(connection):
-                del vars(connection)["savepoint_commit"]
-                action()
-
-        vars(connection)["savepoint_commit"] = savepoint_commit
+        action()

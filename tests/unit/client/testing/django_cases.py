@@ -1,5 +1,6 @@
 """Tests as a Django project writes them. `test_django_tests.py` runs this in its own process."""
 
+import contextlib
 import os
 import sys
 import unittest
@@ -10,7 +11,11 @@ from django.conf import settings
 API = "django_tasks" if django.VERSION < (6,) else "django.tasks"
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}},
-    INSTALLED_APPS=["django.contrib.contenttypes", "timeball.client.django"],
+    INSTALLED_APPS=[
+        "django.contrib.contenttypes",
+        "timeball.client.django",
+        "timeball.client.django.outbox",
+    ],
     TASKS={
         "default": {
             "BACKEND": "timeball.client.django.TimeballBackend",
@@ -20,9 +25,10 @@ settings.configure(
 )
 django.setup()
 
+from asgiref.sync import sync_to_async  # noqa: E402
 from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
 from django.core.management import call_command  # noqa: E402
-from django.db import connection  # noqa: E402
+from django.db import IntegrityError, connection, transaction  # noqa: E402
 from django.test import TestCase  # noqa: E402
 
 from timeball.client import App, current_execution  # noqa: E402
@@ -68,6 +74,21 @@ def divide(by):
     return rows.count() / by
 
 
+@app.task
+def conflict() -> None:
+    with transaction.atomic():
+        count.enqueue()
+    raise IntegrityError("of the task")
+
+
+def view(enqueue, *, commit, savepoint=True):
+    with contextlib.suppress(LookupError), transaction.atomic(savepoint=savepoint):
+        enqueue()
+        Row.objects.create(app_label="shop", model=f"after {rows.count()}")
+        if not commit:
+            raise LookupError
+
+
 TASKS = (count, acount, count_in_middleware)
 
 
@@ -100,6 +121,44 @@ class InTransaction(TestCase):
             assert result.return_value == 0.5
         with ImmediateCluster():
             self.assertRaises(ZeroDivisionError, divide.enqueue, 0)  # noqa: PT027
+
+    def test_outbox_is_recorded_when_the_views_transaction_commits(self):
+        with RecordingCluster() as cluster:
+            view(lambda: divide.enqueue(1), commit=False)
+            view(acount.enqueue, commit=False)
+            cluster.assert_not_enqueued()
+            view(count.enqueue, commit=True, savepoint=False)  # as in `Model.delete`
+            view(lambda: divide.enqueue(2), commit=True)
+            assert [each.args for each in cluster.enqueued()] == [{}, {"by": 2}]
+
+    def test_enqueue_on_commit_without_an_outbox(self):
+        backend = {**settings.TASKS["default"]}
+        backend["OPTIONS"] = {**backend["OPTIONS"], "ENQUEUE_ON_COMMIT": True}
+        changed = self.settings(TASKS={"default": backend}, TIMEBALL_OUTBOX_DATABASES=[])
+        with changed, RecordingCluster() as cluster:
+            view(lambda: divide.enqueue(1), commit=False)
+            view(lambda: divide.enqueue(2), commit=True)
+            assert [each.args for each in cluster.enqueued()] == [{"by": 2}]
+
+    def test_outbox_runs_after_the_views_transaction(self):
+        jobs = []
+        for cluster in (ImmediateCluster(), SyncVirtualCluster(tasks=[app], patience_s=100)):
+            with cluster:
+                view(lambda: jobs.append(acount.enqueue()), commit=True)
+                assert jobs[-1].result() == rows.count()
+
+    async def test_outbox_in_async_test(self):
+        with ImmediateCluster() as cluster:
+            await sync_to_async(view)(acount.enqueue, commit=True)
+            cluster.assert_enqueued(acount)
+
+    def test_failed_task_does_not_undo_the_views_transaction(self):
+        with ImmediateCluster() as cluster:
+            with self.assertRaisesMessage(IntegrityError, "of the task"):
+                view(conflict.enqueue, commit=True)
+            assert rows.count() == 2
+            view(acount.enqueue, commit=True)
+            assert (len(cluster.enqueued()), len(cluster.errors)) == (3, 1)
 
     def test_virtual(self):
         with SyncVirtualCluster(tasks=[app, wrapped, divide], patience_s=100) as cluster:
