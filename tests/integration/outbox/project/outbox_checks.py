@@ -34,7 +34,7 @@ def setUpModule():
 
 
 def jobs():
-    return list(current_sync_client().jobs(queue=os.environ["QUEUE"]))
+    return list(current_sync_client().jobs(queue=os.environ["QUEUE"], consistency="strong"))
 
 
 class WithWorker(unittest.TestCase):
