@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from timeball.bench.archive.commands import archive
+from timeball.bench.bulk.commands import bulk
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
@@ -35,6 +36,7 @@ from timeball.cluster.dev.local_cluster import NodeFailed
 __all__ = ["bench", "demo"]
 
 bench.add_command(archive)
+bench.add_command(bulk)
 bench.add_command(capacity)
 bench.add_command(chaos)
 bench.add_command(growth)

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import partial
 
 from timeball.cluster.api import openapi
+from timeball.cluster.api.bulk.runner import BulkRunner
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.proposals import Proposals
@@ -193,6 +194,7 @@ class RaftGroup(Observer):
             pending_index=pending_index,
         )
         """What request handlers use of this group."""
+        self._bulk = BulkRunner(self.services, self.archive)
 
     def _build_archive(
         self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
@@ -219,6 +221,7 @@ class RaftGroup(Observer):
 
     async def stop(self) -> None:
         """Leave the cluster and close the archive. Safe to call twice."""
+        self._bulk.stop()
         await self.consensus.stop()
         if self.archive is not None:
             await self.archive.stop()
@@ -270,6 +273,7 @@ class RaftGroup(Observer):
         if self.serving:
             assert isinstance(applied, ApplyResult), "the group's own state machine applied it"
             self.dispatcher.applied(applied)
+            self._bulk.check()
 
     def on_halt(self, reason: str) -> None:
         """Stop serving for good, because consensus has stopped itself."""
@@ -311,12 +315,14 @@ class RaftGroup(Observer):
             self._budget.start()  # its proposal precedes those of any request
             self.serving = True
             self.dispatcher.start(term)
+            self._bulk.check()
 
     def _stop_serving(self) -> None:
         self.serving = False
         self.dispatcher.stop()
         self.upgrader.stop()
         self._budget.stop()
+        self._bulk.stop()
 
     def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
         if self.log_time.refuses(operation):

@@ -52,7 +52,7 @@ class SearchFilters(TypedDict, total=False):
     finished_before: Time | None
 
 
-def _search_parameters(query: str | None, filters: SearchFilters) -> dict[str, Any]:
+def search_parameters(query: str | None, filters: SearchFilters) -> dict[str, Any]:
     """Return the query parameters of a search. Raises `TypeError` or `InvalidRequest`."""
     if unknown := filters.keys() - SearchFilters.__annotations__.keys():
         raise TypeError(f"unknown search filter {min(unknown)!r}")
@@ -261,7 +261,7 @@ class ExecutionCalls(BaseClient):
             "finished_after": finished_after,
             "finished_before": finished_before,
         }
-        given = _search_parameters(query, filters) | {"limit": page_size}
+        given = search_parameters(query, filters) | {"limit": page_size}
         async for page in self._pages(_SEARCH, messages.SearchPage, given, consistency, min_index):
             for execution in page.executions:
                 yield execution
@@ -281,7 +281,7 @@ class ExecutionCalls(BaseClient):
         The search is not complete while the page has a `cursor`, even if the page is empty. Then
         `progress` says how far it got, and a call with that cursor continues it.
         """
-        given = _search_parameters(query, filters) | self._freshness(consistency, min_index)
+        given = search_parameters(query, filters) | self._freshness(consistency, min_index)
         return await self._get(_SEARCH, messages.SearchPage, **given, cursor=cursor, limit=limit)
 
     async def names(

@@ -228,6 +228,12 @@ class SyncClient:
     purge = blocking(Client.purge)
     replay_matching = blocking(Client.replay_matching)
     purge_matching = blocking(Client.purge_matching)
+    preview_bulk = blocking(Client.preview_bulk)
+    start_bulk = blocking(Client.start_bulk)
+    bulk_action = blocking(Client.bulk_action)
+    bulk_actions = blocking(Client.bulk_actions)
+    wait_for_bulk = blocking(Client.wait_for_bulk)
+    stop_bulk = blocking(Client.stop_bulk)
 
     create_workflow = blocking(Client.create_workflow)
     workflow = blocking(Client.workflow)

@@ -15,6 +15,7 @@ import click
 COMMANDS = "timeball.commands"
 _BUILT_IN = {
     "apikey": "commands.api_keys",
+    "bulk": "commands.bulk",
     "cluster": "commands.cluster",
     "dead": "commands.dead_letters",
     "events": "commands.events",

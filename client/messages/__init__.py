@@ -10,6 +10,8 @@ from timeball.client.messages.api_keys import *
 from timeball.client.messages.attention import *
 from timeball.client.messages.backup import *
 from timeball.client.messages.base import *
+from timeball.client.messages.bulk.requests import *
+from timeball.client.messages.bulk.views import *
 from timeball.client.messages.cluster import *
 from timeball.client.messages.dead_letters import *
 from timeball.client.messages.events import *

@@ -35,6 +35,7 @@ PATHS = {
         Parameter("job_id", Identifier, "The job id, as returned when it was created.", "path"),
         Parameter("execution_id", Identifier, "The execution id, from a create or claim.", "path"),
         Parameter("workflow_id", Identifier, "The workflow id, from its creation.", "path"),
+        Parameter("bulk_id", Identifier, "The bulk action's id, from its start.", "path"),
         Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
         Parameter("queue", messages.QueueName, "The queue name.", "path"),
         Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),

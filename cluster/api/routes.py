@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from timeball.cluster.api.archive import dead_groups, names, search, statistics
 from timeball.cluster.api.attention import endpoint as attention
+from timeball.cluster.api.bulk import endpoints as bulk
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
@@ -54,6 +55,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *outbox.endpoints,
     *dead_letters.endpoints,
     *dead_groups.endpoints,
+    *bulk.endpoints,
     *claims.endpoints,
     *reports.endpoints,
     *workers.endpoints,

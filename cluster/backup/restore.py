@@ -20,7 +20,12 @@ from timeball.cluster.raft.storage.snapshots import SnapshotPosition, SnapshotSt
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
-from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, Release, encode_entry
+from timeball.cluster.state.schema.operations import (
+    NUMBERED_PER_ENTRY,
+    Release,
+    StopBulk,
+    encode_entry,
+)
 
 INDEX_GAP = 2**34
 """How many log indexes a restore skips. Job ids and fencing tokens derive from the index, so they
@@ -75,6 +80,7 @@ def _try(add: Callable[[bytes], None], chunk: bytes) -> Exception | None:
 def fence_old_cluster(state: StateMachine, generation: int) -> int:
     """Skip ahead in the log and void the old cluster's tokens. Return how many were voided.
 
+    It also stops the running bulk actions.
     Raises BadBackup if the log index would leave too little room below `MAX_LOG_INDEX`.
     """
     index = state.applied_index + generation * INDEX_GAP
@@ -84,7 +90,9 @@ def fence_old_cluster(state: StateMachine, generation: int) -> int:
             "2**53, the largest exact integer in JSON clients"
         )
     holds = [(one.job.id, one.nominal_ms, one.token) for one in _accepting_reports(state)]
-    applied = state.apply(index, encode_entry(state.log_time_ms, [Release(holds)]))
+    # The backup may be restored in order to undo one of them.
+    stops = [StopBulk(one, "stopped by a restore") for one in state.bulk_actions.running]
+    applied = state.apply(index, encode_entry(state.log_time_ms, [Release(holds), *stops]))
     if applied.halt is not None:
         raise BadBackup(applied.halt)
     return len(holds)

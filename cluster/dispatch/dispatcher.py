@@ -21,6 +21,7 @@ from timeball.cluster.dispatch.workflows import WorkflowDriver
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 
 __all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
@@ -110,6 +111,16 @@ class Dispatcher:
         """Release leases whose response could not be delivered."""
         if self._scheduler is not None:
             self._scheduler.claims.release_undelivered(leases)
+
+    def withhold(self, executions: Sequence[Execution]) -> list[Execution]:
+        """Keep scheduled executions from claims until `restore`. Returns those that none has."""
+        return self._serving().withhold(executions)
+
+    def restore(self, executions: Sequence[Execution]) -> None:
+        """Undo `withhold`, in the same term. The executions may be in another queue by now."""
+        scheduler = self._serving()
+        scheduler.unbind(executions)
+        scheduler.reschedule(executions)
 
     def heartbeat(
         self,

@@ -53,7 +53,7 @@ class Scheduler(SchedulerHooks):
         self._wheel: TimingWheel[Item] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Item, Timer | None] = {}
         """Each scheduled execution and timetable loaded from its bucket, with its timer in the
-        wheel. None means that it is ready or bound to a claim in flight.
+        wheel. None means that it is ready, withheld or bound to a claim in flight.
         """
         self._loaded_to_ms = 0
         """Due times before this are in the wheel or queued for loading; later ones are not."""
@@ -271,6 +271,13 @@ class Scheduler(SchedulerHooks):
     def _remove_expired(self, execution: Execution) -> bool:
         """Remove an expired execution from the ready queue. Return False if a claim has it."""
         return execution not in self._places or self._remove(execution)
+
+    def withhold(self, executions: Sequence[Execution]) -> list[Execution]:
+        """Keep scheduled executions from claims until `unbind`. Returns those that no claim has."""
+        free = [one for one in executions if one not in self._places or self._remove(one)]
+        for execution in free:
+            self._places[execution] = None
+        return free
 
     def unbind(self, executions: Sequence[Execution]) -> None:
         """Forget executions whose claim now has its result."""

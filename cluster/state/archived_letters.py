@@ -46,6 +46,9 @@ def purge_archived(store: Store, operation: PurgeArchived) -> LettersMoved:
     results: list[ItemResult] = []
     purged: set[tuple[int, int]] = set()
     for job_id, nominal_ms, token, queue in operation.executions:
+        if max(job_id, nominal_ms, token) >= 2**63:  # no letter has it, and no event can hold it
+            results.append(ItemResult.UNKNOWN)
+            continue
         result = dead_letters.purge_dead(store, PurgeDead([(job_id, nominal_ms, token)]))[0]
         if result is ItemResult.UNKNOWN and queue and (job_id, nominal_ms) not in purged:
             what, dead, why = EventKind.PURGED, ExecutionState.DEAD, dead_letters.REQUESTED

@@ -36,7 +36,9 @@ from timeball.cluster.state.apply import (
 from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
+from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.entry_checks import check_level, check_limits
+from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
@@ -153,6 +155,9 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.PurgeArchived: archived_letters.purge_archived,
     operations.SendRow: outbox.send_row,
     operations.ReleaseRows: outbox.release_rows,
+    operations.StartBulk: bulk_steps.start,
+    operations.StepBulk: bulk_steps.step,
+    operations.StopBulk: bulk_steps.stop,
 }
 
 
@@ -412,6 +417,11 @@ class StateMachine:
         """What the rows of outbox tables have created."""
         return self._store.outbox
 
+    @property
+    def bulk_actions(self) -> BulkActions:
+        """The running bulk actions, and the latest that have ended."""
+        return self._store.bulk_actions
+
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""
         return self._store.api_keys.with_digest(digest)
@@ -453,6 +463,12 @@ class StateMachine:
         return queries.list_executions(
             self._store, after, limit, queue, state, tag, due, visible, task
         )
+
+    def list_unfinished(
+        self, after: tuple[int, int], before_job: int, limit: int
+    ) -> queries.Page[Execution, tuple[int, int]]:
+        """List unfinished executions, oldest job first, examining up to `limit` records."""
+        return queries.list_unfinished(self._store, after, before_job, limit)
 
     def list_dead(
         self,

@@ -1,4 +1,4 @@
-"""Paged reads of jobs, executions and dead letters, newest first.
+"""Paged reads of jobs, executions and dead letters.
 
 A cursor is the position of the last record seen in a fixed order, so concurrent inserts and deletes
 neither repeat nor hide other records. One call scans a bounded number of records: a page may be
@@ -17,6 +17,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.store import Store
 
@@ -120,6 +121,38 @@ def list_executions(
                     yield execution, place, of_job and wanted
 
     return _page(found(), limit)
+
+
+def list_unfinished(
+    store: Store, after: tuple[int, int], before_job: int, limit: int
+) -> Page[Execution, tuple[int, int]]:
+    """List unfinished executions by ascending (job id, nominal time), starting above `after`.
+
+    It examines up to `limit` records, whether or not they have finished.
+    """
+    items: list[Execution] = []
+    for job in store.jobs.oldest_first(after[0]):
+        if job.id >= before_job:
+            break
+        executions, recurrence = job.executions, job.recurrence
+        if recurrence is not None:
+            first_ms = after[1] + 1 if job.id == after[0] else 0
+            times = sorted([ms for ms in recurrence.live if ms >= first_ms])
+            items += [recurrence.live[ms] for ms in times[:limit]]
+            if len(times) > limit:
+                return Page(items, (job.id, times[limit - 1]))
+            limit -= len(times)
+        elif job.id != after[0]:  # by its id alone, because an edit changes its nominal time
+            assert isinstance(executions, Execution)
+            if executions.state not in TERMINAL:
+                items.append(executions)
+        else:
+            continue
+        if job.id != after[0]:
+            limit -= 1
+        if limit <= 0:
+            return Page(items, (job.id, MAX_TIME_MS))
+    return Page(items, None)
 
 
 @dataclass(frozen=True, kw_only=True)

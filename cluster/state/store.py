@@ -13,6 +13,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.indexes.api_keys import ApiKeys
+from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.debounce import DebounceLines
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.dedup import (
@@ -123,6 +124,7 @@ class Store:
         self.api_keys = ApiKeys()
         self.declarations = Declarations()
         self.outbox = RowReceipts()
+        self.bulk_actions = BulkActions()
         self.memory = MemoryAccount()
         self.workflows = Workflows(self.memory)
         # Derived from the records:
@@ -246,6 +248,7 @@ class Store:
             + self.declarations.size
             + self.outbox.size
             + self.api_keys.size
+            + self.bulk_actions.size
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from compatibility.golden import record as golden
-from support.workflows.state_driver import Driver
+from support.workflows.state_driver import Driver, steps
 from timeball.cluster.archive import rebuild, rows
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder
@@ -28,7 +28,12 @@ from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.schema.operations import RewindLogTime, encode_entry
+from timeball.cluster.state.schema.operations import (
+    ConfigureQueue,
+    RewindLogTime,
+    encode_entry,
+)
+from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 pytestmark = pytest.mark.slow
@@ -41,7 +46,7 @@ CONTENTS = {
     IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
 }
 """Collections whose internals depend on their past, and how to read their items."""
-SAMPLED_ENTRIES = (800, 390, 200)
+SAMPLED_ENTRIES = (880, 800, 390, 200)
 DAY_MS = 86_400_000
 PRESENT_MS = golden.EPOCH_MS - DAY_MS
 """The time to which a repair goes back. It is before everything in the journal."""
@@ -59,6 +64,7 @@ NOT_IN_SNAPSHOTS = fields(
     RecurringJobs="_bounds",
     Declarations="_by_module",
     Receipt="_numbers",
+    _Line="newest",  # one that has been leased counts as none
 )
 """Caches, what lasts for one entry, and derived fields that have one value in all samples."""
 NOT_IN_ARCHIVE = fields(
@@ -76,13 +82,16 @@ NOT_LOG_TIMES = fields(
     Execution="nominal_ms due_ms",
     Recurrence="planned_ms passed_ms live asked begun ran_early",
     OccurrenceOutcome="first_ms last_ms",
-    Timetable="start_ms until_ms catch_up_window_ms",
+    Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",
     At="times_ms",
     Options="expires_ms",
     Definition="timeout_ms",
     NewJob="first_ms",
     IdempotencyKey="nominal_ms",
+    MergedKey="nominal_ms",
+    RowReceipt="nominal_ms",
+    Debounce="max_wait_ms",
     ApiKey="expires_ms",
     Workflow="started_by",
     StepEnd="nominal_ms",
@@ -313,7 +322,12 @@ def states():
     driver.add("a", "c")
     driver.succeed("a/c")
     driver.kill("b")
-    return [*machines, driver.machine]
+    busy = Driver()  # and it may have none of the following at these points
+    busy.create("a")
+    busy.claim("a")
+    busy.upload(steps("x", "y"), size=1)
+    busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
+    return [*machines, driver.machine, busy.machine]
 
 
 def test_the_sampled_states_have_records_in_every_snapshot_section(states):

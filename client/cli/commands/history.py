@@ -33,9 +33,10 @@ _QUEUE = click.option("--queue", help="Only executions in this queue.")
 _TASK = click.option("--task", help='Only executions of this task ("" for no task).')
 
 
-def _parse_arguments(
+def parse_arguments(
     _context: click.Context, _option: click.Parameter, given: Sequence[str]
 ) -> dict[str, list[str]] | None:
+    """Group the values of --arg by name."""
     arguments: dict[str, list[str]] = {}
     for text in given:
         name, equals, value = text.partition("=")
@@ -58,7 +59,7 @@ _search_options = combined(
         "args",
         multiple=True,
         metavar="NAME=VALUE",
-        callback=_parse_arguments,
+        callback=parse_arguments,
         help="Only executions with this argument, such as order=1042 or customer.id=7. Repeatable.",
     ),
     click.option("--text", help="Only executions with these ids, values or words of an error."),

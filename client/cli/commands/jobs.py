@@ -8,6 +8,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.commands import bulk
 from timeball.client.cli.commands.timetables import (
     backfill,
     describe_timetable,
@@ -22,7 +23,12 @@ from timeball.client.cli.options.debounce import debounce_options, describe_debo
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.idempotency import describe_key, key_options
-from timeball.client.cli.options.job import describe_job_options, job_options, with_job_id
+from timeball.client.cli.options.job import (
+    describe_job_options,
+    job_options,
+    select_job,
+    with_job_id,
+)
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
 from timeball.client.cli.options.schedule import (
     describe,
@@ -239,10 +245,25 @@ def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
 
 
 @job.command()
+@click.argument("job_id", required=False)
+@click.option("--name", "job_name", help="Select the job by name instead of JOB_ID.")
+@bulk.bulk_options
 @with_client
-@with_job_id
-def cancel(cli: CliContext, job_id: str) -> None:
-    """Cancel a job. No further attempt starts, and workers that are running it are notified."""
+def cancel(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool], **job: Any) -> None:
+    """Cancel a job, or all executions that match filters.
+
+    No further attempt starts, and workers that are running them are notified. A schedule ends only
+    if it is selected by JOB_ID or --name.
+    """
+    if not filters and not flags["dry_run"]:
+        _cancel_one(cli, select_job(cli, **job))
+    elif any(value is not None for value in job.values()):
+        raise click.UsageError("JOB_ID and --name cannot be combined with filters or --dry-run")
+    else:
+        bulk.run_bulk(cli, "cancel", filters, flags)
+
+
+def _cancel_one(cli: CliContext, job_id: str) -> None:
     response = cli.call(lambda client: client.cancel(job_id))
     messages = {
         "cancelled": "is cancelled",
@@ -328,5 +349,5 @@ def _jobs_table(views: list[JobView]) -> str:
     )
 
 
-for _command in (pause, resume, trigger, backfill, explain):
+for _command in (pause, resume, trigger, backfill, explain, bulk.run_now, bulk.retry, bulk.move):
     job.add_command(_command)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.task_worker import Size
@@ -261,3 +262,6 @@ def _table(queues: list[QueueDetails]) -> str:
             for view in queues
         ],
     )
+
+
+queue.add_command(bulk.empty)

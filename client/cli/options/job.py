@@ -81,14 +81,24 @@ def with_job_id(
     def wrapped(cli: CliContext, /, *args: P.args, **kwargs: P.kwargs) -> None:
         job_id = cast("str | None", kwargs.pop("job_id"))
         name = cast("str | None", kwargs.pop("job_name"))
-        if name is not None and job_id is None:
-            read_options = _lookup_consistency(kwargs)
-            job_id = cli.call(lambda client: client.job_by_name(name, **read_options)).job_id
-        elif name is not None or job_id is None:
-            raise click.UsageError("specify exactly one of JOB_ID and --name")
-        command(cli, job_id, *args, **kwargs)
+        command(cli, select_job(cli, job_id, name, kwargs), *args, **kwargs)
 
     return wrapped
+
+
+def select_job(
+    cli: CliContext,
+    job_id: str | None,
+    job_name: str | None,
+    parameters: Mapping[str, object] | None = None,
+) -> str:
+    """Return the id of the job that JOB_ID or --name selects. `parameters` are the command's."""
+    if job_name is not None and job_id is None:
+        read_options = _lookup_consistency(parameters or {})
+        return cli.call(lambda client: client.job_by_name(job_name, **read_options)).job_id
+    if job_name is not None or job_id is None:
+        raise click.UsageError("specify exactly one of JOB_ID and --name")
+    return job_id
 
 
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:

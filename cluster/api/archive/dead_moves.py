@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
-from timeball.cluster.api.archive.dead_pages import dead_page, some_left_memory
+from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
@@ -151,6 +151,18 @@ async def move_matching(
 
     verdicts = await _until_current(call, write, propose, read)
     return verdicts, write.context or None
+
+
+async def replay_of(
+    call: Call, moved: int, letters: Sequence[Letter], *, again: bool
+) -> Sequence[tuple[int, int, int, bytes]]:
+    """Return as many leading letters as fit in one operation, as `ReplayArchived` has them."""
+    targets = [_Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in letters]
+    if again:
+        targets = await _with_records(call, targets)
+    operation, _ = await _operation(call, Replay, moved, targets)
+    assert isinstance(operation, ReplayArchived)
+    return operation.executions
 
 
 def _write(call: Call, part: int) -> Write[LettersMoved]:

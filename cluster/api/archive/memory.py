@@ -65,7 +65,7 @@ async def search_finished(
         return (
             execution.state in (wanted.states or TERMINAL)
             and wanted.from_ms <= execution.finished_ms < wanted.before_ms
-            and _matches(call, wanted, execution)
+            and matches_filter(call, wanted, execution)
         )
 
     candidates = call.services.state.finished_executions()
@@ -82,7 +82,7 @@ async def search_unfinished(
         return (
             execution.state not in TERMINAL
             and state in ("unfinished", execution_state(execution))
-            and _matches(call, wanted, execution)
+            and matches_filter(call, wanted, execution)
         )
 
     counts = machine.queues.get(wanted.queue or "")
@@ -148,7 +148,7 @@ async def _first_matches(
     limit: int,
 ) -> Found:
     """Test executions that come in the order of the list, until the page or the work is done."""
-    time_slice, matches = call.services.time_slice, _ContentTest(call, wanted)
+    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
     found: list[Execution] = []
     last: PagePosition | None = None
     await time_slice.begin()
@@ -163,7 +163,7 @@ async def _first_matches(
     return found, None
 
 
-class _ContentTest:
+class ContentTest:
     """Tests the content of executions, and counts the work."""
 
     def __init__(self, call: Call, wanted: Filter) -> None:
@@ -223,7 +223,7 @@ async def _newest(
 ) -> Found:
     """Return the `limit` admitted executions with the highest keys below `after`."""
     highest: list[tuple[PagePosition, int, Execution]] = []
-    time_slice, matches = call.services.time_slice, _ContentTest(call, wanted)
+    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
     async for chunk in in_chunks(call, candidates):
         for execution in filter(admits, chunk):
             position = key(execution)
@@ -238,7 +238,8 @@ async def _newest(
     return found, highest[limit - 1][0] if len(highest) > limit else None
 
 
-def _matches(call: Call, wanted: Filter, execution: Execution) -> bool:
+def matches_filter(call: Call, wanted: Filter, execution: Execution) -> bool:
+    """Test every condition except the content, the state and the time of finishing."""
     job = execution.job
     return (
         wanted.queue in (None, job.queue)

@@ -107,7 +107,7 @@ async def search_executions(call: Call) -> HandlerResult:
     query, content = search_text.parse_search(call.query)
     limit = parse_limit(query)
     state = parse_choice(query, "state", get_args(messages.SearchState)) or "finished"
-    wanted = _parse_filter(call, query, state, content)
+    wanted = parse_filter(call, query, state, content)
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
     bounds = [name for name in ("finished_after", "finished_before") if name in query]
@@ -138,7 +138,8 @@ def _is_past_unfinished(query: dict[str, str]) -> bool:
     return False
 
 
-def _parse_filter(call: Call, query: dict[str, str], state: str, content: Query) -> Filter:
+def parse_filter(call: Call, query: dict[str, str], state: str, content: Query) -> Filter:
+    """Parse the parameters of a search. Raises InvalidRequest."""
     finished = parse_time_range(query, "finished")
     return Filter(
         queue=parse_queue_filter(query),

@@ -11,6 +11,7 @@ from timeball.cluster.api.encoding.event_names import REMOVALS, STATES, TYPES
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.event_log import LoggedEvent
+from timeball.cluster.state.bulk.steps import AUDITED_AS
 from timeball.cluster.state.model.events import EventKind
 
 EVENT_STREAM = "text/event-stream"
@@ -45,7 +46,10 @@ def event_view(event: LoggedEvent) -> messages.Event:
     }
     if what == EventKind.ADMIN_ACTION:
         action, _, target = why.partition(" ")
-        head |= {"job_id": "", "reason": ""}
+        summary = ""
+        if action == AUDITED_AS:
+            target, _, summary = target.partition(" ")
+        head |= {"job_id": "", "reason": summary}
         return messages.Event(
             **head, key_name=who, action=action, target=target, count=number or None
         )

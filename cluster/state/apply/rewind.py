@@ -120,5 +120,8 @@ def _rewind_the_rest(store: Store, from_ms: int) -> None:
     for key in store.api_keys:  # an expiry is an absolute time, and stays
         created_ms, revoked_ms = min(key.created_ms, now_ms), min(key.revoked_ms, now_ms)
         store.api_keys.put(replace(key, created_ms=created_ms, revoked_ms=revoked_ms))
+    for action in store.bulk_actions:
+        started_ms, finished_ms = min(action.started_ms, now_ms), min(action.finished_ms, now_ms)
+        store.bulk_actions.put(replace(action, started_ms=started_ms, finished_ms=finished_ms))
     owed_us = max(store.catch_up_us - from_ms * 1_000, 0)
     store.catch_up_us = min(store.catch_up_us, now_ms * 1_000 + owed_us)

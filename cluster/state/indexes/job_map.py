@@ -183,3 +183,12 @@ class JobMap:
                     for job in reversed(self.jobs_of(entry)):
                         if upto is None or job.id <= upto:
                             yield job
+
+    def oldest_first(self, start: int) -> Iterator[Job]:
+        """Yield jobs by ascending id from `start` (inclusive). The map must not change."""
+        for at in range(bisect_left(self._keys, start >> _SHARD_BITS), len(self._keys)):
+            for entry in sorted(self._shards[self._keys[at]]):
+                if entry >= start >> _ENTRY_BITS:
+                    for job in self.jobs_of(entry):
+                        if job.id >= start:
+                            yield job

@@ -44,3 +44,4 @@ REQUEST_CHECKSUMS: Final = 5
 DEBOUNCE: Final = 6
 SCHEDULE_HEALTH: Final = 6  # the last success, and the failures since
 OUTBOX: Final = 6
+BULK_ACTIONS: Final = 6

@@ -23,6 +23,7 @@ import msgspec
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
@@ -707,6 +708,48 @@ class ReleaseRows(Operation, frozen=True, tag=44):
     ITEMS = "keys"
 
     keys: Sequence[str]
+
+
+class StartBulk(AdminOperation, frozen=True, tag=46):
+    """Start a bulk action. Result: its id, or the `ChangeStatus` that refuses it."""
+
+    LEVEL = feature_levels.BULK_ACTIONS
+
+    request: BulkRequest
+
+
+class StepBulk(Operation, frozen=True, tag=47):
+    """Apply step `number` of a bulk action, unless it has been applied. Result: `ChangeStatus`.
+
+    The action continues at `position`, or is finished if that is None. A retry has `letters` and
+    `moved` as in `ReplayArchived`, each letter followed by its queue; the other actions have
+    `executions` (job, nominal_ms). `left_alone` counts the other matches by reason.
+    """
+
+    LEVEL = feature_levels.BULK_ACTIONS
+
+    action: int
+    number: int
+    position: tuple[int, ...] | None
+    executions: Sequence[tuple[int, int]] = ()
+    letters: Sequence[tuple[int, int, int, bytes, str]] = ()
+    moved: int = 0
+    left_alone: Sequence[tuple[str, int]] = ()
+    detail: str = ""
+
+    def item_count(self) -> int:
+        """Count the executions and the letters."""
+        return max(len(self.executions) + len(self.letters), 1)
+
+
+class StopBulk(AdminOperation, frozen=True, tag=48):
+    """End a running bulk action early. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.BULK_ACTIONS
+
+    action: int
+    detail: str = ""
+    failed: bool = False
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -13,6 +13,7 @@ import msgspec
 from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
+from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
@@ -147,6 +148,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.WORKFLOWS, list[AnyWorkflowRecord]),
         (sections.DECLARATIONS, list[Declaration]),
         (sections.OUTBOX, list[RowReceipt]),
+        (sections.BULK_ACTIONS, list[BulkAction]),
         (sections.END, list[int]),
     )
 }

@@ -163,6 +163,11 @@ class SnapshotLoader(JobLoader):
                 if store.outbox.find(row.key) or not 0 <= row.released_index <= store.applied_index:
                     refuse(f"the receipt of outbox row {row.key!r} is invalid or appears twice")
                 store.outbox.put(row)
+        elif kind == sections.BULK_ACTIONS:
+            for action in content:
+                if not action.request.is_valid() or store.bulk_actions.get(action.id):
+                    refuse(f"bulk action {action.id} is invalid or appears twice")
+                store.bulk_actions.put(action)
         elif kind == sections.REQUESTS:
             for request in content:
                 self._past(request.since_ms)

@@ -23,6 +23,7 @@ API_KEYS = 13
 WORKFLOWS = 14
 DECLARATIONS = 15
 OUTBOX = 16
+BULK_ACTIONS = 17
 
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
@@ -31,6 +32,7 @@ LEVELS: Final[dict[int, int]] = {
     WORKFLOWS: feature_levels.WORKFLOWS,
     DECLARATIONS: feature_levels.DECLARATIONS,
     OUTBOX: feature_levels.OUTBOX,
+    BULK_ACTIONS: feature_levels.BULK_ACTIONS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

@@ -151,6 +151,7 @@ class SnapshotWriter(ChangeListener):
         self._api_keys = iter(store.api_keys)
         self._declarations = iter(store.declarations)
         self._row_receipts = store.outbox.all()
+        self._bulk_actions = iter(store.bulk_actions)
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -275,6 +276,8 @@ class SnapshotWriter(ChangeListener):
             yield sections.DECLARATIONS, _encode(declaration)
         for row_receipt in self._row_receipts:
             yield sections.OUTBOX, _encode(row_receipt)
+        for action in self._bulk_actions:
+            yield sections.BULK_ACTIONS, _encode(action)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

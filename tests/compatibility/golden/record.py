@@ -21,7 +21,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
-from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema import bulk, feature_levels
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
@@ -84,7 +84,10 @@ from timeball.cluster.state.schema.operations import (
     SetBudget,
     SkipExpired,
     Start,
+    StartBulk,
     StartWorkflowRuns,
+    StepBulk,
+    StopBulk,
     Succeed,
     SucceedWithFollowUps,
     Success,
@@ -105,6 +108,7 @@ EPOCH_MS = 1_764_480_000_000
 RELEASED_LEVEL = 5
 """The highest feature level that has been released."""
 ENTRIES = 800
+BULK_ENTRIES = 80
 UPGRADE_AT = 100
 """The journal starts at the first level, like an upgraded cluster's, and is raised here."""
 REWINDS_AT = (120, 400, 650)
@@ -237,6 +241,11 @@ class Recorder:
                 operations = [RewindLogTime(self.now_ms)]
             self.apply(index, operations)
 
+    def record_bulk_actions(self, count: int) -> None:
+        """Append entries that act on what the others have left."""
+        for _ in range(count):
+            self.apply(self.entries[-1][0] + 1, [self.with_id(self.bulk_operation())])
+
     def apply(self, index: int, operations: list[AnyOperation]) -> None:
         entry = encode_entry(self.now_ms, operations)
         applied = self.machine.apply(index, entry)
@@ -352,6 +361,29 @@ class Recorder:
             return SendRow(key, seen_index, self.job())
         part = GraphPart([StepDefinition("a", NewJob("mail", b"\xc0"))])
         return SendRow(key, seen_index, workflow=CreateWorkflow(part))
+
+    def bulk_operation(self) -> AnyOperation:
+        """Start or stop a bulk action, or take a step with whatever executions there are."""
+        rng, running = self.rng, list(self.machine.bulk_actions.running.values())
+        if len(running) < 3:
+            kind = rng.choice(bulk.KINDS)
+            to_queue = rng.choice(["mail", "moved"]) if kind == bulk.MOVE else ""
+            request = bulk.BulkRequest(
+                kind, "{}", "é", to_queue, kind == bulk.CANCEL, "ops", ("*",), 7
+            )
+            return StartBulk(request)
+        action = rng.choice(running)
+        if rng.random() < 0.1:
+            return StopBulk(action.id, "stopped by ops", rng.random() < 0.5)
+        position = None if rng.random() < 0.1 else (rng.randrange(99), 0)
+        step = StepBulk(action.id, action.steps, position, left_alone=[("running", 1)])
+        if action.request.kind == bulk.RETRY:
+            replay = self.archive.replay(*self.some(self.archive.letters, 2))
+            letters = [(*one, self.archive.letters[one[:2]][0].queue) for one in replay.executions]
+            return msgspec.structs.replace(step, letters=letters, moved=replay.moved)
+        unfinished = self.machine.list_unfinished((0, 0), action.id, 999).items
+        named = [(one.job.id, one.nominal_ms) for one in self.some(unfinished, 4)]
+        return msgspec.structs.replace(step, executions=named)
 
     def scheduled_workflow(self) -> AnyOperation:
         """Put or trigger a job that has steps, or start some of its occurrences."""
@@ -614,6 +646,7 @@ def main() -> None:
     journal = HERE / f"level-{SUPPORTED_LEVEL}.journal"
     recorder = Recorder(seed=SUPPORTED_LEVEL)
     recorder.record(ENTRIES)
+    recorder.record_bulk_actions(BULK_ENTRIES)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -69,7 +69,7 @@ OWN_RULES = (
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
-    *("workflow", "debounce"),
+    *("workflow", "debounce", "filter", "to_queue"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
@@ -199,7 +199,9 @@ class Fuzzed:
         self.step = step["execution_id"]
         workflow = self._post("/v1/workflows", {"steps": {"a": {"queue": "aim"}}})["workflow_id"]
         self._post(f"/v1/workflows/{workflow}/cancel", None)  # so that it can be retried
+        action = self._post("/v1/bulk", {"action": "empty", "filter": {"queue": "unused"}})
         self.paths = {
+            "bulk_id": [action["bulk_id"]],
             "workflow_id": [workflow],
             "job_id": [once["job_id"], named["job_id"], held[-1]["job_id"]],
             "execution_id": [once["execution_id"], held[0]["execution_id"]],
@@ -253,6 +255,9 @@ class Fuzzed:
                     served["queue"] = f"served-{place}"
             if case.path == "/v1/workflows":
                 case.body["steps"] = {name: {} for name in case.body["steps"]}
+            if case.path.startswith("/v1/bulk"):
+                to_queue = "moved" if case.body["action"] == "move" else None
+                case.body |= {"filter": {"queue": "unused"}, "to_queue": to_queue}
             if "execution_ids" in case.body:
                 case.body["execution_ids"] = self.dead
             if "token" in case.body:
@@ -263,6 +268,8 @@ class Fuzzed:
             case.path_parameters["job_id"] = self.paths["job_id"][1]
         elif "workflow_id" in (case.path_parameters or {}):
             case.path_parameters["workflow_id"] = self.paths["workflow_id"][0]
+        elif "bulk_id" in (case.path_parameters or {}):
+            case.path_parameters["bulk_id"] = self.paths["bulk_id"][0]
         elif case.path.endswith("/parents"):
             case.path_parameters["execution_id"] = self.step
         elif "execution_id" in (case.path_parameters or {}) and not isinstance(case.body, dict):

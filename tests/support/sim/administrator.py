@@ -14,8 +14,9 @@ import asyncio
 import random
 from typing import Any
 
-from support.sim.clients import ADMINISTERED, Client, Environment
+from support.sim.clients import ADMINISTERED, BULK_QUEUES, Client, Environment
 from timeball.client import messages
+from timeball.cluster.api.bulk.runner import STEP_EXECUTIONS
 
 DAY_MS = 86_400_000
 DEAD_LETTERS = 8
@@ -29,6 +30,8 @@ class Contradiction(Exception):
 class Administrator(Client):
     """Runs one scenario after the other until the run's end."""
 
+    dead_queue = ADMINISTERED
+
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
         self.ended = asyncio.Event()
@@ -37,11 +40,13 @@ class Administrator(Client):
         self._queue_version = 0
         self.process.start(self._administer())
 
+    def _scenarios(self) -> list[Any]:
+        return [self._job, self._dead_letters, self._queue, self._worker]
+
     async def _administer(self) -> None:
-        scenarios = [self._job, self._dead_letters, self._queue, self._worker]
         try:
             while self.around.true_ms() < self.around.ends_ms:
-                await self.rng.choice(scenarios)()
+                await self.rng.choice(self._scenarios())()
         except Contradiction as contradiction:
             self.around.violated(f"idempotency: {contradiction}")
         self.ended.set()
@@ -122,13 +127,13 @@ class Administrator(Client):
         expect("the last purge", moved.moved, DEAD_LETTERS - 3)
 
     async def _dead(self) -> list[str]:
-        page = await self._read("/v1/dead", messages.ExecutionList, f"&queue={ADMINISTERED}")
+        page = await self._read("/v1/dead", messages.ExecutionList, f"&queue={self.dead_queue}")
         return [execution.execution_id for execution in page.executions]
 
     async def _let_die(self, count: int) -> None:
         """Claim executions and let their only attempt expire, until `count` are dead."""
         claim = messages.Claim(
-            queue=ADMINISTERED, worker=self.name, max_executions=99, lease_ms=500
+            queue=self.dead_queue, worker=self.name, max_executions=99, lease_ms=500
         )
         while (dead := len(await self._dead())) < count:
             await self._send("POST", "/v1/claims", messages.Claimed, claim)
@@ -155,6 +160,41 @@ class Administrator(Client):
             await self._send("POST", f"{path}/{verb}", messages.WorkerDetails)
             worker = await self._read(path, messages.WorkerDetails)
             expect(verb, worker.instruction, instruction)
+
+
+class BulkAdministrator(Administrator):
+    """Takes batches of jobs through every bulk action. Each action must count each job once."""
+
+    dead_queue = BULK_QUEUES[1]
+
+    def _scenarios(self) -> list[Any]:
+        return [self._bulk_actions]
+
+    async def _bulk_actions(self) -> None:
+        count, tag = self.rng.choice([3, 3, STEP_EXECUTIONS + 10]), self.new_id()
+        job = messages.NewJob(
+            queue=BULK_QUEUES[0],
+            schedule=messages.After(DAY_MS),
+            retry=messages.Retry(max_attempts=1),
+            tags=[tag],
+        )
+        batch, tagged = messages.NewJobs([job] * count), messages.BulkFilter(tag=tag)
+        await self._send("POST", "/v1/jobs/batch", messages.JobsCreated, batch)
+        await self._act("run_now", tagged, count)
+        await self._act("move", tagged, count, self.dead_queue)
+        if count < DEAD_LETTERS:
+            await self._let_die(count)
+            await self._act("retry", tagged, count)
+        await self._act("cancel", tagged, count)
+        await self._act("empty", messages.BulkFilter(queue=self.dead_queue), 0)
+
+    async def _act(self, kind: Any, wanted: Any, count: int, to_queue: str | None = None) -> None:
+        start = messages.StartBulk(action=kind, filter=wanted, to_queue=to_queue)
+        action = await self._send("POST", "/v1/bulk", messages.BulkAction, start)
+        while action.state == "running":
+            action = await self._read(f"/v1/bulk/{action.bulk_id}", messages.BulkAction)
+        outcome = (action.state, action.matched, action.changed)
+        expect(f"bulk {kind}", outcome, ("finished", count, count))
 
 
 def expect(what: str, found: Any, expected: Any) -> None:

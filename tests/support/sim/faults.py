@@ -59,6 +59,8 @@ TIMEKEEPERS = (0, 2, 4)
 """How many recurring jobs exist throughout a run."""
 
 SHORT_RETENTION_EVERY = 4
+BULK_SEEDS = 2
+"""Seeds with this remainder of 8 have a client that starts bulk actions."""
 DEBOUNCER_SEEDS = 5
 """Seeds with this remainder of 8 have a client that submits debounced jobs."""
 
@@ -100,6 +102,7 @@ class Plan(msgspec.Struct, frozen=True):
     early_pauses: bool = False
     """Whether one more timekeeper pauses each of its jobs before the first run."""
     debouncer: bool = False
+    bulk: bool = False
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
@@ -117,7 +120,7 @@ def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
     if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
         nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
         return replace(chosen, **nobody_else, composers=2, short_retention=True)
-    chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS)
+    chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS, bulk=seed % 8 == BULK_SEEDS)
     return replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True, composers=1)
 
 

@@ -15,7 +15,7 @@ from unittest import mock
 
 import msgspec
 
-from support.sim.administrator import Administrator
+from support.sim.administrator import Administrator, BulkAdministrator
 from support.sim.checks.queues import LimitsChecker, Operator
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.sizes import sizes_add_up
@@ -192,6 +192,9 @@ class Simulation:
         if plan.administrator:
             rng = random.Random(f"{plan.seed}/administrator")
             self._submitters.append(Administrator(self._around, "administrator", rng))
+        if plan.bulk:
+            rng = random.Random(f"{plan.seed}/bulk")
+            self._submitters.append(BulkAdministrator(self._around, "bulk", rng))
         if plan.debouncer:
             rng = random.Random(f"{plan.seed}/debouncer")
             self._submitters.append(Debouncer(self._around, "debouncer", rng))

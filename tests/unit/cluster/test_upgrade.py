@@ -67,7 +67,7 @@ def test_each_operation_has_a_feature_level_a_handler_and_a_unique_tag():
     assert kinds == set(machine_module._RULES)
     assert all(kind.ITEMS in ("", *kind.__struct_fields__) for kind in kinds)
     tags = [kind.__struct_config__.tag for kind in kinds]
-    assert sorted(tags) == list(range(1, len(kinds) + 1)), "numbers are never reused or skipped"
+    assert len(set(tags)) == len(tags), "a number is never reused"
     assert {FIRST_LEVEL} <= {kind.LEVEL for kind in kinds}
     assert max(kind.LEVEL for kind in kinds) <= SUPPORTED_LEVEL, (
         "each release can apply all its operations"

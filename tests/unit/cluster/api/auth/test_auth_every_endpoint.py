@@ -29,6 +29,7 @@ GRANTED = {
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
+    "|(preview|list|get)Bulk"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
@@ -38,7 +39,7 @@ HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *P
 HARMLESS |= {"releaseOutboxRows"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
-FILTERED |= {"listWorkflows", "listWorkers", "listWorkerExecutions"}
+FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
@@ -63,7 +64,11 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     failure = {"token": dead["token"], "message": SECRET}
     await nodes.admin("POST", f"/v1/executions/{dead['execution_id']}/fail", failure)
     named = await nodes.admin("PUT", "/v1/jobs/by-name/nightly", {**job, "schedule": HOURLY})
+    nothing = {"action": "cancel", "filter": {"queue": SECRET, "task": "none"}}
+    action = await nodes.admin("POST", "/v1/bulk", nothing)
+    await nodes.admin("GET", f"/v1/bulk/{action['bulk_id']}?wait_ms=1000")
     return {
+        "bulk_id": action["bulk_id"],
         "job_id": named["job_id"],
         "workflow_id": ended["workflow_id"],
         "name": "nightly",
@@ -108,6 +113,7 @@ def sample(endpoint, ids):
         "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
         "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
         "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
+        "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
     }
     matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
     body = matching[0] if matching else {} if endpoint.body else None
@@ -173,6 +179,7 @@ async def test_api_key_for_another_queue_cannot_read_or_change_anything(endpoint
     # Anything else must look exactly like a request for objects that do not exist.
     missing = {"job_id": "999999", "worker": "nobody", "name": "nowhere", "request_id": "claim-9"}
     missing |= {"execution_id": "999998-1", "dead": "999997-1", "workflow_id": "wf-999996"}
+    missing |= {"bulk_id": "999995"}
     assert sample(endpoint, ids | missing) != sample(endpoint, ids) or "Matching" in endpoint.id
     other = await nodes.ask(key, *sample(endpoint, ids | missing))
     expected = other.response.body.decode()
@@ -192,7 +199,7 @@ async def test_queue_limited_api_key_has_full_use_of_its_own_queue(endpoint):
     if endpoint.permission.cluster_wide:
         assert reply.status == 403
     else:
-        assert reply.status in (200, 201), reply
+        assert reply.status in (200, 201, 202), reply
         text = await read_stream(reply) if reply.response.stream else reply.response.body
         assert b'"unknown"' not in text or endpoint.id == "getDescription"
         assert SECRET.encode() in text or endpoint.id not in FILTERED - {"getStatistics"}

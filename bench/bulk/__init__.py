@@ -1,0 +1,1 @@
+"""`timeball bench bulk`: a large bulk cancel across a failover."""

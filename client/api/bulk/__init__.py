@@ -1,0 +1,1 @@
+"""The client methods of bulk actions, and their filter."""

@@ -1,0 +1,118 @@
+"""Client methods that preview, start, follow and stop bulk actions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Unpack
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, paginate, read_call, segment
+from timeball.client.api.bulk.filters import BulkFilterKeywords, filter_fields
+from timeball.client.messages import BulkAction, BulkKind, BulkPreview, Consistency
+from timeball.client.transport.flow import Call, Repeat, encode_request
+
+_WAIT_MS = 1_000
+
+
+class BulkCalls(BaseClient):
+    """The bulk-action methods of `Client`."""
+
+    async def preview_bulk(
+        self,
+        action: BulkKind,
+        *,
+        to_queue: str | None = None,
+        **filters: Unpack[BulkFilterKeywords],
+    ) -> BulkPreview:
+        """Count what `start_bulk` with the same arguments would change and leave alone."""
+        selection = {"action": action, "filter": filter_fields(filters), "to_queue": to_queue}
+
+        def count(cursor: str | None) -> Awaitable[BulkPreview]:
+            body = encode_request({**selection, "cursor": cursor})
+            return self._call(Call("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
+
+        total = BulkPreview(matched=0, changed=0, asked_to_stop=0, left_alone=[])
+        async for part in paginate(count):
+            total = _sum(total, part)
+        return total
+
+    async def start_bulk(
+        self,
+        action: BulkKind,
+        *,
+        to_queue: str | None = None,
+        expected: int | None = None,
+        **filters: Unpack[BulkFilterKeywords],
+    ) -> BulkAction:
+        """Start an action on the executions that exist now and match all filters.
+
+        The cluster carries it out, also without this client and across a failover. It never ends a
+        schedule. Follow it with `wait_for_bulk`.
+
+        Args:
+            action: "cancel" unfinished executions, and ask running ones to stop; "empty" a queue of
+                its waiting ones; "run_now" those that are not due; "retry" dead letters; or "move"
+                waiting jobs.
+            to_queue: The target of a move.
+            expected: The preview's `matched`, against which progress is shown.
+            filters: At least one of the filters of `search_executions`, or of `created_after`,
+                `created_before`, `due_after` and `due_before`.
+
+        Raises:
+            InvalidRequest: The filter is empty, or does not suit the action.
+            Overloaded: Too many bulk actions are running.
+        """
+        selection = {"action": action, "filter": filter_fields(filters), "to_queue": to_queue}
+        body = encode_request({**selection, "expected": expected})
+        return await self._call(
+            Call("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
+        )
+
+    async def bulk_action(
+        self, bulk_id: str, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> BulkAction:
+        """Return a bulk action with its progress. Raises `NotFound`."""
+        fresh = self._freshness(consistency, min_index)
+        return await self._get(f"/v1/bulk/{segment(bulk_id)}", BulkAction, **fresh)
+
+    async def bulk_actions(
+        self, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> list[BulkAction]:
+        """Return the running bulk actions and the latest that have ended, newest first."""
+        fresh = self._freshness(consistency, min_index)
+        return (await self._get("/v1/bulk", messages.BulkActionList, **fresh)).actions
+
+    async def wait_for_bulk(
+        self, bulk_id: str, *, on_progress: Callable[[BulkAction], None] | None = None
+    ) -> BulkAction:
+        """Wait until a bulk action has finished, was stopped or has failed, and return it.
+
+        `on_progress` is called about once a second while it runs.
+        """
+        while True:
+            query = {**self._freshness("strong", 0), "wait_ms": _WAIT_MS}
+            call = read_call(f"/v1/bulk/{segment(bulk_id)}", BulkAction, query)
+            action = await self._call(call._replace(wait_ms=_WAIT_MS))
+            if action.state != "running":
+                return action
+            if on_progress is not None:
+                on_progress(action)
+
+    async def stop_bulk(self, bulk_id: str) -> BulkAction:
+        """Stop a bulk action, unless it has ended. What it has done stays done."""
+        return await self._call(Call("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))
+
+
+def _sum(total: BulkPreview, part: BulkPreview) -> BulkPreview:
+    left = {one.reason: one for one in total.left_alone}
+    for one in part.left_alone:
+        known = left.get(one.reason)
+        left[one.reason] = one if known is None else replace(one, count=known.count + one.count)
+    return BulkPreview(
+        matched=total.matched + part.matched,
+        changed=total.changed + part.changed,
+        asked_to_stop=total.asked_to_stop + part.asked_to_stop,
+        left_alone=[left[reason] for reason in sorted(left)],
+    )

@@ -1,0 +1,270 @@
+"""`timeball bulk`, and the commands of `job` and `queue` that start bulk actions."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import click
+
+from timeball.client.api.bulk.filters import BulkFilterKeywords
+from timeball.client.cli import output
+from timeball.client.cli.commands.history import parse_arguments
+from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
+from timeball.client.cli.options.groups import combined, option_group
+from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.logs import printable
+from timeball.client.messages import BulkAction, BulkCounts, BulkFilterState, BulkKind
+
+_VERBS = {
+    "cancel": ("Cancel", "cancelled"),
+    "empty": ("Cancel", "cancelled"),
+    "run_now": ("Run", "made due"),
+    "retry": ("Retry", "retried"),
+    "move": ("Move", "moved"),
+}
+_FILTERS = (
+    click.option("--queue", help="Only executions in this queue."),
+    click.option("--task", help='Only executions of this task ("" for no task).'),
+    click.option(
+        "--arg",
+        "args",
+        multiple=True,
+        metavar="NAME=VALUE",
+        callback=parse_arguments,
+        help="Only executions with this argument, such as order=1042 or customer.id=7. Repeatable.",
+    ),
+    click.option("--text", help="Only executions with these ids, values or words of an error."),
+    click.option("--query", help="Only executions that `execution search QUERY` finds."),
+    click.option("--job", help="Only executions of the job with this id."),
+    click.option("--workflow", help="Only the steps of the workflow with this id."),
+    click.option(
+        "--state",
+        type=click.Choice(get_args(BulkFilterState)),
+        help="Only executions in this state.",
+    ),
+    click.option("--tag", help="Only executions of jobs with this tag."),
+    click.option("--worker", help="Only executions that this worker attempted."),
+    click.option("--error-type", help="Only executions whose last attempt had this error type."),
+    click.option("--idempotency-key", help="Only executions of jobs with this idempotency key."),
+    click.option("--partition-key", help="Only executions of jobs with this partition key."),
+    click.option("--concurrency-key", help="Only executions of jobs with this concurrency key."),
+    click.option(
+        "--created-after", type=PAST_TIME, help=f"Only jobs created at or after this time: {FORMS}."
+    ),
+    click.option("--created-before", type=PAST_TIME, help="Only jobs created before this time."),
+    click.option("--due-after", type=PAST_TIME, help="Only executions due at or after this time."),
+    click.option("--due-before", type=PAST_TIME, help="Only executions due before this time."),
+)
+_DEATH_FILTERS = (
+    click.option(
+        "--since",
+        "finished_after",
+        type=PAST_TIME,
+        help="Only executions that died at or after this time.",
+    ),
+    click.option(
+        "--until",
+        "finished_before",
+        type=PAST_TIME,
+        help="Only executions that died before this time.",
+    ),
+)
+_NAMES = list(BulkFilterKeywords.__annotations__)
+_run_options = option_group(
+    (
+        click.option("--dry-run", is_flag=True, help="Only show how many executions match."),
+        click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
+        click.option("--no-wait", is_flag=True, help="Return as soon as the action has started."),
+    ),
+    ("dry_run", "yes", "no_wait"),
+    "flags",
+)
+bulk_options = combined(
+    option_group(_FILTERS, [one for one in _NAMES if not one.startswith("finished")], "filters"),
+    _run_options,
+)
+"""Passes a command the `filters` and `flags` for `run_bulk`."""
+
+
+def run_bulk(
+    cli: CliContext,
+    action: BulkKind,
+    filters: dict[str, Any],
+    flags: dict[str, bool],
+    to_queue: str | None = None,
+) -> None:
+    """Show what an action matches, ask, start it and follow it to its end."""
+    if not filters:
+        raise click.UsageError("select the executions with a filter, such as --queue or --task")
+    require_utf8(filters)
+    preview = cli.call(lambda client: client.preview_bulk(action, to_queue=to_queue, **filters))
+    verb, done = _VERBS[action]
+    report = _report(preview, f"would be {done}")
+    if flags["dry_run"] or not (preview.changed or flags["yes"]):
+        cli.show(preview, lambda: report)
+        return
+    click.echo(report, err=True)
+    if not flags["yes"]:
+        where = f" to queue {to_queue}" if to_queue else " now" if action == "run_now" else ""
+        click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
+    started = cli.call(
+        lambda client: client.start_bulk(
+            action, to_queue=to_queue, expected=preview.matched, **filters
+        )
+    )
+    if flags["no_wait"]:
+        cli.show(started, lambda: _details(started))
+    else:
+        _follow(cli, started.bulk_id)
+
+
+def _follow(cli: CliContext, bulk_id: str) -> None:
+    def show_progress(action: BulkAction) -> None:
+        click.echo(f"{_progress(action)} {printable(action.detail)}".rstrip(), err=True)
+
+    click.echo(
+        f"Bulk action {bulk_id} continues if this command ends. "
+        f"To stop it: timeball bulk stop {bulk_id}",
+        err=True,
+    )
+    ended = cli.run(
+        lambda client: client.wait_for_bulk(bulk_id, on_progress=show_progress), _outcome
+    )
+    if ended.state != "finished":
+        why = f" ({printable(ended.detail)})" if ended.detail else ""
+        raise click.ClickException(f"bulk action {bulk_id} did not finish: {ended.state}{why}")
+    if any(one.reason == "no_room" for one in ended.left_alone):
+        raise click.ClickException("there was no room for some executions")
+
+
+def _progress(action: BulkAction) -> str:
+    if action.expected is None or action.state == "finished":
+        return str(action.matched)
+    return f"{action.matched} of {max(action.expected, action.matched)}"
+
+
+def _outcome(action: BulkAction) -> str:
+    return _report(action, _VERBS[action.action][1])
+
+
+def _report(counts: BulkCounts, done: str) -> str:
+    lines = [f"{counts.matched} matched, {counts.changed} {done}"]
+    if counts.asked_to_stop:
+        lines.append(f"  {counts.asked_to_stop} of them running: their workers are asked to stop.")
+    lines += [f"  {one.count} left alone ({one.reason}): {one.detail}" for one in counts.left_alone]
+    return "\n".join(lines)
+
+
+def _details(action: BulkAction) -> str:
+    head = output.key_values(
+        [
+            ("bulk action", action.bulk_id),
+            ("action", action.action),
+            ("filter", action.filter),
+            ("to queue", action.to_queue),
+            ("state", action.state),
+            ("detail", action.detail),
+            ("progress", _progress(action)),
+            ("started by", action.key_name),
+            ("started", action.started_at),
+            ("finished", action.finished_at),
+        ]
+    )
+    return f"{head}\n{_outcome(action)}"
+
+
+@click.command(name="run-now")
+@bulk_options
+@with_client
+def run_now(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool]) -> None:
+    """Make the matching delayed jobs, and those that wait for a retry, due now."""
+    run_bulk(cli, "run_now", filters, flags)
+
+
+@click.command()
+@option_group((*_FILTERS, *_DEATH_FILTERS), _NAMES, "filters")
+@_run_options
+@with_client
+def retry(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool]) -> None:
+    """Run the matching dead letters again, with a fresh set of attempts."""
+    run_bulk(cli, "retry", filters, flags)
+
+
+@click.command()
+@click.option("--to", "to_queue", required=True, help="Queue to move the jobs to.")
+@bulk_options
+@with_client
+def move(
+    cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: dict[str, bool]
+) -> None:
+    """Move the matching waiting jobs to another queue. They keep their ids and due times."""
+    run_bulk(cli, "move", filters, flags, to_queue)
+
+
+@click.command()
+@click.argument("name")
+@_run_options
+@with_client
+def empty(cli: CliContext, /, name: str, flags: dict[str, bool]) -> None:
+    """Cancel everything that waits in a queue. Running jobs, schedules and dead letters stay."""
+    run_bulk(cli, "empty", {"queue": name}, flags)
+
+
+@click.group()
+def bulk() -> None:
+    """Follow and stop bulk actions.
+
+    `job cancel`, `job run-now`, `job retry`, `job move` and `queue empty` start them.
+    """
+
+
+@bulk.command(name="list")
+@consistency_options
+@with_client
+def list_actions(cli: CliContext, /, **read_options: Any) -> None:
+    """List the running and the latest bulk actions, newest first."""
+    cli.run(lambda client: client.bulk_actions(**read_options), _table)
+
+
+def _table(actions: list[BulkAction]) -> str:
+    return output.table(
+        ["id", "action", "filter", "state", "matched", "changed", "by", "started"],
+        [
+            (
+                one.bulk_id,
+                f"move to {one.to_queue}" if one.to_queue else one.action,
+                one.filter,
+                one.state,
+                _progress(one),
+                one.changed,
+                one.key_name,
+                one.started_at,
+            )
+            for one in actions
+        ],
+    )
+
+
+@bulk.command()
+@click.argument("bulk_id")
+@consistency_options
+@with_client
+def get(cli: CliContext, /, bulk_id: str, **read_options: Any) -> None:
+    """Show a bulk action and its progress."""
+    cli.run(lambda client: client.bulk_action(bulk_id, **read_options), _details)
+
+
+@bulk.command()
+@click.argument("bulk_id")
+@with_client
+def wait(cli: CliContext, /, bulk_id: str) -> None:
+    """Follow a bulk action to its end. Exits with 1 if it was stopped, failed or lacked room."""
+    _follow(cli, bulk_id)
+
+
+@bulk.command()
+@click.argument("bulk_id")
+@with_client
+def stop(cli: CliContext, /, bulk_id: str) -> None:
+    """Stop a bulk action. What it has done stays done."""
+    cli.run(lambda client: client.stop_bulk(bulk_id), _details)

@@ -1,0 +1,1 @@
+"""Messages of bulk actions."""

@@ -1,0 +1,62 @@
+"""Requests that preview and start bulk actions."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from timeball.client.messages.base import MAX_INDEX, Instant, QueueName, Request
+
+BulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
+"""What a bulk action does. `empty` cancels all waiting executions of one queue."""
+BulkFilterState = Literal["unfinished", "scheduled", "retry", "leased", "running", "dead"]
+
+
+class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """The conditions of a search, and ranges of creation and due times. All of them must match.
+
+    `state` defaults to "dead" for a retry, and otherwise to "unfinished". A time range includes its
+    start and excludes its end.
+    """
+
+    q: str | None = None
+    text: str | None = None
+    arg: str | None = None
+    queue: QueueName | None = None
+    task: str | None = None
+    job: str | None = None
+    workflow: str | None = None
+    state: BulkFilterState | None = None
+    tag: str | None = None
+    worker: str | None = None
+    error_type: str | None = None
+    idempotency_key: str | None = None
+    partition_key: str | None = None
+    concurrency_key: str | None = None
+    finished_after: Instant | None = None
+    finished_before: Instant | None = None
+    created_after: Instant | None = None
+    created_before: Instant | None = None
+    due_after: Instant | None = None
+    due_before: Instant | None = None
+
+
+class BulkSelection(Request, frozen=True, kw_only=True):
+    """An action and the executions that it applies to. Only a move has `to_queue`."""
+
+    action: BulkKind
+    filter: BulkFilter
+    to_queue: QueueName | None = None
+
+
+class PreviewBulk(BulkSelection, frozen=True, kw_only=True):
+    """Body of `POST /v1/bulk/preview`."""
+
+    cursor: str | None = None
+
+
+class StartBulk(BulkSelection, frozen=True, kw_only=True):
+    """Body of `POST /v1/bulk`. `expected` is the preview's `matched`, to show progress against."""
+
+    expected: Annotated[int, Meta(ge=0, le=MAX_INDEX)] | None = None

@@ -1,0 +1,253 @@
+"""Endpoints that preview, start, follow and stop bulk actions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Annotated, Any, Final, cast
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.bulk.requests import parse_request
+from timeball.cluster.api.bulk.selection import Selection
+from timeball.cluster.api.call import NO_JOB, Call
+from timeball.cluster.api.encoding.ids import decode_job_id
+from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.pagination import PagePosition, decode_cursor, encode_cursor
+from timeball.cluster.api.query import parse_number
+from timeball.cluster.api.spec import (
+    LIMIT_REACHED,
+    NOT_FOUND,
+    QUEUE_DRAINING,
+    Endpoints,
+    Parameter,
+    Reply,
+)
+from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import bulk
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, StartBulk, StopBulk
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.settings import DRAINING
+
+endpoints = Endpoints("bulk actions")
+
+PREVIEW_PAGES: Final = 200
+PREVIEW_DEAD_PAGES: Final = 20
+"""What one request of a preview examines. A page of dead letters may come from the archive."""
+_MAX_WAIT_MS: Final = 5_000
+_POLL_S: Final = 0.05
+_CURSOR: Final = "bulk"
+_ACTION: Final = Reply(messages.BulkAction, "The action and its progress.")
+_HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
+_EXPLANATIONS: Final = {
+    obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
+    obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
+    obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
+    obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
+    obstacles.STATE_CHANGED: "They ended or changed before their turn.",
+    obstacles.QUEUE_KEY: "They are debounced, or hold a key that is unique within their queue.",
+    obstacles.KEY_TAKEN: "Another job now holds their idempotency key.",
+    obstacles.JOB_CANCELLED: "Their job has been cancelled.",
+    obstacles.EXPIRED: "They have expired.",
+    obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
+}
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk/preview",
+    id="previewBulk",
+    summary="Count what a bulk action would change, one part per request",
+    permission=permissions.READ,
+    kind="leader",
+    body=messages.PreviewBulk,
+    replies={200: Reply(messages.BulkPreview, "The counts of this part.")},
+    problems=(NOT_FOUND, QUEUE_DRAINING),
+)
+async def preview_bulk(call: Call) -> HandlerResult:
+    services = call.services
+    body: messages.PreviewBulk = call.body()
+    request = parse_request(call, body)
+    _require_open(call, request.to_queue)
+    before, *rest = _parse_cursor(call, body.cursor, request.kind)
+    selection = Selection(services, request, before)
+    position: PagePosition | None = tuple(rest)
+    reasons: Counter[str] = Counter()
+    running = 0
+    for _ in range(PREVIEW_DEAD_PAGES if request.kind == bulk.RETRY else PREVIEW_PAGES):
+        if position is None:
+            break
+        found, position = await selection.page(position)
+        now_ms = services.now_ms()
+        for match in found:
+            reason = selection.obstacle(match, now_ms)
+            reasons[reason] += 1
+            running += not reason and match.execution.state in _HELD
+    return HandlerResult(
+        messages.BulkPreview(
+            matched=reasons.total(),
+            changed=reasons.pop("", 0),
+            asked_to_stop=running,
+            left_alone=_left_alone(sorted(reasons.items())),
+            cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
+        )
+    )
+
+
+def _parse_cursor(call: Call, text: str | None, kind: str) -> PagePosition:
+    """Return the number of the first job that is too new, and the position of the scan."""
+    if text is not None and kind == bulk.RETRY:
+        with suppress(InvalidRequest):
+            return decode_cursor(text, _CURSOR, 4) or ()
+    next_job = (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
+    return decode_cursor(text, _CURSOR, 3) or (next_job,)
+
+
+def _require_open(call: Call, queue: str) -> None:
+    configured = call.services.state.configured.get(queue)
+    if configured is not None and configured.settings.state == DRAINING:
+        raise QueueDraining.at("to_queue", f"queue {queue!r} is draining: resume it first")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk",
+    id="startBulk",
+    summary="Start to cancel, run, retry or move the executions that match a filter",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    body=messages.StartBulk,
+    replies={202: _ACTION},
+    problems=(LIMIT_REACHED, NOT_FOUND, QUEUE_DRAINING),
+)
+async def start_bulk(call: Call) -> HandlerResult:
+    body: messages.StartBulk = call.body()
+    request = parse_request(call, body, body.expected)
+    write = Write(call, int)
+
+    async def propose() -> int:
+        _require_open(call, request.to_queue)
+        return await write.propose(StartBulk(request))
+
+    action_id = await write.run(propose)
+    if action_id == ChangeStatus.FULL:
+        raise Overloaded(
+            f"{bulk.MAX_RUNNING} bulk actions are running: wait for one to end, or stop one"
+        )
+    return HandlerResult(_view(_find(call, action_id)), status=202)
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/bulk",
+    id="listBulk",
+    summary="List the running and the latest bulk actions, newest first",
+    permission=permissions.READ,
+    replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
+)
+async def list_bulk(call: Call) -> HandlerResult:
+    await call.wait_until_fresh()
+    actions = [_view(one) for one in call.services.state.bulk_actions if _may_see(call, one)]
+    return HandlerResult(
+        messages.BulkActionList(actions=actions[::-1], applied_index=call.services.applied_index)
+    )
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/bulk/{bulk_id}",
+    id="getBulk",
+    summary="Get a bulk action's progress",
+    permission=permissions.READ,
+    parameters=(
+        Parameter(
+            "wait_ms",
+            Annotated[int, Meta(ge=0, le=_MAX_WAIT_MS)],
+            "Wait up to this long for the action to end.",
+            default=0,
+        ),
+    ),
+    replies={200: _ACTION},
+    problems=(NOT_FOUND,),
+)
+async def get_bulk(call: Call) -> HandlerResult:
+    wait_ms = parse_number(call.query, "wait_ms", range(_MAX_WAIT_MS + 1), 0)
+    await call.wait_until_fresh()
+    action_id, clock = _parse_id(call), asyncio.get_running_loop().time
+    deadline_s = clock() + wait_ms / 1000
+    while (action := _find(call, action_id)).state == bulk.RUNNING and clock() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
+    return HandlerResult(_view(action))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk/{bulk_id}/stop",
+    id="stopBulk",
+    summary="Stop a bulk action; what it has done stays done",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    replies={200: _ACTION},
+    problems=(NOT_FOUND,),
+)
+async def stop_bulk(call: Call) -> HandlerResult:
+    await call.services.confirm_current()
+    action = _find(call, _parse_id(call))
+    detail = f"stopped by {call.key_name}" if call.key_name else ""
+    await Write(call, ChangeStatus).propose(StopBulk(action.id, detail))
+    return HandlerResult(_view(call.services.state.bulk_actions.get(action.id) or action))
+
+
+def _parse_id(call: Call) -> int:
+    try:
+        return decode_job_id(call.request.parameters["bulk_id"])
+    except ValueError:
+        return NO_JOB
+
+
+def _find(call: Call, action_id: int) -> bulk.BulkAction:
+    action = call.services.state.bulk_actions.get(action_id)
+    if action is None or not _may_see(call, action):
+        raise NotFound(f"no such bulk action: the cluster remembers the latest {bulk.MAX_KEPT}")
+    return action
+
+
+def _may_see(call: Call, action: bulk.BulkAction) -> bool:
+    """A key that is limited to queues sees the actions that cannot reach beyond them."""
+    scope, request = call.scope, action.request
+    if scope is None or tuple(scope.patterns) == request.scope:
+        return True
+    return scope.allows(request.queue) and scope.allows(request.to_queue or request.queue)
+
+
+def _view(action: bulk.BulkAction) -> messages.BulkAction:
+    request = action.request
+    return messages.BulkAction(
+        bulk_id=str(action.id),
+        action=cast("Any", request.kind),
+        filter=msgspec.json.decode(request.filter),
+        to_queue=request.to_queue or None,
+        state=cast("Any", action.state),
+        detail=action.detail,
+        key_name=request.key_name or None,
+        started_at=render_timestamp(action.started_ms),
+        finished_at=render_optional(action.finished_ms),
+        expected=None if request.expected < 0 else request.expected,
+        matched=action.changed + sum(count for _, count in action.left_alone),
+        changed=action.changed,
+        asked_to_stop=action.asked_to_stop,
+        left_alone=_left_alone(action.left_alone),
+    )
+
+
+def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
+    return [messages.LeftAlone(reason, count, _EXPLANATIONS[reason]) for reason, count in counts]

@@ -1,0 +1,178 @@
+"""Carries out the running bulk actions while this node is the leader (decision 0041).
+
+The actions take turns, and one step is in flight at a time. After each step the runner pauses for
+as long as the step took, so it slows down when the cluster does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.client.errors import Unavailable
+from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED, replay_of
+from timeball.cluster.api.archive.dead_pages import Letter
+from timeball.cluster.api.bulk.selection import Matches, Selection
+from timeball.cluster.api.services import Services
+from timeball.cluster.archive.service import ArchiveService
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.state.archived_letters import letters_moved
+from timeball.cluster.state.bulk import obstacles, steps
+from timeball.cluster.state.schema import bulk
+from timeball.cluster.state.schema.bulk import BulkAction
+from timeball.cluster.state.schema.operations import Operation, StepBulk, StopBulk
+from timeball.cluster.state.schema.results import ChangeStatus
+
+_log = logging.getLogger(__name__)
+
+STEP_EXECUTIONS: Final = 250
+STEP_BYTES: Final = 512 * 1024
+"""A step ends with the match that reaches either limit. The archive has to store these bytes."""
+STEP_PAGES: Final = 40
+"""A step that has found few matches ends after this many pages, to record its position."""
+STEP_INTERVAL_S: Final = 0.025
+"""At most 10,000 executions a second: the rate that followers and their archives are built for."""
+ARCHIVE_BACKLOG_BYTES: Final = 4 * 1024 * 1024
+"""With more than this unwritten, a step first waits for the archive, up to `RETRY_S`."""
+RETRY_S: Final = 0.5
+
+
+class BulkRunner:
+    """Proposes the steps of bulk actions."""
+
+    def __init__(self, services: Services, archive: ArchiveService | None) -> None:
+        self._services = services
+        self._archive = archive
+        self._task: asyncio.Task[None] | None = None
+
+    def check(self) -> None:
+        """Begin to work if an action is running. Call it only on the active leader."""
+        if self._services.state.bulk_actions.running and (self._task is None or self._task.done()):
+            loop = asyncio.get_running_loop()
+            self._task = loop.create_task(self._run())
+
+    def stop(self) -> None:
+        """Stop at the end of the term. The next leader continues from the replicated progress."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def _run(self) -> None:
+        actions, clock = self._services.state.bulk_actions, asyncio.get_running_loop().time
+        outdated: dict[int, bool] = {}
+        while actions.running:
+            for action_id in list(actions.running):
+                archive = self._archive
+                if archive is not None and archive.feed.bytes > ARCHIVE_BACKLOG_BYTES:
+                    await archive.try_to_catch_up(RETRY_S)
+                if (action := actions.running.get(action_id)) is None:
+                    continue
+                began_s = clock()
+                result = await self._advance(action, again=outdated.pop(action_id, False))
+                if result is ChangeStatus.OUTDATED:
+                    outdated[action_id] = True
+                ended = actions.get(action_id)
+                if ended is not None and ended.state != bulk.RUNNING:
+                    who = ended.request.key_name or "a client"
+                    _log.info("bulk action %d of %s: %s", action_id, who, steps.summary(ended))
+                took_s = clock() - began_s
+                await asyncio.sleep(min(max(took_s, STEP_INTERVAL_S - took_s), RETRY_S))
+
+    async def _advance(self, action: BulkAction, *, again: bool) -> object:
+        """Propose one step. `again` says that the previous one was out of date."""
+        try:
+            selection = Selection(self._services, action.request, action.id)
+            if action.request.kind != bulk.RETRY:
+                return await self._change(action, selection)
+            async with self._services.dead_letter_lock:
+                return await self._retry(action, selection, again=again)
+        except Unavailable as error:
+            detail = f"waiting: {error.detail}"[: bulk.MAX_DETAIL_CHARS]
+            if detail == action.detail:
+                return None
+            waiting = StepBulk(action.id, action.steps, action.position, detail=detail)
+            return await self._propose(waiting)
+        except Exception as error:  # noqa: BLE001 — one action must not block the others
+            _log.exception("bulk action %d failed", action.id)
+            return await self._propose(StopBulk(action.id, repr(error), failed=True))
+
+    async def _change(self, action: BulkAction, selection: Selection) -> object:
+        matches = await _read(selection, action, STEP_EXECUTIONS)
+        step, chosen = self._sort(action, selection, matches)
+        executions = [one.execution for one in chosen]
+        dispatcher, is_move = self._services.dispatcher, action.request.kind == bulk.MOVE
+        if is_move:  # or a worker of the old queue could claim a job after it has moved
+            executions = dispatcher.withhold(executions)
+            if claimed := len(chosen) - len(executions):
+                left = Counter(dict(step.left_alone)) + Counter({obstacles.RUNNING: claimed})
+                step = replace(step, left_alone=list(left.items()))
+        named = [(one.job.id, one.nominal_ms) for one in executions]
+        result = await self._propose(replace(step, executions=named))
+        if is_move:
+            dispatcher.restore(executions)
+        return result
+
+    async def _retry(self, action: BulkAction, selection: Selection, *, again: bool) -> object:
+        moved = letters_moved(self._services.state.counters)
+        matches = await _read(selection, action, MAX_ARCHIVED)
+        step, chosen = self._sort(action, selection, matches)
+        read = await replay_of(selection.call, moved, chosen, again=again)
+        if len(read) < len(chosen):
+            count = matches.found.index(chosen[len(read) - 1]) + 1
+            step, _ = self._sort(action, selection, _first(matches, count))
+        letters = [
+            (*one, match.execution.job.queue) for one, match in zip(read, chosen, strict=False)
+        ]
+        return await self._propose(replace(step, moved=moved, letters=letters))
+
+    def _sort(
+        self, action: BulkAction, selection: Selection, matches: Matches
+    ) -> tuple[StepBulk, list[Letter]]:
+        """Return a step that counts the matches to leave alone, and the other matches."""
+        now_ms = self._services.now_ms()
+        reasons = [selection.obstacle(one, now_ms) for one in matches.found]
+        chosen = [one for one, reason in zip(matches.found, reasons, strict=True) if not reason]
+        left = list(Counter(filter(None, reasons)).items())
+        return StepBulk(action.id, action.steps, matches.next_after, left_alone=left), chosen
+
+    async def _propose(self, operation: Operation) -> object:
+        """Propose until the outcome is known. A repeat changes nothing."""
+        while True:
+            try:
+                return await self._services.propose(operation)
+            except ConsensusError:
+                await asyncio.sleep(RETRY_S)
+
+
+async def _read(selection: Selection, action: BulkAction, limit: int) -> Matches:
+    """Return the matches of an action's next step."""
+    matches = await selection.page(action.position)
+    for _ in range(STEP_PAGES - 1):
+        if matches.next_after is None or len(matches.found) >= limit:
+            break
+        try:
+            page = await selection.page(matches.next_after)
+        except Unavailable:
+            break  # the next step waits
+        matches = Matches(matches.found + page.found, page.next_after)
+    return _first(matches, _count_fitting(matches.found[:limit]))
+
+
+def _count_fitting(found: Sequence[Letter]) -> int:
+    size = 0
+    for count, match in enumerate(found, 1):
+        size += match.execution.size
+        if size >= STEP_BYTES:
+            return count
+    return len(found)
+
+
+def _first(matches: Matches, count: int) -> Matches:
+    if count >= len(matches.found):
+        return matches
+    return Matches(matches.found[:count], matches.found[count - 1].position)

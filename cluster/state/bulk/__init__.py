@@ -1,0 +1,1 @@
+"""Bulk actions in the replicated state (decision 0041)."""

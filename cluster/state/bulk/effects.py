@@ -1,0 +1,110 @@
+"""What a bulk action does to one execution. A result is "", or the reason why it did nothing."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.executions import finish, request_cancel
+from timeball.cluster.state.apply.job_updates import update_job
+from timeball.cluster.state.apply.jobs import cancel_job
+from timeball.cluster.state.archived_letters import letters_moved, replay_archived
+from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.overlap import first_in_line
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.schema.operations import Change, ReplayArchived, UpdateJob
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.store import Store
+
+OUTDATED: Final = "outdated"
+"""The leader has to read a dead letter again."""
+_DUE_NOW: Final = Change(delay_ms=0)
+_NOT_REPLAYED: Final = {
+    ItemResult.ACCEPTED: "",
+    ItemResult.IN_WORKFLOW: obstacles.WORKFLOW_STEP,
+    ItemResult.JOB_CANCELLED: obstacles.JOB_CANCELLED,
+    ItemResult.EXPIRED: obstacles.EXPIRED,
+    ItemResult.KEY_TAKEN: obstacles.KEY_TAKEN,
+}
+
+
+def cancel(store: Store, execution: Execution, why: str) -> None:
+    """Cancel a one-shot job, or one run of a schedule. The schedule goes on."""
+    waits = execution.state is ExecutionState.SCHEDULED
+    if waits:
+        execution.reason = why
+    if execution.job.recurrence is None:
+        cancel_job(store, execution.job.id)
+    elif waits:
+        finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
+        store.counters.cancelled += 1
+    else:
+        request_cancel(store, execution, why)
+
+
+def run_now(store: Store, execution: Execution, why: str) -> str:
+    """Reschedule a job that has not begun, as an edit would, or end the backoff of one that has."""
+    job = execution.job
+    if not execution.token and execution.nominal_ms > store.log_time_ms:
+        changed = update_job(store, UpdateJob(job.id, 0, _DUE_NOW))
+        return "" if changed.status is ChangeStatus.CHANGED else obstacles.STATE_CHANGED
+    store.pending.discard(execution.due_ms, execution)
+    execution.due_ms = min(execution.due_ms, max(store.log_time_ms, execution.nominal_ms))
+    store.pending.add(execution.due_ms, execution)
+    store.touched.append(execution)
+    first = first_in_line(job)
+    if first is not None and first is not execution:
+        store.touched.append(first)
+    store.events.of_job(job, EventKind.JOB_UPDATED, why)
+    return ""
+
+
+def move(store: Store, execution: Execution, queue: str, why: str) -> str:
+    """Move a waiting one-shot job to a queue that has room. It keeps its id and its due time."""
+    job, requires = execution.job, execution.job.options.requires
+    if budget.capacity_refusal_of_all(store, 0, [queue], [(queue, requires)] if requires else []):
+        return obstacles.NO_ROOM
+    # The cluster does not grow, so the job is not counted twice.
+    store.pending.discard(execution.due_ms, execution)
+    store.memory.jobs -= execution.size
+    refusal = budget.refusal(store, queue, 1, execution.size)
+    store.memory.jobs += execution.size
+    store.pending.add(execution.due_ms, execution)
+    if refusal is not None:
+        return obstacles.NO_ROOM
+    source, target = store.queues[job.queue], store.queues.get(queue)
+    if target is None:
+        target = store.queues[queue] = QueueCounts(queue)
+        store.queue_names.add(queue)
+    _count(source, job, execution.size, -1)
+    _count(target, job, execution.size, 1)
+    if not source.jobs:
+        del store.queues[source.name]
+        store.queue_names.remove(source.name)
+    job.version += 1
+    store.events.of_job(job, EventKind.JOB_UPDATED, why)
+    job.queue = target.name
+    store.events.of_job(job, EventKind.JOB_UPDATED, why)
+    store.touched.append(execution)
+    return ""
+
+
+def _count(counts: QueueCounts, job: Job, size: int, one: int) -> None:
+    counts.jobs += one
+    counts.scheduled += one
+    counts.total_created += one
+    counts.size += one * size
+    counts.count_options(job.options, one)
+
+
+def retry(store: Store, letter: tuple[int, int, int, bytes], queue: str) -> str:
+    """Replay a dead letter, given as for `ReplayArchived`, if its queue has room."""
+    if budget.refusal(store, queue, 1, 1) is not None:
+        return obstacles.NO_ROOM
+    results = replay_archived(store, ReplayArchived(letters_moved(store.counters), [letter]))
+    if isinstance(results, list):
+        return _NOT_REPLAYED.get(results[0], obstacles.STATE_CHANGED)
+    return OUTDATED if results is ChangeStatus.OUTDATED else obstacles.NO_ROOM

@@ -1,0 +1,81 @@
+"""Decides which matching executions a bulk action leaves alone, and names the reason.
+
+A preview, the leader and the state machine all decide here.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
+from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.expiry import expires_by
+from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
+
+RUNNING: Final = "running"
+SCHEDULE: Final = "schedule"
+WORKFLOW_STEP: Final = "workflow_step"
+ALREADY_DONE: Final = "already_done"
+STATE_CHANGED: Final = "state_changed"
+QUEUE_KEY: Final = "queue_key"
+KEY_TAKEN: Final = "key_taken"
+JOB_CANCELLED: Final = "job_cancelled"
+EXPIRED: Final = "expired"
+NO_ROOM: Final = "no_room"
+
+
+def obstacle(
+    request: BulkRequest,
+    execution: Execution,
+    now_ms: int,
+    workflows: Workflows,
+    keys: IdempotencyKeys,
+) -> str:
+    """Return why an action leaves an execution alone; "" if it does not, given enough room."""
+    if request.kind == RETRY:
+        return _to_retry(execution, now_ms, workflows)
+    if execution.state in TERMINAL:
+        return STATE_CHANGED
+    if execution.state is not ExecutionState.SCHEDULED:
+        if not request.stops_running:
+            return RUNNING
+        return ALREADY_DONE if execution.cancel_requested else ""
+    if request.kind == MOVE:
+        return _to_move(execution, request.to_queue, workflows, keys)
+    if _is_upcoming_run(execution, now_ms):
+        return SCHEDULE
+    return ALREADY_DONE if request.kind == RUN_NOW and execution.due_ms <= now_ms else ""
+
+
+def _is_upcoming_run(execution: Execution, now_ms: int) -> bool:
+    """Whether it is a run of a schedule that is not due, or that the planner has yet to pass."""
+    recurrence = execution.job.recurrence
+    if recurrence is None or execution.token:
+        return False
+    planned = recurrence.moves and execution.nominal_ms == recurrence.planned_ms
+    return planned or execution.due_ms > now_ms
+
+
+def _to_retry(execution: Execution, now_ms: int, workflows: Workflows) -> str:
+    if execution.state is not ExecutionState.DEAD:
+        return STATE_CHANGED
+    if execution.job.id in workflows.steps_by_job:
+        return WORKFLOW_STEP
+    if execution.job.state is JobState.CANCELLED:
+        return JOB_CANCELLED
+    return EXPIRED if expires_by(execution, max(now_ms, execution.due_ms)) else ""
+
+
+def _to_move(execution: Execution, queue: str, workflows: Workflows, keys: IdempotencyKeys) -> str:
+    job = execution.job
+    if job.queue == queue:
+        return ALREADY_DONE
+    if job.recurrence is not None:
+        return SCHEDULE
+    if job.id in workflows.steps_by_job:
+        return WORKFLOW_STEP
+    held = keys.kept(job.id)
+    is_unique_in_queue = held is not None and isinstance(held.name, tuple)
+    return QUEUE_KEY if is_unique_in_queue or job.options.debounce is not None else ""

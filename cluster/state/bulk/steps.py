@@ -1,0 +1,118 @@
+"""Starts, advances and ends bulk actions.
+
+The leader finds the matches and proposes them in steps. A step changes its executions and records
+the progress in one operation, so a new leader continues exactly where the last one stopped.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.archived_letters import letters_moved
+from timeball.cluster.state.bulk import effects, obstacles
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import bulk
+from timeball.cluster.state.schema.bulk import BulkAction
+from timeball.cluster.state.schema.operations import StartBulk, StepBulk, StopBulk
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.store import Store
+
+AUDITED_AS = "bulkAction"
+"""The action in the audit event."""
+_ASKED_TO_STOP = "asked_to_stop"
+
+
+def start(store: Store, operation: StartBulk) -> int:
+    """Record a new action. The memory budget never refuses one: it may be what frees memory."""
+    if not operation.request.is_valid():
+        return ChangeStatus.INVALID
+    if len(store.bulk_actions.running) >= bulk.MAX_RUNNING:
+        return ChangeStatus.FULL
+    action = BulkAction(store.number_job(), operation.request, store.log_time_ms)
+    store.bulk_actions.put(action)
+    return action.id
+
+
+def stop(store: Store, operation: StopBulk) -> ChangeStatus:
+    """End a running action. What it has done stays done."""
+    action = store.bulk_actions.get(operation.action)
+    if action is None:
+        return ChangeStatus.UNKNOWN
+    if action.state != bulk.RUNNING:
+        return ChangeStatus.UNCHANGED
+    state = bulk.FAILED if operation.failed else bulk.STOPPED
+    _end(store, replace(action, detail=operation.detail[: bulk.MAX_DETAIL_CHARS]), state)
+    return ChangeStatus.CHANGED
+
+
+def step(store: Store, operation: StepBulk) -> ChangeStatus:
+    """Apply the next step of a running action."""
+    action = store.bulk_actions.running.get(operation.action)
+    if action is None or action.steps != operation.number:
+        return ChangeStatus.UNCHANGED
+    if operation.letters and operation.moved != letters_moved(store.counters):
+        return ChangeStatus.OUTDATED
+    why = f"bulk:{action.id}"
+    outcomes = Counter(_apply(store, action, *named, why) for named in operation.executions)
+    outcomes.update(
+        effects.retry(store, (job_id, nominal_ms, token, record), queue)
+        for job_id, nominal_ms, token, record, queue in operation.letters
+    )
+    asked_to_stop = outcomes.pop(_ASKED_TO_STOP, 0)
+    action = replace(
+        action,
+        steps=action.steps + 1,
+        changed=action.changed + outcomes.pop("", 0) + asked_to_stop,
+        asked_to_stop=action.asked_to_stop + asked_to_stop,
+        detail=operation.detail[: bulk.MAX_DETAIL_CHARS],
+    )
+    if effects.OUTDATED in outcomes:  # the letters that are still dead are read and counted again
+        store.bulk_actions.put(action)
+        return ChangeStatus.OUTDATED
+    outcomes.update(dict(action.left_alone))
+    outcomes.update(dict(operation.left_alone))
+    action = replace(action, left_alone=tuple(sorted(outcomes.items())))
+    if operation.position is None:
+        _end(store, action, bulk.FINISHED)
+    else:
+        store.bulk_actions.put(replace(action, position=operation.position))
+    return ChangeStatus.CHANGED
+
+
+def _apply(store: Store, action: BulkAction, job_id: int, nominal_ms: int, why: str) -> str:
+    """Act on an unfinished execution, which may have changed since the leader read it."""
+    request = action.request
+    execution = store.execution_to_change(job_id, nominal_ms)
+    if execution is None or request.kind == bulk.RETRY:
+        return obstacles.STATE_CHANGED
+    reason = obstacles.obstacle(request, execution, store.log_time_ms, store.workflows, store.keys)
+    if reason:
+        return reason
+    if request.kind == bulk.MOVE:
+        return effects.move(store, execution, request.to_queue, why)
+    if request.kind == bulk.RUN_NOW:
+        return effects.run_now(store, execution, why)
+    was_waiting = execution.state is ExecutionState.SCHEDULED
+    effects.cancel(store, execution, why)
+    return "" if was_waiting else _ASKED_TO_STOP
+
+
+def _end(store: Store, action: BulkAction, state: str) -> None:
+    """End an action and emit its one audit event, which the events of its steps cannot evict."""
+    action = replace(action, state=state, finished_ms=store.log_time_ms)
+    store.bulk_actions.put(action)
+    request, what = action.request, f"{AUDITED_AS} {action.id} {summary(action)}"
+    store.events.add(
+        EventKind.ADMIN_ACTION, 0, request.queue, 0, 0, 0, action.changed, 0, request.key_name, what
+    )
+
+
+def summary(action: BulkAction) -> str:
+    """Describe an action and its outcome in one line."""
+    request = action.request
+    target = f" to {request.to_queue}" if request.to_queue else ""
+    left = "".join(f", {count} left alone ({reason})" for reason, count in action.left_alone)
+    return f"{request.kind} {request.filter}{target} {action.state}: {action.changed} changed{left}"

@@ -1,0 +1,66 @@
+"""The stored form of a bulk action (decision 0041)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
+
+CANCEL, EMPTY, RUN_NOW, RETRY, MOVE = KINDS = ("cancel", "empty", "run_now", "retry", "move")
+RUNNING, FINISHED, STOPPED, FAILED = STATES = ("running", "finished", "stopped", "failed")
+
+MAX_RUNNING: Final = 20
+MAX_KEPT: Final = 100
+"""Running and ended actions together. The oldest ended one makes room for a new one."""
+MAX_FILTER_CHARS: Final = 8_192
+MAX_DETAIL_CHARS: Final = 500
+
+
+class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What to do, to which executions, and for whom."""
+
+    kind: str
+    filter: str
+    """JSON, which only the leader interprets."""
+    queue: str = ""
+    """The filter's queue, if it names one."""
+    to_queue: str = ""
+    stops_running: bool = False
+    """Whether a cancel also applies to leased executions."""
+    key_name: str = ""
+    scope: tuple[str, ...] = ()
+    """The queue patterns of the API key; empty if it may use every queue."""
+    expected: int = -1
+    """How many matches the client has previewed; -1 if it has not."""
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        return (
+            self.kind in KINDS
+            and len(self.filter) <= MAX_FILTER_CHARS
+            and max(len(self.queue), len(self.to_queue)) <= MAX_QUEUE_CHARS
+            and bool(self.to_queue) is (self.kind == MOVE)
+            and (self.kind == CANCEL or not self.stops_running)
+        )
+
+
+class BulkAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A bulk action and its progress. Its id is a job id: earlier jobs have lower ones."""
+
+    id: int
+    request: BulkRequest
+    started_ms: int
+    state: str = RUNNING
+    finished_ms: int = 0
+    steps: int = 0
+    position: tuple[int, ...] = ()
+    """Where the leader's scan continues; empty at its start."""
+    changed: int = 0
+    asked_to_stop: int = 0
+    """The part of `changed` that was running."""
+    left_alone: tuple[tuple[str, int], ...] = ()
+    """Counts by reason, sorted."""
+    detail: str = ""
+    """What it waits for, or why it failed or was stopped."""
