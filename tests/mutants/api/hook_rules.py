@@ -1,0 +1,56 @@
+"""Rules of headers, hooks and error tracking."""
+
+from mutants.mutant import Mutant
+
+RUN_HOOKS = "client/handlers/run_hooks.py"
+
+RULES = (
+    Mutant(
+        "internal-header-is-inherited",
+        "A job does not inherit the headers that describe only its parent's call.",
+        "client/hooks/enqueue.py::_Batch.__init__",
+        " if is_passed_on(name)",
+        "",
+        ["test_steps_and_follow_ups_inherit_headers_and_the_trace_but_no_internal_header"],
+    ),
+    Mutant(
+        "declared-job-keeps-request-headers",
+        "A declared schedule has no headers of the request that submits it.",
+        "client/tasks/declared_job.py::submit_declared",
+        "_without_headers(job.payload)",
+        "job.payload",
+        ["test_a_declared_schedule_has_no_headers_of_the_request_that_submits_it"],
+    ),
+    Mutant(
+        "stored-key-loses-its-headers",
+        "A request that does not ask to ignore headers keeps the fingerprint of earlier releases.",
+        "cluster/api/parsing/jobs.py::JobParser.build",
+        "without_headers(value) if ignores else value",
+        "without_headers(value) if called else value",
+        ["test_the_key_of_an_earlier_client_still_covers_the_headers_of_its_payload"],
+    ),
+    Mutant(
+        "failure-hooks-run-twice",
+        "The task and its worker do not both call the hooks of one failure.",
+        f"{RUN_HOOKS}::claim_failure",
+        'kind if "on_failure" not in context.notes and claim(context, kind) else None',
+        "kind",
+        ["test_a_stuck_handler_gets_on_failure_once_while_it_still_runs"],
+    ),
+    Mutant(
+        "cancel-calls-failure-hooks",
+        "An error of a cancelled job is no failure.",
+        f"{RUN_HOOKS}::_is_failure",
+        "if context.cancelled:",
+        "if False:",
+        ["test_a_cancel_or_a_release_is_no_failure"],
+    ),
+    Mutant(
+        "sentry-gets-arguments",
+        "Local variables do not reveal a job's arguments to Sentry.",
+        "client/sentry.py::_describe",
+        "if sensitive or not allowed:",
+        "if False:",
+        ["test_arguments_are_sent_on_request_except_sensitive_ones"],
+    ),
+)
