@@ -18,7 +18,13 @@ from functools import partial
 from typing import Any
 
 from timeball.client.errors import TimeballError
-from timeball.client.handlers.context import CURRENT, ExecutionContext, WorkerAccess, post
+from timeball.client.handlers.context import (
+    CURRENT,
+    ExecutionCancelled,
+    ExecutionContext,
+    WorkerAccess,
+    post,
+)
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.outcomes import is_final, original_error
 from timeball.client.handlers.run_hooks import (
@@ -79,6 +85,12 @@ class FailureNotifier:
         if work := self._record(lease, error, in_worker_loop=True):
             self._start(self._call(work))
 
+    def notify_interrupted(self, lease: Lease) -> None:
+        """Start `after_run` for an attempt that is no failure, if its process was killed first."""
+        error = lease.context.error or ExecutionCancelled("the handler's process was ended")
+        if lease.started and (work := self._hook_calls(lease, None, error, in_worker_loop=True)):
+            self._start(self._call(work))
+
     def notify_refusal(self, lease: Lease, error: BaseException) -> None:
         """Like `notify`, for an attempt that the cluster has failed, and may retry."""
 
@@ -119,16 +131,22 @@ class FailureNotifier:
     ) -> Callable[[], None] | None:
         """Tell the error trackers. Return a function that calls the hooks, if any are due."""
         context, hooks = lease.context, self._hooks_of(lease)
-        if not (hooks or OBSERVERS) or (context.is_interrupted and context.cancelled):
+        if not (hooks or OBSERVERS):
             return None
+        if context.is_interrupted and context.cancelled:
+            return self._hook_calls(lease, None, error, in_worker_loop)
         final = final or is_final(error, context)
         if final and claim(context, "observed"):
             for observer in OBSERVERS:
                 observer.failed(context, error)
-        if hooks is None:
+        return self._hook_calls(lease, claim_failure(context, final), error, in_worker_loop)
+
+    def _hook_calls(
+        self, lease: Lease, failure: HookKind | None, error: BaseException, in_worker_loop: bool
+    ) -> Callable[[], None] | None:
+        if (hooks := self._hooks_of(lease)) is None:
             return None
-        task = hooks.task
-        kinds = [claim_failure(context, final)]
+        context, task, kinds = lease.context, hooks.task, [failure]
         if task.handling.run_in == "process" and lease.started and claim(context, "after_run"):
             kinds.append("after_run")
         due = [kind for kind in kinds if kind is not None and kind in hooks.of_run]

@@ -251,6 +251,7 @@ class Reporter:
         """Return an execution to its queue without using an attempt."""
         lease.finished = True
         self._releases.put(lease, lease.hold)
+        self.notifier.notify_interrupted(lease)
 
     def lose(self, lease: Lease) -> None:
         """Log a lost lease, for which there is no outcome to report."""
@@ -258,6 +259,7 @@ class Reporter:
         self._keeper.drop(lease)
         log.warning("%s lost its lease: %s", self._describe(lease), lease.context.error)
         self._counts["lost"] += 1
+        self.notifier.notify_interrupted(lease)
 
     def _acknowledged(self) -> None:
         waiters, self._waiters = self._waiters, {}

@@ -10,7 +10,7 @@ import pytest
 from support.tasks import hooks_elsewhere
 from timeball.client import App, NonRetryable, Retry, RetryLater, Worker, current_execution, task
 from timeball.client.messages import NewJob
-from timeball.client.testing import VirtualCluster
+from timeball.client.testing import ImmediateCluster, VirtualCluster
 
 TWICE = Retry(max_attempts=2, backoff="list", delays_ms=(10,), non_retryable_errors=(LookupError,))
 KINDS = ("before_run", "on_retry", "on_failure", "after_run")
@@ -79,6 +79,30 @@ async def test_on_failure_runs_once_and_only_for_the_last_attempt(
     assert (view.state, len(view.attempts)) == ("dead", attempts)
     retried = ["before_run", f"on_retry {error}", f"after_run {error}"] * (attempts - 1)
     assert calls == [*retried, "before_run", f"on_failure {error}", f"after_run {error}"]
+
+
+async def test_an_error_outside_retry_on_is_final(cluster):
+    errors = [ValueError(), ConnectionError()]
+    one = make(lambda: raising(errors.pop())(), True, retry_on=(ConnectionError,))
+    calls = record(one, ["on_retry", "on_failure"])
+    await run_once(cluster, one.with_options(retry=Retry(max_attempts=5)))
+    assert calls == ["on_retry ConnectionError", "on_failure ValueError"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_hooks_and_headers_work_in_immediate_mode(is_async):
+    child = make(raising(NonRetryable()), is_async, name="child")
+    parent = make(lambda: current_execution().follow_up(child.step()), is_async, name="parent")
+    seen = []
+
+    @child.before_enqueue
+    async def stamp(job):
+        job.headers["stamp"] = "1"
+
+    child.on_failure(lambda run: seen.append(dict(run.headers)))
+    with ImmediateCluster(), pytest.raises(NonRetryable):
+        parent.with_options(headers={"tenant": "acme"}).enqueue()
+    assert seen == [{"tenant": "acme", "stamp": "1"}]
 
 
 async def test_hooks_see_arguments_that_cannot_be_decoded(cluster):
@@ -238,3 +262,22 @@ async def test_hooks_run_in_the_tasks_process_unless_it_has_died(cluster, tmp_pa
         ("on_failure", error, in_worker),
         ("after_run", error, in_worker),
     ]
+
+
+@pytest.mark.slow
+async def test_after_run_follows_a_process_that_is_killed_for_a_cancel(tmp_path):
+    (file := tmp_path / "calls").touch()
+    one = hooks_elsewhere.recorded.with_options(headers={"file": str(file)})
+
+    async def until_lines(count):
+        while file.read_text().count("\n") < count:
+            await asyncio.to_thread(threading.Event().wait, 0.01)
+            await asyncio.sleep(0.1)
+
+    async with VirtualCluster(patience_s=0.02) as cluster, Worker(cluster.client(), tasks=[one]):
+        job = await one.submit(cluster.client(), "hang")
+        await until_lines(1)
+        await cluster.client().cancel(job.job_id)
+        await until_lines(2)
+    calls = [line.split()[:2] for line in file.read_text().splitlines()]
+    assert calls == [["before_run", "NoneType"], ["after_run", "ExecutionCancelled"]]
