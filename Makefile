@@ -111,7 +111,7 @@ test-newest: $(NEWEST)/.installed
 $(NEWEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
 	rm -rf $(NEWEST)
 	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv $(NEWEST)
-	TIMEBALL_COMPILE=0 $(PINNED) $(NEWEST)/bin/python $(INSTALL) --no-compile --editable '.[otel,pydantic,server]' \
+	TIMEBALL_COMPILE=0 $(PINNED) $(NEWEST)/bin/python $(INSTALL) --no-compile --editable '.[otel,pydantic,sentry,server]' \
 		anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
 	touch $@
 

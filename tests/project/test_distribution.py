@@ -60,7 +60,7 @@ def clean_environment(home: Path, requirement: str) -> Path:
 def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of a clean environment with the distribution and the extras of its modules."""
     python = clean_environment(
-        tmp_path_factory.mktemp("clean"), f"{built}[django,otel,pydantic,server]"
+        tmp_path_factory.mktemp("clean"), f"{built}[django,otel,pydantic,sentry,server]"
     )
     install(python, "pytest")  # for the plugin
     return python
