@@ -22,7 +22,8 @@ from functools import partial
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.outcomes import RemoteError, error_type_of
+from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.outcomes import RemoteError, error_type_of, failed
 from timeball.client.handlers.process_scope import PROCESS_SCOPE
 from timeball.client.hooks.enqueue import PROPAGATORS
 from timeball.client.messages import JobCreated, NewJob, Recurring
@@ -70,7 +71,7 @@ async def trace_handler(context: ExecutionContext, call_next: Handle) -> object:
     with _attached(envelope.headers):
         submit = trace.get_current_span().get_span_context()
         links = [trace.Link(submit)] if submit.is_valid else []
-        with _span("process", context.queue, attributes, links):
+        with _span("process", context.queue, attributes, links, context):
             headers: dict[str, str] = {}
             propagate.inject(headers)
             token = PROCESS_SCOPE.set(partial(_attached, headers))
@@ -118,7 +119,11 @@ def _attached(headers: dict[str, str]) -> Iterator[None]:
 
 @contextmanager
 def _span(
-    operation: str, queue: str, extra: _Attributes, links: Sequence[trace.Link] = ()
+    operation: str,
+    queue: str,
+    extra: _Attributes,
+    links: Sequence[trace.Link] = (),
+    context: ExecutionContext | None = None,
 ) -> Iterator[trace.Span]:
     attributes: _Attributes = {
         "messaging.system": "timeball",
@@ -135,16 +140,17 @@ def _span(
             yield span
         except Exception as error:
             span.set_attribute("error.type", error_type_of(error))
-            if not isinstance(error, RemoteError):
+            if not isinstance(error, RemoteError) and masker_of(context) is None:
                 raise
-            remote = error  # the SDK would record it as a `RemoteError`
+            # The SDK would record it as a `RemoteError`, or with sensitive values.
+            remote, failure = error, failed(error, context)
             described = {
-                "exception.type": error.failure.error_type,
-                "exception.message": error.failure.message,
-                "exception.stacktrace": error.failure.backtrace,
+                "exception.type": failure.error_type,
+                "exception.message": failure.message,
+                "exception.stacktrace": failure.backtrace,
             }
             span.add_event("exception", described)
-            span.set_status(trace.StatusCode.ERROR, str(error))
+            span.set_status(trace.StatusCode.ERROR, f"{failure.error_type}: {failure.message}")
         else:
             return
     raise remote

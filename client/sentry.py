@@ -21,19 +21,25 @@ from typing import Any, NamedTuple
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import RemoteError, original_error
 from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.handlers.run_hooks import OBSERVED, OBSERVERS
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.headers import SENTRY_HEADERS, headers_in, is_call
 from timeball.client.hooks.enqueue import PROPAGATORS
+from timeball.client.sensitive import Masker, masked_payload
 
 try:
     import sentry_sdk
     from sentry_sdk.integrations import Integration
     from sentry_sdk.scope import global_event_processors
     from sentry_sdk.serializer import serialize
-    from sentry_sdk.utils import capture_internal_exceptions, event_from_exception
+    from sentry_sdk.utils import (
+        capture_internal_exceptions,
+        current_stacktrace,
+        event_from_exception,
+    )
 except ImportError as error:
     raise ImportError("this integration needs Sentry's SDK: pip install sentry-sdk") from error
 
@@ -65,6 +71,7 @@ class TimeballIntegration(Integration):
         OBSERVERS.append(_Observer())
         # First, or the SDK would take the real event for a duplicate of the dropped one.
         global_event_processors.insert(0, _drop_logged_failure)
+        global_event_processors.append(_attach_stack)
 
 
 class _ChildEvent(NamedTuple):
@@ -120,6 +127,19 @@ def _drop_logged_failure(event: Any, hint: Any) -> Any:
         return event
     of_django = record.name in _DJANGO_LOGGERS and CURRENT.get(None) is not None
     return None if of_django or OBSERVED.keys() <= vars(record).keys() else event
+
+
+def _attach_stack(event: Any, _hint: Any) -> Any:
+    """Forestall the SDK, which adds the stack with its local variables after all processors."""
+    if (
+        masker_of(CURRENT.get(None)) is not None
+        and sentry_sdk.get_client().options.get("attach_stacktrace")
+        and event.get("type") is None
+        and not event.keys() & {"exception", "stacktrace", "threads"}
+    ):
+        stack = current_stacktrace(include_local_variables=False)
+        event["threads"] = {"values": [{"stacktrace": stack, "crashed": False, "current": True}]}
+    return event
 
 
 @contextmanager
@@ -228,20 +248,37 @@ def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
         "max_attempts": context.max_attempts,
     }
     payload = context.payload
-    sensitive = (payload.get("sensitive") or ()) if is_call(payload) else ()
+    masker = masker_of(context)
+    sensitive = masker.names if masker else ()
     allowed = _sends_arguments()
     if allowed and is_call(payload):
         arguments = payload.get("args", {}).items()
         details["arguments"] = {k: "[Filtered]" if k in sensitive else v for k, v in arguments}
         details["headers"] = dict(context.headers)
     elif allowed:
-        details["payload"] = payload
+        details["payload"] = masked_payload(payload)
     if sensitive or not allowed:
         for section in ("exception", "threads"):
             for value in event.get(section, {}).get("values", ()):
                 for frame in (value.get("stacktrace") or {}).get("frames", ()):
                     frame.pop("vars", None)
+    if masker is not None:
+        _mask(masker, event)
     return event
+
+
+def _mask(masker: Masker, event: Any) -> None:
+    """Mask the parts of an event that the task wrote. The SDK's own hold times and ids."""
+    crumbs, errors = (event.get(key, {}).get("values", ()) for key in ("breadcrumbs", "exception"))
+    contexts = event["contexts"]
+    for part, keys in (
+        (event, {"message", "logentry", "extra", "tags", "user", "request"}),
+        (contexts, contexts.keys() - {"trace", "runtime", "timeball"}),
+        (contexts["timeball"], {"arguments", "headers", "payload"}),
+        *((crumb, {"message", "data"}) for crumb in crumbs),
+        *((error, {"value"}) for error in errors),
+    ):
+        part.update({key: masker.mask_data(part[key]) for key in keys & part.keys()})
 
 
 def _sends_arguments() -> bool:

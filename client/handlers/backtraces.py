@@ -12,18 +12,20 @@ _MIN_MESSAGE = 400
 """Messages are not made shorter than this; the outermost frames are dropped instead."""
 
 
+def is_frame(part: str) -> bool:
+    """Return whether a string of `traceback.format_exception` is a frame rather than a message."""
+    return _FRAME.match(part) is not None
+
+
 def fit(parts: Iterable[str], limit: int) -> str:
     """Join the strings of `traceback.format_exception` into at most `limit` characters."""
-    runs = [
-        (is_frame, "".join(run))
-        for is_frame, run in groupby(parts, lambda part: _FRAME.match(part) is not None)
-    ]
-    budget = limit - sum(len(text) for is_frame, text in runs if is_frame)
-    lengths = sorted(len(text) for is_frame, text in runs if not is_frame)
+    runs = [(frames, "".join(run)) for frames, run in groupby(parts, is_frame)]
+    budget = limit - sum(len(text) for frames, text in runs if frames)
+    lengths = sorted(len(text) for frames, text in runs if not frames)
     while lengths and lengths[0] * len(lengths) <= budget:  # short ones leave more for the others
         budget -= lengths.pop(0)
     share = max(budget // len(lengths), _MIN_MESSAGE) if lengths else limit
-    whole = "".join(text if is_frame else _shorten(text, share) for is_frame, text in runs)
+    whole = "".join(text if frames else _shorten(text, share) for frames, text in runs)
     mark = _CUT.lstrip()
     return whole if len(whole) <= limit else mark + whole[len(mark) - limit :]
 

@@ -21,6 +21,7 @@ from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import Any
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.masking import mask_record, masker_of
 
 _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
 """Modules whose handlers emit what `format` returns. Any other `emit` might mask part of it."""
@@ -92,13 +93,15 @@ def _prepare(record: logging.LogRecord) -> None:
 
 
 class _Capture:
-    """The last filter of a handler. It drops nothing."""
+    """The last filter of a handler. It drops nothing, and masks sensitive arguments."""
 
     def __init__(self, handler: logging.Handler) -> None:
         self._handler = handler
 
     def filter(self, record: logging.LogRecord) -> bool:
         context = CURRENT.get(None)
+        if (masker := masker_of(context)) is not None:
+            mask_record(masker, record)
         if context is not None and not record.name.startswith("timeball."):
             # `logging` reports a record that cannot be formatted.
             with contextlib.suppress(Exception):

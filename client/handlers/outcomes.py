@@ -13,6 +13,7 @@ from timeball.client.errors import InvalidRequest, LeaseLost
 from timeball.client.handlers.backtraces import fit
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.handlers.exits import HandlerExited
+from timeball.client.handlers.masking import mask_traceback, masker_of
 from timeball.client.messages import (
     MAX_BACKTRACE,
     MAX_DELAY_MS,
@@ -20,6 +21,7 @@ from timeball.client.messages import (
     MAX_ERROR_TYPE,
     MAX_PAYLOAD_BYTES,
 )
+from timeball.client.sensitive import Masker
 from timeball.client.transport.flow import encode_request
 
 MAX_FRAMES = 50
@@ -126,17 +128,18 @@ def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) 
 
 
 def failed(error: BaseException, context: ExecutionContext | None = None) -> Failed:
-    """Render an exception for its report, clipped and as valid UTF-8. Never raises."""
+    """Render an exception for its report, masked, clipped and as valid UTF-8. Never raises."""
     if isinstance(error, RemoteError):
         return error.failure
     error, error_type = _unwrapped(error), error_type_of(error)
     after_ms = getattr(error, "after_ms", None) if isinstance(error, RetryLater) else None
+    masker = masker_of(context)
     return Failed(
         error_type=error_type,
-        message=_message(error),
+        message=_message(error, masker),
         retry_after_ms=None if after_ms is None else int(min(MAX_DELAY_MS, after_ms)),
         non_retryable=_forbids_retry(error, context),
-        backtrace="" if _is_runner_outcome(error) else backtrace_of(error),
+        backtrace="" if _is_runner_outcome(error) else backtrace_of(error, masker),
     )
 
 
@@ -175,7 +178,7 @@ def _from_user_code(first: TracebackType) -> TracebackType:
     return first
 
 
-def backtrace_of(error: BaseException) -> str:
+def backtrace_of(error: BaseException, masker: Masker | None = None) -> str:
     """Render the traceback of an exception and its causes, shortened if it is too long.
 
     Never raises. Returns valid UTF-8, or "" for an exception that was not raised.
@@ -185,13 +188,13 @@ def backtrace_of(error: BaseException) -> str:
     try:
         frames = _from_user_code(error.__traceback__)
         parts = traceback.format_exception(type(error), error, frames, limit=-MAX_FRAMES)
-        text = fit(parts, MAX_BACKTRACE)
+        text = fit(mask_traceback(masker, parts) if masker else parts, MAX_BACKTRACE)
     except Exception as broken:  # noqa: BLE001 (what a user's exception does when it is rendered)
         text = f"no backtrace: {type(broken).__name__} while it was rendered"
     return text.encode("utf-8", "replace").decode()
 
 
-def _message(error: BaseException) -> str:
+def _message(error: BaseException, masker: Masker | None = None) -> str:
     try:
         text = "".join(traceback.format_exception_only(error)).strip()
     except Exception as broken:  # noqa: BLE001 (as in `backtrace_of`)
@@ -202,6 +205,8 @@ def _message(error: BaseException) -> str:
         if text.startswith(prefix):
             text = text[len(prefix) :].removeprefix(":").strip()
             break
+    if masker is not None:
+        text = masker.mask(text)
     if len(text) > MAX_ERROR_MESSAGE:
         text = text[: MAX_ERROR_MESSAGE - 1] + "…"
     return text.encode("utf-8", "replace").decode()

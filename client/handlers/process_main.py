@@ -40,13 +40,19 @@ from timeball.client.current import use_client
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
+from timeball.client.handlers.context import (
+    CURRENT,
+    ExecutionCancelled,
+    ExecutionContext,
+    WorkerAccess,
+)
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
     application_handlers,
     capture_log_records,
 )
+from timeball.client.handlers.masking import mask_record, masker_of
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.timeouts import stack_of
@@ -163,6 +169,8 @@ class _Relay(DefaultHandler):
     def handle(self, record: logging.LogRecord) -> bool:
         if application_handlers(record):
             return False
+        if (masker := masker_of(CURRENT.get(None))) is not None:
+            mask_record(masker, record)
         try:
             logging.Formatter().format(record)  # sets `message` and `exc_text`
         except Exception:  # noqa: BLE001 (as any handler does)

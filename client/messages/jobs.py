@@ -208,6 +208,7 @@ class JobView(Answer, frozen=True):
     queue: str
     state: Literal["active", "completed", "cancelled"]
     payload: Any
+    """In lists, the value of each sensitive argument of a task is "***"."""
     schedule: Schedule | None
     priority: int
     partition_key: str
@@ -236,6 +237,8 @@ class JobView(Answer, frozen=True):
     debounce: Debounce | None = None
     waits_for: str | None = None
     """The job with the same debounce key that must end first. Lists leave it out."""
+    summary: str = ""
+    """In lists: its arguments in at most 120 characters; sensitive ones masked."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -18,6 +18,8 @@ from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
+from timeball.client.tasks.annotations import signature_of
+from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
@@ -34,6 +36,7 @@ class RunSettings(TypedDict, total=False):
     check_result: bool
     retry_on: RetryOn | None
     soft_timeout_ms: Duration | None
+    sensitive: Sequence[str] | None
 
 
 class TaskDefaults(RunSettings, JobKeywords, total=False):
@@ -60,7 +63,8 @@ class App(HookMethods):
             the client's own. In a blocking call it may await nothing except `call_next`.
         outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
         **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout_ms`.
-            `run_in` applies only to the functions that can run there.
+            `run_in` applies only to the functions that can run there, and each name in
+            `sensitive` to those that take such an argument.
 
     Attributes:
         name: The app's name.
@@ -97,6 +101,7 @@ class App(HookMethods):
         self.outboxes = as_outboxes(outbox)
         allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]
         self._defaults = job_fields(_without_none(defaults), allowed, f"app {name!r}")
+        self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
         self._tasks: dict[str, Task[..., Any]] = {}
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
         """For each name and alias, its task and the import that defined it."""
@@ -136,6 +141,7 @@ class App(HookMethods):
             name: The name stored in each job. Default: `MODULE.FUNCTION`.
             aliases: Earlier names of the task, whose jobs its workers also run.
             **options: As for `task`. Each replaces the app's default, and None removes it.
+                `sensitive` adds to the app's names.
 
         Raises:
             TypeError: The function cannot be a task, or an option is unknown.
@@ -157,6 +163,11 @@ class App(HookMethods):
         if (defaults.get("run_in") == "loop") != is_async(function):
             defaults.pop("run_in", None)
         options = _without_none({**defaults, **given})
+        if self._sensitive and given.get("sensitive", ()) is not None:
+            signature = signature_of(function)
+            own = sensitive_names(given.get("sensitive"), f"app {self.name!r}")
+            shared = [each for each in self._sensitive if takes_argument(signature, each)]
+            options["sensitive"] = [*own, *shared]
         if "schedule" in options:
             options["schedule"] = without_pile_up(options["schedule"])
         settings = {key: options.pop(key) for key in RunSettings.__annotations__ if key in options}

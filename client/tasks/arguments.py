@@ -10,6 +10,7 @@ applies after decoding. Any other difference rejects the submit.
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Unpack, get_origin
 
@@ -18,7 +19,8 @@ from msgspec import UNSET
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_PAYLOAD_BYTES
-from timeball.client.messages.validation import explain
+from timeball.client.messages.validation import explain, suggestion
+from timeball.client.sensitive import MASK, Masker
 from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.simple_calls import SimpleCalls
 from timeball.client.tasks.value_types import ANY, ValueType
@@ -33,6 +35,8 @@ from timeball.client.tasks.values import (
 )
 from timeball.client.tasks.values import TypeHint as TypeHint
 
+_GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
+
 
 class InvalidArguments(Exception):
     """The payload's arguments do not fit the task. The attempt fails and is retried."""
@@ -45,7 +49,9 @@ class _Mismatch(Exception):
 class Parameters:
     """The parameters of one task. The keywords of `**kwargs` travel like named arguments."""
 
-    def __init__(self, function: Callable[..., Any], task: str) -> None:
+    def __init__(
+        self, function: Callable[..., Any], task: str, sensitive: Sequence[str] = ()
+    ) -> None:
         """Raises TypeError, naming the parameter, if a job could not call the function."""
         self._task = task
         self.signature = signature_of(function)
@@ -67,6 +73,13 @@ class Parameters:
                 self._named[name] = kind = ValueType.of(function, each.annotation, what)
                 field = (name, kind.kind if kind.needs_only_msgspec else Any)
                 fields.append(field + (() if each.default is each.empty else (UNSET,)))
+        self.sensitive = sensitive_names(sensitive, f"task {task!r}")
+        for name in self.sensitive:
+            if not takes_argument(self.signature, name):
+                raise TypeError(
+                    f"task {task!r}: {name!r} is listed as sensitive, but the function takes no "
+                    f"such argument{suggestion(name, self._named)}"
+                )
         self._loaded = [name for name, kind in self._named.items() if not kind.needs_only_msgspec]
         self._needs_only_msgspec = self._others is None and not self._loaded
         self._fields = fields
@@ -113,10 +126,10 @@ class Parameters:
             if hints:  # they must not carry a UUID, say, past the annotation `str`
                 self._convert(with_native_types(sent, paths=True), kind)
         except Altered as altered:
-            raise InvalidRequest.at(f"{self._task}.{altered.field}", altered.detail) from None
+            raise InvalidRequest.at(*self._masked(altered.field, altered.detail, plain)) from None
         except _Mismatch as mismatch:
             field, detail = mismatch.args
-            raise InvalidRequest.at(f"{self._task}.{field}", detail) from None
+            raise InvalidRequest.at(*self._masked(field, detail, plain)) from None
         return plain, hints
 
     def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
@@ -129,15 +142,24 @@ class Parameters:
                 values = self._convert(args, self._type)
         except msgspec.ValidationError as error:
             field, detail = explain(error, self._type, args)
-            raise InvalidArguments(f"{self._task}.{field}: {detail}") from None
+            raise InvalidArguments(": ".join(self._masked(field, detail, args))) from None
         except _Mismatch as mismatch:
-            raise InvalidArguments("{}.{}: {}".format(self._task, *mismatch.args)) from None
+            field, detail = mismatch.args
+            raise InvalidArguments(": ".join(self._masked(field, detail, args))) from None
         if hints:
             try:
                 apply_hints(values, hints, {name: self.type_of(name).choices for name in values})
             except ValueError as error:
                 raise InvalidArguments(f"{self._task}: {error}") from None
         return values
+
+    def _masked(self, field: str, detail: str, args: Mapping[str, Any]) -> tuple[str, str]:
+        """Return the full field and the detail of an error, without any sensitive value."""
+        if self.sensitive:
+            if re.split(r"[.\[]", field)[0] in self.sensitive:
+                detail = _GOT_VALUE.sub(f", got {MASK}", detail)
+            detail = Masker(self.sensitive, args).mask(detail)
+        return f"{self._task}.{field}", detail
 
     def _define(self, left_out: frozenset[str]) -> type[msgspec.Struct]:
         return msgspec.defstruct(
@@ -170,6 +192,23 @@ class Parameters:
                 except ValueError as error:
                     raise _Mismatch(name, str(error)) from None
         return values
+
+
+def sensitive_names(given: object, owner: str) -> tuple[str, ...]:
+    """Return the option `sensitive` sorted, so that payloads are equal. Raises TypeError."""
+    if given is None:
+        return ()
+    if isinstance(given, list | tuple | set | frozenset) and all(type(n) is str for n in given):
+        return tuple(sorted(set(given)))
+    raise TypeError(f'{owner}: sensitive takes a list of names, such as ["card"], got {given!r}')
+
+
+def takes_argument(signature: inspect.Signature, name: str) -> bool:
+    """Return whether a call can have this argument. The name of `**kwargs` itself is none."""
+    if (named := signature.parameters.get(name)) is not None:
+        return named.kind is not named.VAR_KEYWORD
+    others = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
+    return others and "." not in name  # which would look like a path into an argument
 
 
 def _keyword_type(

@@ -16,6 +16,7 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
+from timeball.client.handlers.masking import mark_sensitive
 from timeball.client.handlers.run_hooks import run_async, run_plain
 from timeball.client.headers import checked_headers
 from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
@@ -91,6 +92,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         function: The decorated function. Calling the task calls it directly, without a job.
         name: The name that is stored in each job.
         aliases: Earlier names, whose jobs the task's workers also run.
+        sensitive: The names of the arguments that lists and logs mask.
         app: The `App` that the task belongs to, or None.
         options: The job options, as a dict.
         headers: The headers that `with_options` has set.
@@ -107,6 +109,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         aliases: Sequence[str] = (),
         retry_on: RetryOn | None = None,
         soft_timeout_ms: Duration | None = None,
+        sensitive: Sequence[str] = (),
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -128,7 +131,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 f"task {self.name!r} is a generator, so a call would not run its body; "
                 "return a list instead of yielding"
             )
-        self._parameters = Parameters(function, self.name)
+        self._parameters = Parameters(function, self.name, sensitive)
+        self.sensitive = self._parameters.sensitive
         check_debounce(self.options.get("debounce"), self._parameters.signature, self.name)
         self._simple = self._parameters.simple
         self._result_type = ResultType(function, self.name, check_result)
@@ -349,9 +353,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             del options["schedule"]
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        job = NewStep(
-            payload=Envelope(self.name, plain, {**self.headers, **headers}, types), **options
-        )
+        call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
+        job = NewStep(payload=call, **options)
         step: Step[Any] = Step(self.name, job, parents, self._result_type)
         step._call = Call(self, job, given)
         return step
@@ -368,10 +371,14 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        if (simple := self._simple.encode(args, kwargs)) is not None:
+        if not self.sensitive and (simple := self._simple.encode(args, kwargs)) is not None:
             return Envelope(self.name, simple, {**self.headers})
         plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
-        return Envelope(self.name, plain, {**self.headers}, types)
+        return Envelope(self.name, plain, {**self.headers}, types, self._marks(plain))
+
+    def _marks(self, args: dict[str, Any]) -> tuple[str, ...]:
+        """A payload without `args` is a task's call to older servers only if it has no mark."""
+        return self.sensitive if args else ()
 
     def arguments(self, args: dict[str, Any], types: Sequence[TypeHint] = ()) -> dict[str, Any]:
         """Decode an envelope's `args` and `types` for the function. Raises `InvalidArguments`."""
@@ -422,8 +429,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         general: Callable[[ExecutionContext], Any] = partial(run_plain, self._hooks, self._handle)
         if is_async(self.function):
             general = partial(run_async, self._hooks, self._handle_async)
-        if run_in == "process" or self._limits is not None:  # a process needs one that pickles
-            return general
+        if run_in == "process" or self._limits is not None or self.sensitive:
+            return general  # a process needs one that pickles
         return self._simple.handler(self, general, self._result_type)
 
     def _handle(self, context: ExecutionContext) -> object:
@@ -435,6 +442,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = decode_with_parents(self._parameters, envelope, read_parents_blocking(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
+        if self.sensitive:
+            mark_sensitive(context, self.sensitive, kwargs)
         return self._result_type.encode(function(**kwargs))
 
     async def _handle_async(self, context: ExecutionContext) -> object:
@@ -446,6 +455,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             kwargs = decode_with_parents(self._parameters, envelope, await read_parents(context))
         else:
             kwargs = self._parameters.decode(envelope.args, envelope.types)
+        if self.sensitive:
+            mark_sensitive(context, self.sensitive, kwargs)
         return self._result_type.encode(await function(**kwargs))
 
 
@@ -462,6 +473,7 @@ def task(
     check_result: bool = True,
     retry_on: RetryOn | None = None,
     soft_timeout_ms: Duration | None = None,
+    sensitive: Sequence[str] = (),
     **options: Unpack[Options],
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
@@ -476,6 +488,7 @@ def task(
     check_result: bool = True,
     retry_on: RetryOn | None = None,
     soft_timeout_ms: Duration | None = None,
+    sensitive: Sequence[str] = (),
     **options: Unpack[Options],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
@@ -492,6 +505,8 @@ def task(
             function, except `RetryLater`, ends the job. Default: retry all.
         soft_timeout_ms: Raise `SoftTimeout` inside the function after this long. It must be below
             `timeout_ms`, which then defaults to 30 s more.
+        sensitive: The names of arguments to mask in lists, searches, logs, errors and exports.
+            They are still stored as they are.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 
@@ -507,6 +522,7 @@ def task(
         check_result=check_result,
         retry_on=retry_on,
         soft_timeout_ms=soft_timeout_ms,
+        sensitive=sensitive,
     )
     return make if function is None else make(function)
 

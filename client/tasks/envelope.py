@@ -13,10 +13,12 @@ class Envelope(TaskCall, frozen=True, omit_defaults=True, dict=True):
     """The payload of a task's job: the task's name and its arguments by name.
 
     `headers` carry metadata of the call, such as a trace context. `types` restore Python types that
-    the annotations do not specify, such as bytes in a `dict[str, Any]`.
+    the annotations do not specify, such as bytes in a `dict[str, Any]`. `sensitive` names the
+    arguments that lists and logs mask.
     """
 
     types: list[TypeHint] = msgspec.field(default_factory=list)
+    sensitive: tuple[str, ...] = ()
 
 
 def envelope_of(payload: object) -> Envelope:

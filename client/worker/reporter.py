@@ -24,6 +24,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
+from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
@@ -226,14 +227,15 @@ class Reporter:
         failure = failed(error, lease.context)
         summary = f"{failure.error_type}: {failure.message}"
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
-        remote = isinstance(error, RemoteError)
+        # Log handlers would render the exception itself, with any sensitive value in it.
+        remote = isinstance(error, RemoteError) or masker_of(lease.context) is not None
         early = failure.non_retryable and delivery.attempt < delivery.max_attempts
         log.log(
             logging.INFO if planned and delivery.attempt < delivery.max_attempts else logging.ERROR,
             "%s failed%s: %s",
             self._describe(lease),
             " and is not retried" if early else "",
-            f"{summary}\n{failure.backtrace.rstrip()}" if remote else summary,
+            f"{summary}\n{failure.backtrace.rstrip()}" if remote and failure.backtrace else summary,
             exc_info=None if remote or error.__traceback__ is None else error,
             extra=OBSERVED,
         )

@@ -343,6 +343,7 @@ async def list_jobs(call: Call) -> HandlerResult:
             call.request.response_format,
             now_ms,
             fires=0,
+            listed=True,
         )
         for job in jobs
     ]

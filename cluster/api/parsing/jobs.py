@@ -24,8 +24,10 @@ from timeball.cluster.api.parsing.tasks import (
     TaskNamer,
     called_task,
     check_task,
+    refuse_masked,
     with_task,
     without_headers,
+    without_mark,
 )
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
@@ -151,6 +153,9 @@ class JobParser:
         policy = parse_retry_policy(retry, prefix)
         value = decode_value(sent, "payload", prefix)
         called = called_task(value)
+        marked = bool(called) and "sensitive" in value
+        if marked:
+            refuse_masked(value, prefix)
         options = None
         if expires_at is not None or _has_options(all_fields):
             options = self._parse_options(spec, plan, value, called, prefix)
@@ -165,6 +170,8 @@ class JobParser:
             given = () if options is None else (options.stored(),)
             ignores = called and idempotency is not None and idempotency.ignore_headers is True
             compared = without_headers(value) if ignores else value
+            if marked:
+                compared = without_mark(compared)
             request_hash = fingerprint(
                 queue, compared, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_TASK_NAME
+from timeball.cluster.search.arguments import MASK
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels
@@ -44,6 +45,26 @@ def without_headers(call: dict[Any, Any]) -> dict[Any, Any]:
     if isinstance(headers, dict) and _OUTPUTS_HEADER in headers:
         rest["headers"] = {_OUTPUTS_HEADER: headers[_OUTPUTS_HEADER]}
     return rest
+
+
+def without_mark(call: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a task's payload without its list of sensitive names, which a deploy may change."""
+    if not isinstance(call.get("sensitive"), list):
+        return call
+    return {key: value for key, value in call.items() if key != "sensitive"}
+
+
+def refuse_masked(call: dict[Any, Any], prefix: str) -> None:
+    """Raise InvalidRequest for a task's payload that was copied from a list or an export."""
+    names, args = call.get("sensitive"), call.get("args")
+    if isinstance(names, list) and isinstance(args, dict):
+        for name in names:
+            if isinstance(name, str) and args.get(name) == MASK:
+                raise InvalidRequest.at(
+                    f"{prefix}payload.args.{name[:100]}",
+                    f"{MASK!r} is the mask of a sensitive argument, not its value: get the job by "
+                    "its id, or export it with --show-sensitive",
+                )
 
 
 def check_task(given: str, called: str, prefix: str) -> None:
@@ -87,6 +108,8 @@ class TaskNamer:
 def task_after_update(state: StateMachine, job: Job, payload: Any) -> str | None:
     """Return the task of a job that gets a new payload; None to leave it unchanged."""
     called = called_task(payload)
+    if called:
+        refuse_masked(payload, "")
     if called and TaskNamer(state).accepts(job.queue, called):
         return called
     task = job.options.task

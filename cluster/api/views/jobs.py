@@ -7,12 +7,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal, cast
 
+import msgspec
+
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.executions import execution_state, render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
 from timeball.cluster.http.messages import Format
+from timeball.cluster.search.arguments import masked_payload, summarize
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.records import (
     Execution,
@@ -66,8 +69,12 @@ def job_view(
     now_ms: int,
     *,
     fires: int = NEXT_FIRES,
+    listed: bool = False,
 ) -> messages.JobView:
-    """Render a job. `fires` limits how many upcoming times of its timetable are computed."""
+    """Render a job. `fires` limits how many upcoming times of its timetable are computed.
+
+    A `listed` job has a summary, and its sensitive arguments are masked.
+    """
     counts: dict[str, int] = {}
     options = job.options
     for execution in executions:
@@ -77,7 +84,7 @@ def job_view(
         job_id=str(job.id),
         queue=job.queue,
         state=job_state(job),
-        payload=render_value(job.payload, form),
+        payload=render_value(_listed_payload(job.payload) if listed else job.payload, form),
         schedule=_schedule(job, executions),
         priority=job.priority,
         partition_key=job.partition_key,
@@ -98,7 +105,17 @@ def job_view(
         expires_after_ms=options.expires_after_ms or None,
         step_count=0 if options.workflow is None else options.workflow.step_count,
         debounce=None if options.debounce is None else _debounce_view(options.debounce),
+        summary=summarize(job.payload) if listed else "",
     )
+
+
+def _listed_payload(packed: bytes) -> bytes:
+    """Mask only a task's call: in another payload, a released program may use "sensitive"."""
+    masked = masked_payload(packed)
+    if masked == packed:
+        return packed
+    payload = msgspec.msgpack.decode(masked)
+    return masked if isinstance(payload.get("task"), str) and "args" in payload else packed
 
 
 def _debounce_view(debounce: Debounce) -> messages.Debounce:

@@ -19,7 +19,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.parsing.tasks import called_task, without_headers
+from timeball.cluster.api.parsing.tasks import called_task, without_headers, without_mark
 from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.runtime.promise import Promise
@@ -237,8 +237,8 @@ def _digest_of(
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, job.retry)
     placing = (job.queue, job.priority, job.partition_key, options)
     payload = decode_value(spec.payload, "payload")
-    if ignore_headers and called_task(payload):
-        payload = without_headers(payload)
+    if called_task(payload):
+        payload = without_mark(without_headers(payload) if ignore_headers else payload)
     return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))
 
 

@@ -167,4 +167,20 @@ RULES = (
         "added[-1].append(parent); direct.append(parent); added.append([])",
         ["test_an_output_is_not_confused_with_added_steps"],
     ),
+    Mutant(
+        "mask-is-stored",
+        "A payload that was copied from a list does not replace a sensitive value with its mask.",
+        "cluster/api/parsing/tasks.py::refuse_masked",
+        "args.get(name) == MASK",
+        "False",
+        ["test_masked_payload_is_never_stored"],
+    ),
+    Mutant(
+        "error-reveals-sensitive-value",
+        "A task's error is reported without the values of its sensitive arguments.",
+        "client/handlers/outcomes.py::failed",
+        "masker = masker_of(context)",
+        "masker = None",
+        ["test_worker_masks_errors_and_logs"],
+    ),
 )

@@ -12,6 +12,7 @@ from sentry_sdk.scope import global_event_processors
 from sentry_sdk.transport import Transport
 
 from support.tasks import hooked
+from support.tasks import sensitive as pay
 from timeball.client import Retry, Worker, task
 from timeball.client.handlers.run_hooks import OBSERVERS
 from timeball.client.hooks.enqueue import PROPAGATORS
@@ -114,6 +115,15 @@ async def test_arguments_are_sent_on_request_except_sensitive_ones(cluster):
     assert plain["contexts"]["timeball"]["arguments"] == call["args"]
     assert sensitive["contexts"]["timeball"]["arguments"]["action"] == "decline"
     assert CARD not in json.dumps(sensitive)
+
+
+@pytest.mark.parametrize("failing", [pay.in_loop, pytest.param(pay.in_process, marks=slow)])
+async def test_events_mask_sensitive_values_in_messages_and_breadcrumbs(cluster, failing):
+    events, client = init(send_arguments=True), cluster.client()
+    async with Worker(client, tasks=[failing]):
+        await client.wait((await failing.submit(client, 7, CARD)).execution_id)
+    assert events.sent[-1]["exception"]["values"][-1]["value"].startswith("'***' and pin")
+    assert CARD not in json.dumps(events.sent)
 
 
 async def test_a_timeout_gives_an_event_with_the_handlers_stack(cluster):
