@@ -169,6 +169,7 @@ class RaftGroup(Observer):
         catch_up = CatchUp(self.consensus)
         self.consensus.add_observer(catch_up)
         pending_index = PendingIndex(self.state)
+        metrics.search_index_bytes.set_function(lambda: pending_index.size)
         self.consensus.add_observer(pending_index)
         self.services = Services(
             settings=settings,

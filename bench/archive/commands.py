@@ -11,7 +11,7 @@ from typing import Any
 import click
 import msgspec
 
-from timeball.bench.archive import searches, under_load
+from timeball.bench.archive import content, searches, under_load
 from timeball.bench.harness.console import (
     EXIT_BROKEN,
     run_or_exit,
@@ -85,6 +85,18 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
 def search(executions: int) -> None:
     """Compare lookups and first pages in two archives of different size. Starts no cluster."""
     _report(lambda directory, show: searches.compare(directory, executions, show))
+
+
+@archive.command(name="content")
+@click.option(
+    "--executions",
+    type=click.IntRange(10_000, 2_000_000),
+    default=1_000_000,
+    help="Archived executions of the larger node. A tenth as many are pending.",
+)
+def search_by_content(executions: int) -> None:
+    """Compare searches by an argument with lookups by id, and measure the index's cost."""
+    _report(lambda directory, show: content.compare(directory, executions, show))
 
 
 def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:

@@ -88,6 +88,15 @@ def _key(number: int) -> str:
     return f"order-{number * 2_654_435_761 % 2**40:012x}"
 
 
+def succeeded(job: Job, worker: str, now_ms: int) -> Execution:
+    """Return an execution of a job that was due 9 ms ago, and has just succeeded."""
+    attempt = Attempt(job.id, worker, 10_000, now_ms - 5)
+    attempt.finished_ms, attempt.outcome = now_ms, Outcome.SUCCEEDED
+    execution = Execution(job, now_ms - 9, now_ms - 9, job.id, ExecutionState.SUCCEEDED)
+    execution.finished_ms, execution.tries, execution.attempts_used = now_ms, attempt, 1
+    return execution
+
+
 def _entry(first: int) -> bytes:
     """Return the rows of the entry whose first execution has this number."""
     now_ms = _time_ms(first)
@@ -97,10 +106,8 @@ def _entry(first: int) -> bytes:
         queue, payload = f"queue-{number % 7}", b"\xd9\x3e%062d" % number
         job = Job(job_id, queue, payload, now_ms - 9, DEFAULT_POLICY, 5, "", 0, key, {})
         job.options = _OPTIONS[number % 100]
-        attempt = Attempt(job_id, f"worker-{number % 13}", 10_000, now_ms - 5)
-        attempt.finished_ms, attempt.outcome = now_ms, Outcome.SUCCEEDED
-        execution = Execution(job, now_ms - 9, now_ms - 9, job_id, ExecutionState.SUCCEEDED)
-        execution.finished_ms, execution.tries, execution.attempts_used = now_ms, attempt, 1
+        execution = succeeded(job, f"worker-{number % 13}", now_ms)
+        attempt = execution.latest
         if number % _DEAD == 0:
             execution.state, execution.reason = ExecutionState.DEAD, "non_retryable"
             attempt.outcome = Outcome.FAILED

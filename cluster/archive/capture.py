@@ -144,6 +144,8 @@ class Capture:
                 failed = _failed_attempts(execution)
                 others = {one.worker for one in execution.attempts if one.worker != worker}
                 labels = tuple([rows.WORKER + name for name in sorted(others)])
+                if last is not tries:
+                    labels += (rows.RETRIED,)
             if last.error is not None:
                 error_type, message = last.error.error_type, last.error.message[:_MESSAGE_CHARS]
         if job.options is not NO_OPTIONS or job.idempotency_key:

@@ -29,6 +29,8 @@ JOB_NOMINAL_MS: Final = 2**62
 
 TAG, KEY, WORKER, LABEL, USES = "tag:", "key:", "worker:", "label:", "uses:"
 """The prefixes of labels."""
+RETRIED: Final = "retried"
+"""The label of an execution with several attempts. It spares the index a look at the others."""
 
 
 class Row(msgspec.Struct, array_like=True, gc=False):

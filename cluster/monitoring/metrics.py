@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Protocol
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -144,6 +144,11 @@ class Metrics:
             "timeball_journal_sync_seconds",
             "Duration of journal fsyncs in seconds",
             buckets=SYNC_BUCKETS_S,
+            registry=self.registry,
+        )
+        self.search_index_bytes = Gauge(
+            "timeball_search_index_bytes",
+            "Memory of this node's search index of unfinished jobs",
             registry=self.registry,
         )
         self.loop_stall = BatchHistogram(

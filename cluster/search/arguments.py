@@ -6,6 +6,7 @@ The arguments of a task's call are its `args`. Any other payload is its own argu
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -24,7 +25,17 @@ class Hidden:
     """Takes the place of a sensitive value. It matches nothing."""
 
 
+class _PlainCall(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The call of a task that has no sensitive arguments."""
+
+    task: str
+    args: Any = None
+    headers: Any = None
+    types: Any = None
+
+
 _HIDDEN: Final = Hidden()
+_decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | None]).decode
 
 
 def arguments_of(packed: bytes) -> Any:
@@ -34,21 +45,11 @@ def arguments_of(packed: bytes) -> Any:
 
 def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
     """Do what `arguments_of` does for many payloads, with a shortcut for the usual ones."""
-    try:
-        decoded = list(map(_decode, payloads))
-    except _UNDECODABLE:
-        decoded = list(map(_decoded, payloads))
-    return [
-        one
-        if type(one) is not dict
-        else args
-        if len(one) == 2
-        and type(args := one.get("args")) is dict
-        and type(one.get("task")) is str
-        and "kwargs" not in args
-        else _arguments(one)
-        for one in decoded
-    ]
+    joined = b"".join([b"\xdd", len(payloads).to_bytes(4), *payloads])  # as one array
+    if b"enqueued_at" not in joined:  # which the call of a Django task has
+        with suppress(*_UNDECODABLE):
+            return [one.args if type(one) is _PlainCall else one for one in _decode_usual(joined)]
+    return list(map(arguments_of, payloads))
 
 
 def _decoded(packed: bytes) -> Any:

@@ -12,9 +12,13 @@ from __future__ import annotations
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 from zlib import crc32
+
+import msgspec
 
 from timeball.cluster.search.arguments import arguments_of_all
 from timeball.cluster.search.terms import Query, Term, text_of, words_of
@@ -51,9 +55,9 @@ class Probe(NamedTuple):
 
 def entries_of(payloads: Sequence[bytes], labels: Iterable[str], errors: Iterable[str]) -> Entries:
     """Hash the payloads of a group of executions, their keys, tags and names, and their errors."""
-    texts: dict[int, set[str]] = defaultdict(set)
-    texts[_LABEL].update(map(str.lower, filter(None, labels)))
-    texts[_ERROR].update(words_of(" ".join(set(errors))))
+    texts: dict[int, list[bytes]] = defaultdict(list)
+    texts[_LABEL] = _lowered(filter(None, labels))
+    texts[_ERROR] = _lowered(words_of(" ".join(set(errors))))
     columns = {_UNNAMED: [one for one in arguments_of_all(payloads) if one is not None]}
     while columns:
         columns = _descend(columns, texts)
@@ -64,7 +68,7 @@ def entries_of(payloads: Sequence[bytes], labels: Iterable[str], errors: Iterabl
         if len(hashes) + len(values) > room:
             skipped.append(name)
         else:
-            hashes += map(crc32, map(str.encode, values))
+            hashes += map(crc32, values)
             names += bytes([name]) * len(values)
     packed, words = bytearray(ENTRY_BYTES * len(hashes)), struct.pack(f"<{len(hashes)}I", *hashes)
     for place in range(4):
@@ -73,7 +77,7 @@ def entries_of(payloads: Sequence[bytes], labels: Iterable[str], errors: Iterabl
     return Entries(bytes(packed), bytes(skipped))
 
 
-def _descend(columns: dict[int, list[Any]], texts: dict[int, set[str]]) -> dict[int, list[Any]]:
+def _descend(columns: dict[int, list[Any]], texts: dict[int, list[bytes]]) -> dict[int, list[Any]]:
     """Add the scalars of each name to `texts`, and return what its lists and maps contain."""
     inner: dict[int, list[Any]] = defaultdict(list)
     by_key: dict[Any, list[Any]] = defaultdict(list)
@@ -84,20 +88,36 @@ def _descend(columns: dict[int, list[Any]], texts: dict[int, set[str]]) -> dict[
             if len(kinds) > 1:
                 same = [one for one in values if type(one) is kind]
             if kind is dict:
-                for one in same:
-                    for key in one:
-                        by_key[key].append(one[key])
+                _group_by_key(same, by_key)
             elif kind is list:
                 inner[name] += chain.from_iterable(same)
             elif kind is str:
-                texts[name].update(map(str.lower, same))
+                texts[name] += _lowered(same)
             elif kind is int:
-                texts[name].update(map(repr, set(same)))
+                texts[name] += msgspec.json.encode(set(same))[1:-1].split(b",")
             else:
-                texts[name].update(filter(None, map(text_of, same)))
+                texts[name] += _lowered(filter(None, map(text_of, same)))
     for key, values in by_key.items():
         inner[_name_of(str(key).lower())] += values
     return inner
+
+
+def _group_by_key(maps: list[dict[Any, Any]], by_key: dict[Any, list[Any]]) -> None:
+    if len(set(map(len, maps))) == 1:
+        with suppress(KeyError):  # usually all have the same keys
+            for key, values in [(key, list(map(itemgetter(key), maps))) for key in maps[0]]:
+                by_key[key] += values
+            return
+    for one in maps:
+        for key, value in one.items():
+            by_key[key].append(value)
+
+
+def _lowered(texts: Iterable[str]) -> list[bytes]:
+    """Encode the distinct texts in lower case."""
+    distinct = set(texts)
+    encoded = "\0".join(distinct).lower().encode().split(b"\0")
+    return encoded if len(encoded) == len(distinct) else [one.lower().encode() for one in distinct]
 
 
 def _name_of(path: str) -> int:

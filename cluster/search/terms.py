@@ -6,9 +6,11 @@ Values are compared whole, as text and without regard to case. Errors are compar
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from itertools import accumulate
 from typing import Any, Final, Literal
 
 import msgspec
@@ -92,11 +94,12 @@ class Matcher:
         self._query = query
         self._needles = {term: _needles(term) for terms in query for term in terms}
 
-    def narrow(self, records: Sequence[tuple[int, bytes]]) -> set[int]:
-        """Return the places of the records that may match, without decoding any.
+    def narrow(self, jobs: Sequence[int], records: Sequence[Any]) -> set[int]:
+        """Return the places of the executions that may match, without decoding any.
 
-        A record is a job id, and MessagePack in lower case that contains its `Content`.
+        Each has a job id, and a record in MessagePack that contains its `Content`.
         """
+        joined, ends = b"".join(records).lower(), list(accumulate(map(len, records)))
         found: set[int] = set()
         for terms in self._query:
             places = set(range(len(records)))
@@ -104,10 +107,13 @@ class Matcher:
                 needles = self._needles[term]
                 if needles is None or any(one.startswith("wf-") for one in term.values):
                     continue  # a record does not contain the id of its workflow
-                kept = {at for at in places if records[at][0] == term.job}
+                kept = {at for at, job in enumerate(jobs) if job == term.job} if term.job else set()
                 for needle in needles:
-                    kept.update([at for at in places if records[at][1].find(needle) >= 0])
-                places = kept
+                    offset = joined.find(needle)
+                    while 0 <= offset < len(joined):
+                        kept.add(at := bisect_right(ends, offset))
+                        offset = joined.find(needle, ends[at])
+                places &= kept
             found |= places
         return found
 

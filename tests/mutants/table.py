@@ -53,6 +53,7 @@ from mutants.state import (
     option_rules,
     retry_rules,
     scheduled_workflow_rules,
+    search_rules,
     state_rules,
     workflow_rules,
 )
@@ -98,6 +99,7 @@ MUTANTS = (
     *event_rules.RULES,
     *api_key_rules.RULES,
     *archive_rules.RULES,
+    *search_rules.RULES,
     *archived_letter_rules.RULES,
     *bulk_rules.RULES,
     *operation_rules.RULES,

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from operator import attrgetter
 
 import msgspec
 from msgspec import Raw
 
-from timeball.cluster.archive.rows import SKIPPED, Row
+from timeball.cluster.archive.rows import RETRIED, SKIPPED, Row
 from timeball.cluster.search import hashing
 from timeball.cluster.search.terms import Content, Matcher, names_of
 
@@ -80,10 +79,10 @@ class _Execution(_Record, frozen=True):
     finished_ms: int
     reason: str
     result: Raw
-    attempts: tuple[Raw, ...] | None
+    attempts: list[_Attempt] | None
 
 
-class _Job(_Record, frozen=True):
+class _JobStart(_Record, frozen=True):
     id: int
     queue: str
     payload: bytes
@@ -96,18 +95,20 @@ class _Job(_Record, frozen=True):
     state: int
     version: int
     options: _Options | None
+
+
+class _Job(_JobStart, frozen=True):
     held_key: Raw
     recurrence: _Recurrence | None
     execution: _Execution | None
 
 
 class _Body(_Record, frozen=True):
-    job: _Job
+    job: _JobStart
 
 
 _decode_body = msgspec.msgpack.Decoder(_Body).decode
 _decode_whole = msgspec.msgpack.Decoder(tuple[_Job, _Execution | None]).decode
-_decode_attempt = msgspec.msgpack.Decoder(_Attempt).decode
 _NO_OPTIONS = _Options()
 
 
@@ -123,18 +124,20 @@ def _entries_of(rows: list[Row]) -> hashing.Entries:
     jobs = [_decode_body(row.body).job for row in rows]
     others = [
         _content_of(row)
-        for row, job in zip(rows, jobs, strict=True)
+        for row in rows
         if row.step
+        or row.recurring
+        or row.failed_attempts
         or row.error_type
         or row.message
-        or job.execution is None
-        or len(job.execution.attempts or ()) > 1
+        or RETRIED in row.labels
     ]
     labels = {job.idempotency_key for job in jobs} | {job.partition_key for job in jobs}
-    for options in filter(None, set(map(attrgetter("options"), jobs))):
+    for options in filter(None, {job.options for job in jobs}):
         labels.update(options.tags, [options.concurrency_key])
-    for queue, task in set(map(attrgetter("queue", "task"), rows)):
-        labels.update(names_of(queue, task))
+    labels.update([row.queue for row in rows])
+    for task in {row.task for row in rows}:
+        labels.update(names_of("", task))
     for content in others:
         labels.update(content.names)
     payloads = [job.payload for job in jobs]
@@ -144,7 +147,7 @@ def _entries_of(rows: list[Row]) -> hashing.Entries:
 
 def select(rows: list[Row], matcher: Matcher) -> tuple[list[Row], int]:
     """Return the executions that match, and the size of those that had to be decoded."""
-    places = matcher.narrow([(row.job, bytes(row.body).lower()) for row in rows])
+    places = matcher.narrow([row.job for row in rows], [row.body for row in rows])
     rows = [rows[at] for at in sorted(places)]
     size = sum([len(row.body) for row in rows])
     try:
@@ -162,7 +165,7 @@ def _content_of(row: Row) -> Content:
         schedule = recurrence.name
         payload = recurrence.begun.get(row.nominal_ms, job).payload
     names = names_of(row.queue, row.task, schedule, row.step[0] if row.step else 0)
-    errors = filter(None, [_decode_attempt(one).error for one in execution.attempts or ()])
+    errors = filter(None, [one.error for one in execution.attempts or ()])
     return Content(
         row.job,
         row.nominal_ms,

@@ -7,7 +7,7 @@ one another, so a query may combine any queues, tasks and buckets.
 from __future__ import annotations
 
 import sqlite3
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -38,8 +38,8 @@ _NAMED_CELLS = 10_000
 _DELETE_STEP = 2_000
 _COUNTED = (*FINISHED, REPLAYED)
 _KEY = "width_ms, kind, start_ms, queue, task"
-_series_of = attrgetter("queue", "task")
-_measures_of = attrgetter("state", "failed_attempts", "lag_ms", "duration_ms")
+_Measures = tuple[str, str, int, int, int, int]
+_measures_of = attrgetter("queue", "task", "state", "failed_attempts", "lag_ms", "duration_ms")
 
 
 class Histogram(msgspec.Struct, array_like=True, gc=False):
@@ -126,8 +126,10 @@ class Counting:
         """Count rows that have not been counted before."""
         cells: dict[CellKey, Cell] = {}
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
-            in_order = sorted(same_second, key=_series_of)
-            for series, group in groupby(in_order, _series_of):
+            by_series: dict[tuple[str, str], list[tuple[_Measures, int]]] = defaultdict(list)
+            for measures, count in Counter(map(_measures_of, same_second)).items():
+                by_series[measures[:2]].append((measures, count))
+            for series, group in sorted(by_series.items()):
                 cell = _cell_of(group)
                 if cell.states:
                     queue, task = self._tracked(second * 1_000, *series)
@@ -150,11 +152,11 @@ class Counting:
         return OTHER, OTHER
 
 
-def _cell_of(rows: Iterable[Row]) -> Cell:
+def _cell_of(counted: Iterable[tuple[_Measures, int]]) -> Cell:
     cell = Cell()
     lags: dict[int, int] = {}
     durations: dict[int, int] = {}
-    for (state, failed, lag_ms, duration_ms), count in Counter(map(_measures_of, rows)).items():
+    for (_, _, state, failed, lag_ms, duration_ms), count in counted:
         if state in _COUNTED:
             cell.states[state] = cell.states.get(state, 0) + count
             cell.failed_attempts += failed * count

@@ -12,6 +12,9 @@ from __future__ import annotations
 
 import sqlite3
 import struct
+from array import array
+from collections import deque
+from itertools import accumulate, pairwise
 
 from timeball.cluster.archive.storage.database import WAITING, scalar
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Entries, Probe, offsets
@@ -107,20 +110,31 @@ class ValueIndex:
 
     def _write_shard(self, blocks: list[int], total: int) -> None:
         db, last = self._db, blocks[-1]
-        buckets: list[list[bytes]] = [[] for _ in range(BUCKETS)]
-        fresh = db.execute("SELECT block, entries FROM fresh WHERE block <= ? ORDER BY 1", (last,))
-        for block, packed in fresh:
-            entries, count = bytearray(packed), len(packed) // ENTRY_BYTES
-            entries[::ENTRY_BYTES] = bytes([blocks.index(block)]) * count
-            each = struct.iter_unpack(f"{ENTRY_BYTES}s", entries)
-            for bucket, entry in zip(packed[::ENTRY_BYTES], each, strict=True):
-                buckets[bucket] += entry
+        sql = "SELECT entries FROM fresh WHERE block <= ? ORDER BY block"
+        buckets = _buckets([packed for (packed,) in db.execute(sql, (last,))])
         shard = scalar(db, "SELECT max(id) FROM shards") + 1
         db.execute("INSERT INTO shards VALUES (?, ?, ?)", (shard, blocks[0], total))
         db.execute("DELETE FROM fresh WHERE block <= ?", (last,))
         # The row after the buckets lists the blocks.
-        rows = [*map(b"".join, buckets), struct.pack(f"<{len(blocks)}q", *blocks)]
+        rows = [*buckets, struct.pack(f"<{len(blocks)}q", *blocks)]
         numbered = [row for row in enumerate(rows, shard * (BUCKETS + 1)) if row[1]]
         db.executemany("INSERT INTO buckets VALUES (?, ?)", numbered)
         sql = "UPDATE indexed SET shard = ? WHERE shard = ? AND block <= ?"
         db.execute(sql, (shard, _FRESH, last))
+
+
+def _buckets(blocks: list[bytes]) -> list[bytes]:
+    """Sort the entries of some blocks into buckets. No step of the interpreter is per entry."""
+    packed = b"".join(blocks)
+    wide = bytearray(len(packed) // ENTRY_BYTES * 8)  # so that an entry is an integer
+    wide[::8] = b"".join([bytes([n]) * (len(one) // ENTRY_BYTES) for n, one in enumerate(blocks)])
+    for place in range(1, ENTRY_BYTES):
+        wide[place::8] = packed[place::ENTRY_BYTES]
+    buckets = [array("Q") for _ in range(BUCKETS)]
+    targets = map(buckets.__getitem__, packed[::ENTRY_BYTES])
+    deque(map(array.append, targets, array("Q", wide)), 0)
+    ordered, entries = b"".join(buckets), bytearray(len(packed))
+    for place in range(ENTRY_BYTES):
+        entries[place::ENTRY_BYTES] = ordered[place::8]
+    bounds = accumulate([ENTRY_BYTES * len(bucket) for bucket in buckets], initial=0)
+    return [bytes(entries[start:end]) for start, end in pairwise(bounds)]

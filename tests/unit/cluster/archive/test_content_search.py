@@ -51,6 +51,7 @@ async def found(client, query=None, **filters):
 
 @pytest.mark.filterwarnings("ignore::timeball.client.IncompleteHistoryWarning")
 @pytest.mark.parametrize("where", ["pending", "fresh", "shard", "no archive"])
+@pytest.mark.slow
 @virtual
 async def test_execution_is_found_by_its_content_but_not_by_a_sensitive_argument(
     history_nodes, monkeypatch, where
@@ -134,6 +135,7 @@ async def test_value_among_too_many_to_index_is_still_found(history_nodes):
 
 
 @pytest.mark.parametrize("limit", [(memory, "MAX_INDEXED"), (pending, "MAX_BYTES")])
+@pytest.mark.slow
 @virtual
 async def test_search_that_must_scan_says_how_far_it_got_and_resumes(
     history_nodes, monkeypatch, limit

@@ -1,0 +1,46 @@
+"""Mutants of search: it never misses a match, and never reveals a sensitive argument."""
+
+from mutants.mutant import Mutant
+
+RULES = (
+    Mutant(
+        "search-matches-sensitive-arguments",
+        "Sensitive arguments are neither indexed, matched nor summarized.",
+        "cluster/search/arguments.py::_arguments",
+        'if "sensitive" in payload:',
+        "if False:",
+        ["test_sensitive_argument_is_masked_and_not_indexed"],
+    ),
+    Mutant(
+        "search-skips-waiting-blocks",
+        "A search checks the blocks that are not indexed yet.",
+        "cluster/archive/storage/value_index.py::ValueIndex.look_up",
+        "shard < 0 OR ",
+        "",
+        ["test_archive_without_an_index_is_searchable_at_once_and_indexed_in_steps"],
+    ),
+    Mutant(
+        "search-forgets-skipped-values",
+        "A search checks the executions that have too many values to index.",
+        "cluster/search/hashing.py::entries_of",
+        "skipped.append(name)",
+        "pass",
+        ["test_value_among_too_many_to_index_is_still_found"],
+    ),
+    Mutant(
+        "search-misses-changed-jobs",
+        "An unfinished job is indexed again after it has changed.",
+        "cluster/search/pending.py::PendingIndex.on_applied",
+        "changed.add(job.id)",
+        "pass",
+        ["test_index_of_unfinished_jobs_follows_edits_failures_and_replays"],
+    ),
+    Mutant(
+        "search-trusts-a-partial-index",
+        "A search scans the unfinished jobs while their index is incomplete.",
+        "cluster/search/pending.py::PendingIndex.candidates",
+        "return None",
+        "pass",
+        ["test_search_that_must_scan_says_how_far_it_got_and_resumes"],
+    ),
+)
