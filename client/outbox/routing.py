@@ -44,6 +44,15 @@ async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Clie
     return Writer(connection.for_async_caller(), _databases(app))
 
 
+def refuse_other_use(name: str, client: object = None) -> None:
+    """Raise TypeError, unless `client` writes to an outbox. Call it for what `using` returned."""
+    if not isinstance(client, Writer | SyncWriter):
+        raise TypeError(
+            f"{name}: after using(), only the enqueue methods join the transaction; "
+            "for steps, call using() on the Workflow"
+        )
+
+
 def reading_sync_client(execution_id: str, app: Any) -> SyncClient:
     """Return the client for `get_result`, whose id may name a row."""
     databases = _searched(execution_id, app)

@@ -54,6 +54,7 @@ def relay_once(link: Link, client: SyncClient | None = None) -> None:
     with guards.holding_jobs():  # an inline task may fail, or write rows of its own
         while sender.send():
             sender.release()
+        sender.release()
 
 
 def wait_for_row(

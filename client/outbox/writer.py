@@ -116,10 +116,11 @@ class Writer(Client):
 
     async def _read(self, name: str, given: str, options: Mapping[str, Any]) -> Any:
         limit = _Limit(options)
+        in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
         while given.startswith(ID_PREFIX):
             left_ms = limit.left_ms()
             try:
-                given = await asyncio.to_thread(self.resolve, given, min(left_ms, _THREAD_WAIT_MS))
+                given = await in_thread(self.resolve, given, min(left_ms, _THREAD_WAIT_MS))
             except TimeoutError:
                 if left_ms <= _THREAD_WAIT_MS:
                     raise

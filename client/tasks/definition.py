@@ -22,6 +22,7 @@ from timeball.client.headers import checked_headers
 from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
+from timeball.client.outbox.routing import refuse_other_use
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.debounce import check_debounce
@@ -334,6 +335,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         An argument may be another step's `output`, or a list of outputs. The others are validated
         as in `submit`. The step has the task's options, but a periodic task's step runs once.
         """
+        if self._connection is not None:
+            refuse_other_use(self.name)
         sent = self._parameters.bind(args, kwargs)
         if INPUTS in sent:
             raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
@@ -387,6 +390,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def _bound(
         self, client: Client | SyncClient, create: Callable[[], Any], is_declared: bool = False
     ) -> Any:
+        if self._connection is not None:
+            refuse_other_use(self.name, client)
         schedule = self.options.get("schedule")
         if isinstance(schedule, Recurring) and schedule is self.declared_options.get("schedule"):
             warn = partial(with_periodic_warning, self.name, is_declared)

@@ -158,6 +158,8 @@ class Workflow(Generic[T_co]):
     ) -> SyncWorkflowRun[T_co]: ...
     def submit(self, client: Client | SyncClient, /, *, idempotency_key: str | None = None) -> Any:
         """Create all steps, or none. Await it with a `Client`. Raises as `create_workflow` does."""
+        if self._connection is not None:
+            routing.refuse_other_use(repr(self), client)
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import selectors
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -84,6 +85,8 @@ class Database:
 
     name: str
     connect: Callable[[], Link]
+    in_test_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread
+    """Calls a function in a thread that sees the rows of the running test."""
 
 
 class Borrowed:

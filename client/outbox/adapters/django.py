@@ -110,7 +110,7 @@ def borrow(connection: object) -> Borrowed | None:
 
 def database(alias: str) -> Database:
     """Describe a database of the project."""
-    return Database(alias, partial(_connect, alias))
+    return Database(alias, partial(_connect, alias), lambda call, *args: sync_to_async(call)(*args))
 
 
 def shared(alias: str) -> Link:

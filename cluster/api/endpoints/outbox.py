@@ -61,8 +61,7 @@ async def send_rows(call: Call) -> HandlerResult:
             try:
                 outcome = await _parse(call, row)
             except _ROW_ERRORS as error:
-                known = services.state.row_receipts.find(row.key)
-                outcome = known if known is not None and known.id else error
+                outcome = services.state.row_receipts.find(row.key) or error
             if isinstance(outcome, ParsedJob):
                 jobs[place] = outcome
                 send = operations.SendRow(row.key, body.seen_index, outcome.job)
@@ -111,6 +110,8 @@ def _render(
     if isinstance(outcome, RowReceipt) and outcome.is_workflow:
         outcome = WorkflowResult(ChangeStatus(outcome.status), outcome.id)
     match outcome:
+        case RowReceipt(id=0):
+            error: TimeballError = InvalidRequest.at("key", "the row was released already")
         case RowReceipt():
             created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
             recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)

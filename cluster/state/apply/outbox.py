@@ -31,7 +31,7 @@ def send_row(store: Store, operation: SendRow) -> RowReceipt | Created | Workflo
         if isinstance(work, CreateWorkflow):
             take_draft(store, work.part.draft)
         if known is not None:
-            return known if known.id else None
+            return known
         return Created(CreateStatus.KEYS_FULL, 0, 0) if is_current else None
     if isinstance(work, CreateWorkflow):
         result = create_workflow(store, work)

@@ -15,6 +15,7 @@ from timeball.client import (
     InvalidRequest,
     NotFound,
     Outbox,
+    PermissionDenied,
     Retry,
     RowRefused,
     SyncClient,
@@ -57,6 +58,9 @@ def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop):
     assert shop.states() == []
     with pytest.raises(TypeError, match="connection or session"):
         shop.send.using(shop.outbox)
+    for outside in (lambda: bound.submit(shop.client, 1), lambda: bound.step(1)):
+        with pytest.raises(TypeError, match="only the enqueue methods"):
+            outside()
     with pytest.raises(TypeError, match="opens its own connections"):
         Outbox(shop.connection)
     with pytest.raises(TypeError, match="expected Outbox"):
@@ -139,6 +143,33 @@ def test_rows_of_a_full_queue_wait_and_do_not_starve_other_queues(shop):
     shop.client.update_queue("mail", max_pending=1_000)
     shop.outbox.relay()
     assert shop.numbers()[2:] == list(range(1, table.BATCH + 5))
+
+
+def test_hooks_run_at_the_call_and_headers_reach_the_job(shop):
+    seen = []
+
+    @shop.app.before_enqueue
+    def add_tenant(job):
+        seen.append(shop.states())
+        job.headers["tenant"] = "t1"
+
+    shop.commit(1)
+    shop.outbox.relay()
+    assert seen == [[]]
+    assert next(shop.client.jobs()).payload["headers"]["tenant"] == "t1"
+
+
+def test_relay_whose_key_lacks_a_queue_sends_the_others_and_refuses_nothing(shop):
+    class Limited:
+        def send_outbox_rows(self, rows, seen_index):
+            if any(b"bills" in bytes(row["job"]) for row in rows):
+                raise PermissionDenied("this API key may not use queue 'bills'")
+            return shop.client.send_outbox_rows(rows, seen_index=seen_index)
+
+    shop.commit(1, queue="bills")
+    shop.commit(2)
+    (sender := shop.sender(Limited())).send()
+    assert (shop.states(), sender.lacks_permission) == (["pending", "sent"], True)
 
 
 def test_one_relay_has_the_lease_until_it_leaves_or_falls_silent(shop, monkeypatch):

@@ -1,0 +1,126 @@
+"""Every committed transaction has exactly one job, while processes are killed at random.
+
+`OUTBOX_TRANSACTIONS=10000 pytest -s` on this file runs the full size, for a few minutes.
+"""
+
+import asyncio
+import os
+import random
+import signal
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from timeball.client import Client, Outbox
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+TRANSACTIONS = int(os.environ.get("OUTBOX_TRANSACTIONS", "300"))
+WINDOW_MS = 1_000
+LIMITS = {"idempotency_window_ms": WINDOW_MS, "request_memory_ms": WINDOW_MS}
+PROJECT = Path(__file__).with_name("project")
+SUBMITTER = (PROJECT / "outbox_shop.py", str(TRANSACTIONS), "0.02")
+WORKER = ("-m", "timeball.client.cli", "worker", "outbox_shop", "--lease=2s", "--log-level=error")
+
+
+class Programs:
+    """Keeps a number of processes running."""
+
+    def __init__(self, count, command, variables, log):
+        self.command, self.variables, self.log = command, variables, log
+        self.processes = [self.start() for _ in range(count)]
+
+    def start(self):
+        with self.log.open("ab") as log:
+            command = [sys.executable, *self.command]
+            return subprocess.Popen(
+                command, env=os.environ | self.variables, stdout=log, stderr=log
+            )
+
+    def restart_killed(self):
+        codes = [one.poll() for one in self.processes]
+        assert set(codes) <= {None, 0, -signal.SIGKILL}, self.log.read_text()
+        self.processes = [self.start() if one.poll() else one for one in self.processes]
+
+    def send(self, number):
+        for one in self.processes:
+            one.send_signal(number)
+
+    def kill(self):
+        self.send(signal.SIGKILL)
+        for one in self.processes:
+            one.wait()
+
+
+def last_number(database):
+    with psycopg.connect(database) as connection:
+        return connection.execute("SELECT last_value FROM numbers").fetchone()[0]
+
+
+@pytest.mark.timeout(120 + TRANSACTIONS // 20)
+async def test_each_committed_transaction_has_one_job_whatever_is_killed(database, tmp_path):
+    (outbox := Outbox(database)).create_tables()
+    with psycopg.connect(database) as connection:
+        connection.execute("CREATE TABLE orders (number int); CREATE SEQUENCE numbers")
+    faults = Counter()
+    async with LocalCluster.in_directory(tmp_path / "cluster", limits=LIMITS) as cluster:
+        variables = {"DATABASE": database, "PYTHONPATH": str(PROJECT)}
+        variables["TIMEBALL_URLS"] = ",".join(cluster.urls)
+        submitters = Programs(2, SUBMITTER, variables, tmp_path / "submitters.log")
+        workers = Programs(2, WORKER, variables | {"FAULT_RATE": "0.01"}, tmp_path / "workers.log")
+
+        async def kill_submitter():
+            random.choice(submitters.processes).kill()
+
+        async def kill_relay():
+            random.choice(workers.processes).kill()
+
+        async def kill_leader():
+            await cluster.kill(leader := await cluster.leader())
+            await cluster.start_node(leader)
+
+        async def relay_nothing():
+            workers.kill()
+            await asyncio.sleep(1.5 * WINDOW_MS / 1_000)
+
+        async def wake_frozen_relays():
+            workers.send(signal.SIGCONT)
+
+        async def until(is_reached, wake=False):
+            while True:
+                submitters.restart_killed()
+                workers.restart_killed()
+                if is_reached():
+                    return
+                if wake:
+                    await wake_frozen_relays()
+                await asyncio.sleep(0.1)
+
+        try:
+            kinds = [kill_submitter, kill_relay, kill_leader, relay_nothing, wake_frozen_relays]
+            rounds = range(max(TRANSACTIONS // 500, 1))
+            plan = [fault for _ in rounds for fault in random.sample(kinds, len(kinds))]
+            numbers = sorted(random.sample(range(1, TRANSACTIONS), len(plan)))
+            await until(lambda: outbox.status().relay, wake=True)
+            for number, fault in zip(numbers, plan, strict=True):
+                await until(lambda number=number: last_number(database) >= number)
+                await fault()
+                faults[fault.__name__] += 1
+            await until(lambda: all(one.poll() == 0 for one in submitters.processes))
+            await until(lambda: not (outbox.status().pending or outbox.rows("sent")), wake=True)
+        finally:
+            submitters.kill()
+            workers.kill()
+        async with Client(cluster.urls) as client:
+            found = client.jobs(page_size=1_000, consistency="strong")
+            jobs = Counter([job.payload["args"]["order"] async for job in found])
+    with psycopg.connect(database) as connection:
+        orders = Counter(number for (number,) in connection.execute("SELECT * FROM orders"))
+    faults.update(line for line in workers.log.read_text().splitlines() if "fault:" in line)
+    print(f"{orders.total()} of {TRANSACTIONS} committed, {jobs.total()} jobs; {dict(faults)}")
+    assert jobs == orders
+    assert orders.total() >= TRANSACTIONS * 2 // 3 - faults["kill_submitter"]
+    assert not any(order % 3 == 0 for order in orders)

@@ -1,0 +1,84 @@
+"""Rules by which a committed outbox row becomes exactly one job (decision 0038)."""
+
+from mutants.mutant import Mutant
+
+SEND = "cluster/state/apply/outbox.py::send_row"
+SENDER = "client/outbox/sender.py::Sender"
+TABLE = "client/outbox/table.py::Table"
+DIES = "test_row_is_created_once_although_its_relay_dies_and_none_follows_for_days"
+FROZEN = "test_frozen_relay_creates_nothing_after_the_cluster_has_forgotten_its_rows"
+
+RULES = (
+    Mutant(
+        "outbox-receipt-is-not-consulted",
+        "A row that has a receipt creates nothing.",
+        SEND,
+        "known = receipts.find(key)",
+        "known = None",
+        [DIES, "test_frozen_relay_gets_the_first_result_soon_after_the_release"],
+    ),
+    Mutant(
+        "outbox-receipt-is-not-held",
+        "A receipt is held until a relay releases it.",
+        SEND,
+        "receipts.put(receipt)",
+        "receipts.put(replace(receipt, released_index=store.applied_index))",
+        [DIES],
+    ),
+    Mutant(
+        "outbox-key-is-released-before-the-row-is-marked",
+        "A relay releases only the keys of rows that are marked as sent.",
+        f"{SENDER}.release",
+        'keys = self._table.keys("sent")\n        while',
+        'keys = self._table.keys("sent") + self._table.keys("pending")\n        while',
+        [DIES],
+    ),
+    Mutant(
+        "outbox-late-refusal-reopens-a-row",
+        "A row never leaves `sent` or `done`, from where it could be retried.",
+        f"{TABLE}.mark_refused",
+        "\"'pending'\")",
+        "\"'pending', 'sent', 'done'\")",
+        ["test_late_refusal_does_not_reopen_a_row_that_has_a_job"],
+    ),
+    Mutant(
+        "outbox-index-is-newer-than-the-read",
+        "A send carries an index that was received before its rows were read.",
+        f"{SENDER}._send",
+        "self._send(part, seen_index)",
+        "self._send(part, self._seen_index)",
+        ["test_frozen_relay_does_not_use_a_newer_index_for_the_rest_of_its_rows"],
+    ),
+    Mutant(
+        "outbox-stale-send-is-accepted",
+        "A send that is older than a forgotten release is refused.",
+        SEND,
+        "receipts.forgotten_index() <= operation",
+        "operation",
+        [FROZEN],
+    ),
+    Mutant(
+        "outbox-foreign-index-is-accepted",
+        "An index that is not in the log proves nothing.",
+        SEND,
+        " < store.applied_index",
+        "",
+        ["test_index_from_another_cluster_is_stale"],
+    ),
+    Mutant(
+        "outbox-receipts-are-not-in-snapshots",
+        "Snapshots contain the held and the released receipts.",
+        "cluster/state/indexes/outbox.py::RowReceipts.all",
+        ", *self.released.values()",
+        "",
+        ["test_receipts_and_the_forgotten_index_survive_a_snapshot"],
+    ),
+    Mutant(
+        "outbox-full-queue-is-a-final-refusal",
+        "A row that finds no room stays pending.",
+        f"{SENDER}._record",
+        "isinstance(error, _FINAL)",
+        "error",
+        ["test_rows_of_a_full_queue_wait_and_do_not_starve_other_queues"],
+    ),
+)
