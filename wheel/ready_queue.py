@@ -18,6 +18,7 @@ PRIORITIES: Final = 10
 """Priorities are the integers from 0 to 9; 9 goes first."""
 
 _STALE_ENTRIES_ALLOWED: Final = 64
+_DROP_HEADS_EVERY: Final = 256
 # 2**64 divided by the golden ratio and by 1 + sqrt(2), made odd, as signed 64-bit integers.
 _GOLDEN_RATIO: Final[i64] = 0x9E3779B97F4A7C15 - (1 << 64)
 _SILVER_RATIO: Final[i64] = 0x6A09E667F3BCC909
@@ -237,6 +238,9 @@ class ReadyQueue(Generic[T]):
         if self._waiting.pop(item, None) is None:
             return False
         # The entry stays in its lane and is skipped as stale when it is reached.
+        if (self._entries - len(self._waiting)) % _DROP_HEADS_EVERY == 0:
+            # This drops stale heads, so discarding a backlog in order needs no long sweep.
+            self.oldest_due_ms()
         if self._entries > 2 * len(self._waiting) + _STALE_ENTRIES_ALLOWED:
             self._sweep()
         return True

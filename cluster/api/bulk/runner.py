@@ -25,6 +25,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.bulk import obstacles, steps
 from timeball.cluster.state.schema import bulk
 from timeball.cluster.state.schema.bulk import BulkAction
+from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.operations import Operation, StepBulk, StopBulk
 from timeball.cluster.state.schema.results import ChangeStatus
 
@@ -33,6 +34,8 @@ _log = logging.getLogger(__name__)
 STEP_EXECUTIONS: Final = 250
 STEP_BYTES: Final = 512 * 1024
 """A step ends with the match that reaches either limit. The archive has to store these bytes."""
+STEP_COMPARISONS: Final = 10_000
+"""A further limit: changing a run that may not overlap compares all unfinished runs of its job."""
 STEP_PAGES: Final = 40
 """A step that has found few matches ends after this many pages, to record its position."""
 STEP_INTERVAL_S: Final = 0.025
@@ -164,10 +167,13 @@ async def _read(selection: Selection, action: BulkAction, limit: int) -> Matches
 
 
 def _count_fitting(found: Sequence[Letter]) -> int:
-    size = 0
+    size = comparisons = 0
     for count, match in enumerate(found, 1):
         size += match.execution.size
-        if size >= STEP_BYTES:
+        recurrence = match.execution.job.recurrence
+        if recurrence is not None and recurrence.timetable.overlap != ALLOW:
+            comparisons += len(recurrence.live)
+        if size >= STEP_BYTES or comparisons >= STEP_COMPARISONS:
             return count
     return len(found)
 

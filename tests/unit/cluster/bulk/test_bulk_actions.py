@@ -22,7 +22,6 @@ from timeball.client.messages import After, Debounce, Every, Idempotency, NewSte
 from timeball.cluster.api.bulk import endpoints, runner, selection
 from timeball.cluster.archive.interface import Status
 from timeball.cluster.backup.restore import fence_old_cluster
-from timeball.cluster.raft.errors import OutcomeUnknown
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import bulk
 
@@ -151,17 +150,13 @@ async def test_bulk_step_that_is_proposed_twice_is_counted_once(history_nodes, m
     nodes = history_nodes()
     client = await nodes.ready()
     await submit(client, 10)
-    services = (await nodes.serving()).group.services
-    propose, seen = services.propose, []
+    propose = runner.BulkRunner._propose
 
-    async def lose_each_first_result(operation):
-        result = await propose(operation)
-        if isinstance(operation, runner.StepBulk) and operation not in seen:
-            seen.append(operation)
-            raise OutcomeUnknown("the deadline passed")
-        return result
+    async def propose_twice(self, operation):
+        await propose(self, operation)
+        return await propose(self, operation)
 
-    monkeypatch.setitem(vars(services), "propose", lose_each_first_result)
+    monkeypatch.setattr(runner.BulkRunner, "_propose", propose_twice)
     assert await act(client, "cancel", queue="mail") == (10, {})
 
 
@@ -213,6 +208,22 @@ async def test_emptying_a_queue_cancels_the_backlog_of_a_schedule_but_keeps_it(h
     await asyncio.sleep(2)
     assert len(await claim(client)) == 2
     await reloaded(nodes)
+
+
+@virtual
+async def test_bulk_steps_are_smaller_for_runs_that_wait_in_line(history_nodes, monkeypatch):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    monkeypatch.setattr(runner, "STEP_COMPARISONS", 1)
+    job = await client.create(
+        queue="mail", schedule=Every(3_600_000, anchor=0, overlap="buffer_one")
+    )
+    await client.backfill_job(
+        job.job_id, start=nodes.true_ms() - 8 * 3_600_000, until=nodes.true_ms() - 60_000
+    )
+    changed, _ = await act(client, "empty", queue="mail")
+    [action] = (await reloaded(nodes)).bulk_actions
+    assert action.steps >= changed > 4
 
 
 @virtual
