@@ -18,6 +18,7 @@ from timeball.cluster.api import openapi
 from timeball.cluster.api.bulk.runner import BulkRunner
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
+from timeball.cluster.api.notifications.notifier import Notifier
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
 from timeball.cluster.archive.commands import Limits
@@ -196,6 +197,7 @@ class RaftGroup(Observer):
         )
         """What request handlers use of this group."""
         self._bulk = BulkRunner(self.services, self.archive)
+        self._notifier = Notifier(self.services)
 
     def _build_archive(
         self, location: Location | None, clock: Callable[[], float], now_ms: Callable[[], int]
@@ -223,6 +225,7 @@ class RaftGroup(Observer):
     async def stop(self) -> None:
         """Leave the cluster and close the archive. Safe to call twice."""
         self._bulk.stop()
+        self._notifier.stop()
         await self.consensus.stop()
         if self.archive is not None:
             await self.archive.stop()
@@ -274,6 +277,8 @@ class RaftGroup(Observer):
         if self.serving:
             assert isinstance(applied, ApplyResult), "the group's own state machine applied it"
             self.dispatcher.applied(applied)
+            if self.state.notification_rules:
+                self._notifier.wake()
             self._bulk.check()
 
     def on_halt(self, reason: str) -> None:
@@ -316,6 +321,7 @@ class RaftGroup(Observer):
             self._budget.start()  # its proposal precedes those of any request
             self.serving = True
             self.dispatcher.start(term)
+            self._notifier.start()
             self._bulk.check()
 
     def _stop_serving(self) -> None:
@@ -324,6 +330,7 @@ class RaftGroup(Observer):
         self.upgrader.stop()
         self._budget.stop()
         self._bulk.stop()
+        self._notifier.stop()
 
     def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
         if self.log_time.refuses(operation):

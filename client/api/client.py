@@ -21,6 +21,7 @@ from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.leases import LeaseCalls
+from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.outbox import OutboxCalls
 from timeball.client.api.queues import QueueCalls
 from timeball.client.api.timetables import TimetableCalls
@@ -41,6 +42,7 @@ class Client(
     ClusterCalls,
     DeadLetterCalls,
     LeaseCalls,
+    NotificationCalls,
     OutboxCalls,
     QueueCalls,
     TimetableCalls,

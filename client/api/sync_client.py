@@ -246,6 +246,11 @@ class SyncClient:
     send_outbox_rows = blocking(Client.send_outbox_rows)
     release_outbox_rows = blocking(Client.release_outbox_rows)
 
+    put_notification_rule = blocking(Client.put_notification_rule)
+    notification_rules = blocking(Client.notification_rules)
+    delete_notification_rule = blocking(Client.delete_notification_rule)
+    send_test_notification = blocking(Client.send_test_notification)
+
     claim = blocking(Client.claim)
     withdraw_claims = blocking(Client.withdraw_claims)
     start = blocking(Client.start)

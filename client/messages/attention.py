@@ -16,9 +16,9 @@ class Finding(Answer, frozen=True):
     title: str
     detail: str
     subject: str
-    """`cluster`, `queues`, `schedules` or `dead`. Later releases may add others."""
+    """`cluster`, `queues`, `schedules`, `dead` or `executions`. Later releases may add others."""
     id: str | None = None
-    """The name of the queue, or the job id of the schedule."""
+    """The name of the queue, the job id of the schedule, or the id of the execution."""
 
 
 class FindingList(Answer, frozen=True):

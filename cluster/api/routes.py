@@ -35,6 +35,7 @@ from timeball.cluster.api.endpoints import (
 )
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.api.idempotency import marking_idempotent
+from timeball.cluster.api.notifications import endpoints as notifications
 from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.router import Route
 from timeball.cluster.api.services import Services
@@ -61,6 +62,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *workers.endpoints,
     *queues.endpoints,
     *events.endpoints,
+    *notifications.endpoints,
     *api_keys.endpoints,
     *cluster.endpoints,
     *attention.endpoints,

@@ -102,6 +102,11 @@ class WorkerRegistry:
         now_ms = self.monotonic_ms()
         return [] if queues is None else [one for one in queues.values() if one.until_ms > now_ms]
 
+    def has_worker(self, queue: str) -> bool:
+        """Return whether a queue has a current worker, whatever its tasks."""
+        workers, now_ms = self._by_queue.get(queue), self.monotonic_ms()
+        return workers is not None and any(one.until_ms > now_ms for one in workers.values())
+
     def unserved(self, queue: str, tasks: Collection[str]) -> set[str]:
         """Return those of `tasks` that no current worker of a queue takes."""
         left = set(tasks)

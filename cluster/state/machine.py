@@ -34,6 +34,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job
+from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.bulk import steps as bulk_steps
@@ -54,6 +55,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.operations import Entry, decode_entry
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
@@ -158,6 +160,10 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.StartBulk: bulk_steps.start,
     operations.StepBulk: bulk_steps.step,
     operations.StopBulk: bulk_steps.stop,
+    operations.PutNotificationRule: notification_rules.put_rule,
+    operations.DeleteNotificationRule: notification_rules.delete_rule,
+    operations.SendTestNotification: notification_rules.send_test,
+    operations.Notify: notification_rules.notify,
 }
 
 
@@ -421,6 +427,11 @@ class StateMachine:
     def bulk_actions(self) -> BulkActions:
         """The running bulk actions, and the latest that have ended."""
         return self._store.bulk_actions
+
+    @property
+    def notification_rules(self) -> dict[str, NotificationRule]:
+        """The notification rules, by name."""
+        return self._store.notification_rules
 
     def api_key(self, digest: bytes) -> ApiKey | None:
         """Return the API key with this SHA-256 digest. It may be revoked or expired."""

@@ -39,6 +39,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.notifications import RULE_BYTES, NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.wheel import TimeBuckets
@@ -125,6 +126,7 @@ class Store:
         self.declarations = Declarations()
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
+        self.notification_rules: dict[str, NotificationRule] = {}
         self.memory = MemoryAccount()
         self.workflows = Workflows(self.memory)
         # Derived from the records:
@@ -252,6 +254,8 @@ class Store:
             + _QUEUE_BYTES * len(self.queues)
             + _SETTING_BYTES * (len(self.configured) + len(self.instructions))
         )
+        if self.notification_rules:
+            self.memory.other += RULE_BYTES * len(self.notification_rules)
 
     def charge(self, execution: Execution) -> None:
         """Measure an execution, and add it to the total for its state."""

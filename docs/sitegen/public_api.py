@@ -47,6 +47,13 @@ PAGES = {
         "Workflows", {CLIENT: "Workflow Step WorkflowRun SyncWorkflowRun WorkflowFailed"}
     ),
     "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
+    "notifications": Page(
+        "Notifications",
+        {
+            CLIENT: "NotificationCondition NotificationJob Notification NotificationExample "
+            "NotificationRuleView NotificationDelivery"
+        },
+    ),
     "clients": Page(
         "Clients",
         {

@@ -30,6 +30,7 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
+    InstructWorker,
     RewindLogTime,
     encode_entry,
 )
@@ -95,6 +96,10 @@ NOT_LOG_TIMES = fields(
     ApiKey="expires_ms",
     Workflow="started_by",
     StepEnd="nominal_ms",
+    Example="nominal_ms",
+    Sent="nominal_ms",
+    Condition="for_ms",
+    QueueSettings="archive_keep_ms",
 )
 """Times that a user gave or that follow from those, and durations that are 0 in all samples."""
 
@@ -327,6 +332,7 @@ def states():
     busy.claim("a")
     busy.upload(steps("x", "y"), size=1)
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
+    busy.apply(InstructWorker("w", "quiet"))
     return [*machines, driver.machine, busy.machine]
 
 

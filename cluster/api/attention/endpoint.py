@@ -19,6 +19,7 @@ from timeball.cluster.api.endpoints.cluster import node_statuses
 from timeball.cluster.api.endpoints.queues import list_queues
 from timeball.cluster.api.endpoints.schedules import list_schedules
 from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.notifications.endpoints import list_rules
 from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.spec import Endpoints, Parameter, Reply
 
@@ -70,4 +71,5 @@ async def _check_jobs(call: Call) -> list[Finding]:
         *rules.check_queues(queues, now_ms),
         *rules.check_schedules(schedules),
         *rules.check_dead_letters(dead),
+        *rules.check_notifications(await read(list_rules)),
     ]

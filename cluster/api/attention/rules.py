@@ -129,3 +129,12 @@ def check_dead_letters(last_hour: messages.DeadGroups) -> Iterator[Finding]:
         )
         title = f"{total:,} dead letter{'' if total == 1 else 's'} in the last hour"
         yield Finding("warning", title, causes, "dead")
+
+
+def check_notifications(page: messages.NotificationRuleList) -> Iterator[Finding]:
+    """Report the rules whose last notification has not reached anyone."""
+    for rule in page.rules:
+        last = rule.last_notification
+        if last is not None and last.problem:
+            title = f"A notification of rule {rule.name} has not been delivered"
+            yield Finding("critical", title, last.problem, "executions", last.execution_id)

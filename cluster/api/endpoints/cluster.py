@@ -114,11 +114,12 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         archive=_archive_view(call),
         state_bytes=state.memory.used if whole else None,
         state_budget_bytes=(state.memory.budget.max_bytes or None) if whole else None,
-        memory_warning=_memory_warning(state.memory),
+        memory_warning=memory_warning(state.memory),
     )
 
 
-def _memory_warning(memory: MemoryAccount) -> str | None:
+def memory_warning(memory: MemoryAccount) -> str | None:
+    """Return a warning if the state takes much of its budget."""
     used_pct = memory.used * 100 // memory.limit
     if used_pct < WARNING_PCT:
         return None

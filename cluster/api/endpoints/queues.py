@@ -91,7 +91,7 @@ async def list_queues(call: Call) -> HandlerResult:
     state = services.state
     page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
     shown = page[:limit]
-    views = [_view(services, name, *_settings_of(services, name)) for name in shown]
+    views = [queue_details(services, name) for name in shown]
     del views[count_fitting(sum(map(len, one.waiting_for_worker or ())) for one in views) :]
     cursor = views[-1].name if len(views) < len(page) else None
     return HandlerResult(messages.QueueList(views, cursor, services.applied_index))
@@ -236,6 +236,11 @@ def _settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
     if configured is None:
         return DEFAULT_QUEUE_SETTINGS, 0
     return configured.settings, configured.version
+
+
+def queue_details(services: Services, name: str) -> messages.QueueDetails:
+    """Render a queue with its current settings."""
+    return _view(services, name, *_settings_of(services, name))
 
 
 def _view(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply.notifications import counting
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by
@@ -27,6 +28,7 @@ from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.store import Store, count_key, is_idle
 
 # Module constants: reading an enum member from its class takes ten times as long.
@@ -168,6 +170,8 @@ def finish(
     store.events.moved(execution, event, execution.reason)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
+    if store.notification_rules and (target is _DEAD or NOTIFICATION_TAG in job.options.tags):
+        counting.execution_ended(store, execution)
     if job.state is _ACTIVE:
         complete_if_idle(store, job)
     else:

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.notifications.rules import rewind_rules
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job
@@ -45,6 +46,7 @@ def rewind_log_time(store: Store, operation: RewindLogTime) -> int:
     for ended in store.finished:
         ended.finished_ms = min(ended.finished_ms, now_ms)
     _rewind_workflows(store)
+    rewind_rules(store)
     _rewind_the_rest(store, from_ms)
     return from_ms - now_ms
 

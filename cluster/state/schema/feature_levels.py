@@ -45,3 +45,4 @@ DEBOUNCE: Final = 6
 SCHEDULE_HEALTH: Final = 6  # the last success, and the failures since
 OUTBOX: Final = 6
 BULK_ACTIONS: Final = 6
+NOTIFICATIONS: Final = 6

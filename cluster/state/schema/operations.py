@@ -27,6 +27,7 @@ from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
 
@@ -750,6 +751,50 @@ class StopBulk(AdminOperation, frozen=True, tag=48):
     action: int
     detail: str = ""
     failed: bool = False
+
+
+class PutNotificationRule(AdminOperation, frozen=True, tag=51):
+    """Create or replace a notification rule. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.NOTIFICATIONS
+
+    definition: RuleDefinition
+
+
+class DeleteNotificationRule(AdminOperation, frozen=True, tag=52):
+    """Delete a rule, if a key with these queue patterns may. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.NOTIFICATIONS
+
+    name: str
+    scope: tuple[str, ...] = ()
+
+
+class SendTestNotification(AdminOperation, frozen=True, tag=53):
+    """Create a rule's job with `payload`. Result: `Changed`, with the nominal time as version."""
+
+    LEVEL = feature_levels.NOTIFICATIONS
+
+    name: str
+    scope: tuple[str, ...]
+    payload: bytes
+
+
+class Notify(Operation, frozen=True, tag=54):
+    """Create a rule's job with `payload` (b"": none), if the rule is at `revision`. Result: a bool.
+
+    It also sets the rule's `incident`, and subtracts the reported events from its count and from
+    its first examples. Events that came after the leader had read the rule stay counted.
+    """
+
+    LEVEL = feature_levels.NOTIFICATIONS
+
+    name: str
+    revision: int
+    incident: Incident | None
+    payload: bytes
+    count: int = 0
+    example_counts: Sequence[int] = ()
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -17,6 +17,7 @@ from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
@@ -149,6 +150,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.DECLARATIONS, list[Declaration]),
         (sections.OUTBOX, list[RowReceipt]),
         (sections.BULK_ACTIONS, list[BulkAction]),
+        (sections.NOTIFICATION_RULES, list[NotificationRule]),
         (sections.END, list[int]),
     )
 }

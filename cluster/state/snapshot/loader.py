@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.apply.notifications.rules import is_valid_rule
 from timeball.cluster.state.apply.queues import has_valid_charge
 from timeball.cluster.state.apply.workers import is_valid_instruction
 from timeball.cluster.state.indexes.dedup import (
@@ -33,6 +34,7 @@ from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
 from timeball.cluster.state.schema.validation import (
@@ -168,6 +170,9 @@ class SnapshotLoader(JobLoader):
                 if not action.request.is_valid() or store.bulk_actions.get(action.id):
                     refuse(f"bulk action {action.id} is invalid or appears twice")
                 store.bulk_actions.put(action)
+        elif kind == sections.NOTIFICATION_RULES:
+            for rule in content:
+                self._notification_rule(rule)
         elif kind == sections.REQUESTS:
             for request in content:
                 self._past(request.since_ms)
@@ -273,6 +278,15 @@ class SnapshotLoader(JobLoader):
         self._check_time(key.created_ms)
         self._check_time(key.revoked_ms)
         keys.put(key)
+
+    def _notification_rule(self, rule: NotificationRule) -> None:
+        store, name = self._store, rule.definition.name
+        if name in store.notification_rules or not is_valid_rule(store, rule.definition):
+            refuse(f"notification rule {name!r} is invalid or appears twice")
+        if rule.count < 0 or rule.revision > store.applied_index:
+            refuse(f"the state of notification rule {name!r} is invalid")
+        self._check_time(rule.event_ms)
+        store.notification_rules[name] = rule
 
     def _finished_place(self, place: tuple[int, int, int]) -> None:
         job_id, nominal_ms, finished_ms = place

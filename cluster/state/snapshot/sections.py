@@ -24,6 +24,7 @@ WORKFLOWS = 14
 DECLARATIONS = 15
 OUTBOX = 16
 BULK_ACTIONS = 17
+NOTIFICATION_RULES = 18
 
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
@@ -33,6 +34,7 @@ LEVELS: Final[dict[int, int]] = {
     DECLARATIONS: feature_levels.DECLARATIONS,
     OUTBOX: feature_levels.OUTBOX,
     BULK_ACTIONS: feature_levels.BULK_ACTIONS,
+    NOTIFICATION_RULES: feature_levels.NOTIFICATIONS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

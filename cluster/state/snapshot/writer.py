@@ -152,6 +152,7 @@ class SnapshotWriter(ChangeListener):
         self._declarations = iter(store.declarations)
         self._row_receipts = store.outbox.all()
         self._bulk_actions = iter(store.bulk_actions)
+        self._notification_rules = list(store.notification_rules.values())
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -278,6 +279,8 @@ class SnapshotWriter(ChangeListener):
             yield sections.OUTBOX, _encode(row_receipt)
         for action in self._bulk_actions:
             yield sections.BULK_ACTIONS, _encode(action)
+        for rule in self._notification_rules:
+            yield sections.NOTIFICATION_RULES, _encode(rule)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

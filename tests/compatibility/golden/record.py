@@ -21,7 +21,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
-from timeball.cluster.state.schema import bulk, feature_levels
+from timeball.cluster.state.schema import bulk, feature_levels, notifications, operations
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
@@ -278,6 +278,8 @@ class Recorder:
             return SetBudget(Budget(max_bytes, rng.choice([50, 90, 100]), "a"))
         if rng.random() < 0.04:
             return self.outbox_operation(index)
+        if rng.random() < 0.06:
+            return self.notification_operation()
         if rng.random() < 0.15:
             return self.workflow_operation()
         if rng.random() < 0.1:
@@ -542,6 +544,25 @@ class Recorder:
             options=rng.choice([None, None, *OPTIONS]),
             key_rule=rng.choice([None, None, *KEY_RULES]),
         )
+
+    def notification_operation(self) -> AnyOperation:
+        rng, name = self.rng, self.rng.choice(["n0", "n1", "n2"])
+        rule = self.machine.notification_rules.get(name)
+        if rule is None or rng.random() < 0.1:
+            kind = {"n0": "job_died", "n1": "workflow_failed", "n2": "queue_stuck"}[name]
+            options = Options(tags=(notifications.NOTIFICATION_TAG,))
+            job = NewJob(rng.choice(["mail", "bills"]), b"\x80", options=options)
+            condition = notifications.Condition(kind, rng.choice([(), ("m*", "bills")]))
+            definition = notifications.RuleDefinition(name, condition, job, 1_000)
+            return operations.PutNotificationRule(definition)
+        if rng.random() < 0.05:
+            return operations.DeleteNotificationRule(name, rng.choice([(), ("mail",)]))
+        if rng.random() < 0.2:
+            return operations.SendTestNotification(name, (), b"test")
+        incident = rng.choice([None, *[notifications.Incident(self.now_ms, 3, 1, ("mail",))] * 3])
+        counts = [example.count for example in rule.examples]
+        revision = rule.revision - (rng.random() < 0.2)
+        return operations.Notify(name, revision, incident, b"news", rule.count, counts)
 
     def holds(self) -> list[tuple[int, int, int]]:
         """Mostly active leases, and some that have ended."""

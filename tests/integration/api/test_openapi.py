@@ -47,6 +47,7 @@ ANSWER_S = 20.0
 REPEATS = 5
 HELD, DEAD = 8, 2
 LATER = {"type": "after", "delay_ms": 10**9}
+RULE = {"condition": {"kind": "cluster_near_limit"}, "job": {}}
 DAILY = {"expression": "@daily"}
 CONDITIONS = ("Idempotency-Key", "Timeball-Request-Id", "If-Match", "If-None-Match")
 UNGUESSABLE = (
@@ -64,6 +65,9 @@ INSTANTS = {
     **dict.fromkeys(("before", "finished_before"), "2026-01-03T00:00:00Z"),
 }
 OWN_RULES = (
+    "ui_url",
+    "include_output",
+    "condition",
     *("schedule", "payload", "result", "start", "until", "after", "cursor", "job"),
     *("job_id", "died_after", "died_before", r"retry\.delays_ms", r"retry\.max_ms"),
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
@@ -200,6 +204,7 @@ class Fuzzed:
         workflow = self._post("/v1/workflows", {"steps": {"a": {"queue": "aim"}}})["workflow_id"]
         self._post(f"/v1/workflows/{workflow}/cancel", None)  # so that it can be retried
         action = self._post("/v1/bulk", {"action": "empty", "filter": {"queue": "unused"}})
+        self._post("/v1/notification-rules/aim", RULE, "PUT")
         self.paths = {
             "bulk_id": [action["bulk_id"]],
             "workflow_id": [workflow],
@@ -258,6 +263,8 @@ class Fuzzed:
             if case.path.startswith("/v1/bulk"):
                 to_queue = "moved" if case.body["action"] == "move" else None
                 case.body |= {"filter": {"queue": "unused"}, "to_queue": to_queue}
+            if case.path.startswith("/v1/notification-rules"):
+                case.body |= RULE | {"ui_url": "", "include_output": False}
             if "execution_ids" in case.body:
                 case.body["execution_ids"] = self.dead
             if "token" in case.body:
@@ -276,6 +283,8 @@ class Fuzzed:
             case.path_parameters["execution_id"] = self.paths["execution_id"][0]
         elif "name" in (case.path_parameters or {}):
             case.path_parameters["name"] = self.paths["name"]["nodes" in case.operation.label]
+            if case.path.startswith("/v1/notification-rules"):  # an earlier case may delete it
+                self._post("/v1/notification-rules/aim", RULE, "PUT")
 
 
 def _mended(part: Any) -> Any:

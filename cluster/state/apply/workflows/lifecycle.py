@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.notifications import counting
 from timeball.cluster.state.apply.retention import allowed_bytes
 from timeball.cluster.state.apply.workflows.graphs import (
     refusal_of_budget,
@@ -180,6 +181,8 @@ def end_workflow(store: Store, workflow: Workflow) -> None:
     index.totals[state] += 1
     store.ended_workflows.append(workflow)
     workflow_event(store.events, _END_EVENTS[state], workflow)
+    if state is WorkflowState.FAILED and store.notification_rules:
+        counting.workflow_failed(store, workflow)
 
 
 def trim_workflows(store: Store) -> None:

@@ -29,7 +29,7 @@ GRANTED = {
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
-    "|(preview|list|get)Bulk"
+    "|(preview|list|get)Bulk|listNotificationRules"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
@@ -40,12 +40,17 @@ HARMLESS |= {"releaseOutboxRows"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
+FILTERED |= {"listNotificationRules"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
 build_once = functools.cache(build)
 each_endpoint = pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda endpoint: endpoint.id)
+
+
+def notification_rule(queue):
+    return {"condition": {"kind": "queue_stuck", "queues": [queue]}, "job": {"queue": queue}}
 
 
 async def populate(nodes: AuthNodes) -> dict[str, str]:
@@ -67,6 +72,7 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     nothing = {"action": "cancel", "filter": {"queue": SECRET, "task": "none"}}
     action = await nodes.admin("POST", "/v1/bulk", nothing)
     await nodes.admin("GET", f"/v1/bulk/{action['bulk_id']}?wait_ms=1000")
+    await nodes.admin("PUT", "/v1/notification-rules/nightly", notification_rule(SECRET))
     return {
         "bulk_id": action["bulk_id"],
         "job_id": named["job_id"],
@@ -104,6 +110,7 @@ def sample(endpoint, ids):
                 }
             ]
         },
+        "putNotificationRule": notification_rule(queue),
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},

@@ -1,0 +1,146 @@
+"""Decides, on the leader, when a rule notifies.
+
+Each decision is a `Notify` that names the revision of the rule that it was made for. A repeat, or
+the decision of a deposed leader, therefore changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from timeball.cluster.api.notifications.content import Composer
+from timeball.cluster.api.notifications.observer import Found, Observer
+from timeball.cluster.api.services import Services
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.state.apply.notifications.rules import is_on_its_way
+from timeball.cluster.state.schema.notifications import (
+    COUNTED,
+    MAX_SUBJECTS,
+    Incident,
+    NotificationRule,
+)
+from timeball.cluster.state.schema.operations import Notify
+
+_log = logging.getLogger(__name__)
+
+TICK_S = 1.0
+MAX_DOUBLINGS = 4
+"""The pause between notifications doubles this often while a condition lasts."""
+QUIET_GROUPS = 5
+"""Events have cleared when there was none for this many times `group_ms`."""
+_CHECKS_PER_TICK = 5_000
+"""Observing many schedules is spread out, so that it takes about 1 % of the leader's time."""
+
+
+class Notifier:
+    """Runs while this node serves and there is a rule."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._task: asyncio.Task[None] | None = None
+        self._observer: Observer | None = None
+
+    def start(self) -> None:
+        """Begin a leader term."""
+        self.stop()
+        self._observer = Observer(self._services, self._services.now_ms())
+        if self._services.state.notification_rules:
+            self.wake()
+
+    def wake(self) -> None:
+        """Start to check the rules, unless that is under way."""
+        if self._observer is not None and self._task is None:
+            self._task = asyncio.get_running_loop().create_task(self._run(self._observer))
+
+    def stop(self) -> None:
+        """End the term."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task = self._observer = None
+
+    async def _run(self, observer: Observer) -> None:
+        ticks_to_skip = 0
+        while self._services.state.notification_rules:
+            await asyncio.sleep(TICK_S)
+            try:
+                await self._report_events()
+                if ticks_to_skip:
+                    ticks_to_skip -= 1
+                else:
+                    await self._report_observed(observer)
+                    ticks_to_skip = observer.checks // _CHECKS_PER_TICK
+            except ConsensusError as error:
+                _log.warning("could not create a notification, retrying: %r", error)
+            except Exception:  # noqa: BLE001 — a bug must not end all notifications
+                _log.exception("could not check the notification rules, retrying")
+        self._task = None
+
+    def _rules(self, *, counted: bool) -> list[NotificationRule]:
+        rules = self._services.state.notification_rules.values()
+        return [one for one in rules if (one.definition.condition.kind in COUNTED) is counted]
+
+    async def _report_events(self) -> None:
+        for rule in self._rules(counted=True):
+            await self._propose(decide_events(self._services, rule))
+
+    async def _report_observed(self, observer: Observer) -> None:
+        rules = self._rules(counted=False)
+        found = await observer.observe(rules)
+        for rule in rules:
+            if (subjects := found.get(rule.definition.name)) is not None:
+                await self._propose(decide_observed(self._services, rule, subjects))
+
+    async def _propose(self, operation: Notify | None) -> None:
+        if operation is not None:
+            await self._services.propose(operation).wait()
+
+
+def _has_paused(services: Services, rule: NotificationRule, *, backs_off: bool) -> bool:
+    """Whether the previous notification has been delivered, and is old enough."""
+    if rule.last is None:
+        return True
+    messages = rule.incident.messages if backs_off and rule.incident else 1
+    pause_ms = rule.definition.group_ms * 2 ** min(max(messages - 1, 0), MAX_DOUBLINGS)
+    is_old = services.now_ms() - rule.last.created_ms >= pause_ms
+    return is_old and not is_on_its_way(rule.last, services.state.job)
+
+
+def decide_events(services: Services, rule: NotificationRule) -> Notify | None:
+    """Report a rule's new events, or that they have stopped; None if it is not time for either."""
+    definition, old, now_ms = rule.definition, rule.incident, services.now_ms()
+    is_quiet = now_ms - rule.event_ms >= QUIET_GROUPS * definition.group_ms
+    if rule.count and _has_paused(services, rule, backs_off=not is_quiet):
+        old = old or Incident(rule.first_ms, 0, 0)
+        new = Incident(old.since_ms, old.total + rule.count, old.messages + 1)
+        payload, counts = Composer(services, rule).events(new), [e.count for e in rule.examples]
+        return Notify(definition.name, rule.revision, new, payload, rule.count, counts)
+    if old is not None and is_quiet and _has_paused(services, rule, backs_off=False):
+        # After a single failure, "cleared" would suggest that the job has been repaired.
+        is_news = definition.send_cleared and old.total > 1
+        payload = Composer(services, rule).cleared(old) if is_news else b""
+        return Notify(definition.name, rule.revision, None, payload)
+    return None
+
+
+def decide_observed(services: Services, rule: NotificationRule, found: Found) -> Notify | None:
+    """Report that a rule's subjects have changed; None if they have not, or it is too early."""
+    definition, now_ms = rule.definition, services.now_ms()
+    old = rule.incident or Incident(now_ms, 0, 0)
+    subjects = tuple(sorted(found)[:MAX_SUBJECTS])
+    if (len(found), subjects) == (old.total, old.subjects):
+        return None
+    if not _has_paused(services, rule, backs_off=bool(found)):
+        return None
+    composer = Composer(services, rule)
+    if not found:
+        payload = composer.cleared(old) if definition.send_cleared else b""
+        return Notify(definition.name, rule.revision, None, payload)
+    cleared = [name for name in old.subjects if name not in found]
+    if not definition.send_cleared and len(found) + len(cleared) == old.total:  # none is new
+        fewer = Incident(old.since_ms, len(found), old.messages, subjects)
+        return Notify(definition.name, rule.revision, fewer, b"")
+    new, known = Incident(old.since_ms, len(found), old.messages + 1, subjects), set(old.subjects)
+    new_first = [found[name] for name in sorted(subjects, key=known.__contains__)]
+    payload = composer.subjects(new, new_first, cleared)
+    return Notify(definition.name, rule.revision, new, payload)

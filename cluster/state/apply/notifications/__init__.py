@@ -1,0 +1,1 @@
+"""Notification rules: counting their events, and creating their jobs (decision 0042)."""

@@ -1,0 +1,105 @@
+"""Counts dead jobs and failed workflows for the rules that watch them.
+
+The count is part of the entry that causes the event, so no failover loses or repeats one. Callers
+come here only if there is a rule.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.notifications import (
+    JOB_DIED,
+    MAX_EXAMPLES,
+    MAX_SIMILAR_EXAMPLES,
+    NOTIFICATION_TAG,
+    WORKFLOW_FAILED,
+    Example,
+    NotificationRule,
+    RuleDefinition,
+    matches,
+)
+from timeball.cluster.state.store import Store
+
+
+def schedule_name(job: Job) -> str:
+    """Return the name of a recurring job; "" for any other."""
+    return "" if job.recurrence is None else job.recurrence.name
+
+
+def watches(definition: RuleDefinition, job: Job) -> bool:
+    """Whether a job passes all filters of a rule."""
+    condition, options = definition.condition, job.options
+    return (
+        matches(condition.queues, (job.queue,))
+        and matches(condition.tags, options.tags)
+        and matches(condition.tasks, filter(None, (options.task,)))
+        and matches(condition.schedules, filter(None, (schedule_name(job),)))
+        and definition.sees((job.queue, *(options.workflow.queues if options.workflow else ())))
+    )
+
+
+def error_type_of(execution: Execution) -> str:
+    """Return the error type of an execution's latest failed attempt, or else how that ended."""
+    attempt = next((each for each in reversed(execution.attempts) if each.finished_ms), None)
+    if attempt is None:
+        return ""
+    return (attempt.error and attempt.error.error_type) or attempt.outcome.name.lower()
+
+
+def execution_ended(store: Store, execution: Execution) -> None:
+    """Record the outcome of a notification, or count the death of any other execution."""
+    job = execution.job
+    if NOTIFICATION_TAG in job.options.tags:
+        _record_outcome(store, execution)
+    elif execution.state is ExecutionState.DEAD:
+        name = schedule_name(job) or job.options.task
+        example = Example(job.id, execution.nominal_ms, job.queue, name, error_type_of(execution))
+        for rule in store.notification_rules.values():
+            if rule.definition.condition.kind == JOB_DIED and watches(rule.definition, job):
+                _count(store, rule, example)
+
+
+def workflow_failed(store: Store, workflow: Workflow) -> None:
+    """Count a workflow that has just failed."""
+    example = Example(workflow.id, 0, min(workflow.queues, default=""), workflow.name)
+    names = (workflow.name,) if workflow.name else ()
+    for rule in store.notification_rules.values():
+        condition = rule.definition.condition
+        if (
+            condition.kind == WORKFLOW_FAILED
+            and matches(condition.queues, workflow.queues)
+            and matches(condition.workflows, names)
+            and matches(condition.schedules, names if workflow.schedule_queue else ())
+            and rule.definition.sees(workflow.queues)
+        ):
+            _count(store, rule, example)
+
+
+def _count(store: Store, rule: NotificationRule, event: Example) -> None:
+    """A flood of one kind takes only some examples, so that it cannot hide another failure."""
+    examples, kind = list(rule.examples), (event.queue, event.name, event.error_type)
+    similar = [n for n, one in enumerate(examples) if (one.queue, one.name, one.error_type) == kind]
+    room = MAX_EXAMPLES - len(examples)
+    if similar and (len(similar) >= MAX_SIMILAR_EXAMPLES or room <= MAX_EXAMPLES // 2):
+        examples[similar[-1]] = replace(event, count=examples[similar[-1]].count + 1)
+    elif room:
+        examples.append(event)
+    store.notification_rules[rule.definition.name] = replace(
+        rule,
+        count=rule.count + 1,
+        examples=tuple(examples),
+        first_ms=rule.first_ms if rule.count else store.log_time_ms,
+        event_ms=store.log_time_ms,
+    )
+
+
+def _record_outcome(store: Store, execution: Execution) -> None:
+    error_type = error_type_of(execution) if execution.state is ExecutionState.DEAD else ""
+    for name, rule in store.notification_rules.items():
+        for field, sent in (("last", rule.last), ("test", rule.test)):
+            if sent is not None and sent.job == execution.job.id:
+                ended = replace(sent, outcome=int(execution.state), error_type=error_type)
+                store.notification_rules[name] = replace(rule, **{field: ended})
