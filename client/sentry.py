@@ -137,7 +137,9 @@ def _attach_stack(event: Any, _hint: Any) -> Any:
         and event.get("type") is None
         and not event.keys() & {"exception", "stacktrace", "threads"}
     ):
-        stack = current_stacktrace(include_local_variables=False)
+        stack = current_stacktrace()
+        for frame in stack["frames"]:
+            frame.pop("vars", None)
         event["threads"] = {"values": [{"stacktrace": stack, "crashed": False, "current": True}]}
     return event
 

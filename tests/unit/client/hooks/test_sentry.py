@@ -123,6 +123,7 @@ async def test_events_mask_sensitive_values_in_messages_and_breadcrumbs(cluster,
     async with Worker(client, tasks=[failing]):
         await client.wait((await failing.submit(client, 7, CARD)).execution_id)
     assert events.sent[-1]["exception"]["values"][-1]["value"].startswith("'***' and pin")
+    assert events.sent[0]["logentry"]["message"] == "lookup failed"
     assert CARD not in json.dumps(events.sent)
 
 
