@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import unicodedata
+import shutil
+import sys
+import textwrap
 from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, fit
 from timeball.client.logs import printable
 
-MAX_CELL = 60
-"""Longer cells are clipped in tables; JSON shows everything."""
-EMPTY_CELL = "-"
+_INDENT = "    "
 
 
 def as_json(response: object) -> str:
@@ -24,22 +25,41 @@ def table(
     rows: Iterable[Sequence[object]],
     *,
     notes: Iterable[Sequence[str]] = (),
+    optional: Sequence[str] = (),
+    width: int | None = None,
 ) -> str:
-    """Align rows under their headings, with numbers on the right and notes below their row."""
-    lines = [[_cell(value) for value in row] for row in rows]
+    """Align rows under their headings, with numbers on the right and notes below their row.
+
+    The table fits `width`, by default the terminal's, and the `optional` columns go first. Nothing
+    is cut if standard output is not a terminal.
+    """
+    lines = [[_value(value) or EMPTY_CELL for value in row] for row in rows]
     if not lines:
         return "no results"
-    numeric = [all(_is_number(line[i]) for line in lines) for i in range(len(headings))]
-    widths = [max(map(display_width, column)) for column in zip(headings, *lines, strict=True)]
+    columns = [Column(heading, cells) for heading, *cells in zip(headings, *lines, strict=True)]
+    if width is None and sys.stdout.isatty():
+        width = shutil.get_terminal_size().columns
+    if width is not None:
+        columns = fit(columns, width, optional)
     notes_below = iter(((), *notes))
     rendered: list[str] = []
-    for line in ([heading.upper() for heading in headings], *lines):
-        cells = zip(line, widths, numeric, strict=True)
-        rendered.append(
-            "  ".join(_pad(cell, width, right) for cell, width, right in cells).rstrip()
-        )
-        rendered.extend(f"    {printable(note)}" for note in next(notes_below, ()))
+    for line in zip(*map(_aligned, columns), strict=True):
+        rendered.append(GAP.join(line).rstrip())
+        for note in next(notes_below, ()):
+            rendered += _indented(printable(note), width)
     return "\n".join(rendered)
+
+
+def _aligned(column: Column) -> list[str]:
+    right = all(map(_is_number, column.cells))
+    return [_pad(cell, column.width, right) for cell in (column.heading.upper(), *column.cells)]
+
+
+def _indented(note: str, width: int | None) -> list[str]:
+    if width is None or len(_INDENT) + display_width(note) <= width:
+        return [_INDENT + note]
+    room = (width - len(_INDENT)) // (1 if display_width(note) <= len(note) else 2)
+    return [_INDENT + line for line in textwrap.wrap(note, max(room, 1), break_on_hyphens=False)]
 
 
 def key_values(pairs: Iterable[tuple[str, object]]) -> str:
@@ -69,21 +89,8 @@ def _value(value: object) -> str:
     return EMPTY_CELL if value is None or value == "" else printable(str(value))
 
 
-def _cell(value: object) -> str:
-    text = _value(value) or EMPTY_CELL
-    return text if len(text) <= MAX_CELL else text[: MAX_CELL - 1] + "…"
-
-
 def _is_number(text: str) -> bool:
     return text == EMPTY_CELL or text.lstrip("-").isdecimal()
-
-
-def display_width(text: str) -> int:
-    """Return the number of terminal columns that printable text takes."""
-    return sum(
-        0 if unicodedata.combining(c) else 1 + (unicodedata.east_asian_width(c) in "WF")
-        for c in text
-    )
 
 
 def _pad(text: str, width: int, right: bool) -> str:

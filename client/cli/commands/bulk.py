@@ -242,6 +242,7 @@ def _table(actions: list[BulkAction]) -> str:
             )
             for one in actions
         ],
+        optional=("by", "started"),
     )
 
 

@@ -187,10 +187,11 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             )
             for node in view.nodes
         ],
+        optional=("level", "skew ms", "last contact ms", "log index"),
     )
     shown: list[QueueView | QueueDetails] = [counts.get(own.name, own) for own in view.queues]
     queues = output.table(
-        ["queue", "scheduled", "ready", "leased", "waiting claims"],
+        ["queue", "waiting", "due", "running", "open claims"],
         [
             (queue.name, queue.scheduled, queue.ready, queue.leased, queue.waiting_claims)
             for queue in shown

@@ -83,20 +83,22 @@ def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_op
 
 def _dead_table(views: Sequence[ExecutionView]) -> str:
     return output.table(
-        ["execution", "queue", "task", "state", "died", "attempts", "reason", "error"],
+        ["execution", "queue", "task", "arguments", "state", "died", "attempts", "reason", "error"],
         [
             (
                 view.execution_id,
                 view.queue,
                 view.task,
+                view.summary,
                 view.state,
                 view.finished_at,
                 f"{view.attempts_used}/{view.max_attempts}",
                 view.reason,
-                last_error(view),
+                last_error(view) or view.reason,  # a narrow table has only this column
             )
             for view in views
         ],
+        optional=("state", "attempts", "reason", "queue", "died"),
     )
 
 
@@ -127,6 +129,7 @@ def _groups_table(response: DeadGroups) -> str:
             )
             for group in response.groups
         ],
+        optional=("last died", "message", "queue"),
     )
     rest = response.total - sum(group.count for group in response.groups)
     return f"{table}\nand {rest} more in smaller groups" if rest > 0 else table

@@ -5,14 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import click
+import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
 from timeball.client.logs import printable
 from timeball.client.messages import AttemptView, ExecutionView
+from timeball.client.sensitive import masked_payload
 
 
 @click.group()
@@ -26,11 +29,20 @@ execution.add_command(export)
 
 @execution.command()
 @click.argument("execution_id")
+@show_sensitive_option
 @consistency_options
 @with_client
-def get(cli: CliContext, /, execution_id: str, **read_options: Any) -> None:
-    """Show an execution with its attempts."""
-    cli.run(lambda client: client.execution(execution_id, **read_options), _format_details)
+def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_options: Any) -> None:
+    """Show an execution with its arguments and attempts."""
+
+    async def read(client: Client) -> tuple[ExecutionView, Any]:
+        view = await client.execution(execution_id, **read_options)
+        payload = await payload_of(client, view, **read_options)
+        return view, payload if show_sensitive else masked_payload(payload)
+
+    view, payload = cli.call(read)
+    response = {**msgspec.to_builtins(view), "payload": payload}
+    cli.show(response, lambda: _format_details(view, payload))
 
 
 @execution.command()
@@ -86,12 +98,13 @@ def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
 def executions_table(views: list[ExecutionView]) -> str:
     """Render executions as a table."""
     return output.table(
-        ["execution", "queue", "task", "state", "due", "attempts", "reason"],
+        ["execution", "queue", "task", "arguments", "state", "due", "attempts", "reason"],
         [
             (
                 view.execution_id,
                 view.queue,
                 view.task,
+                view.summary,
                 _state(view),
                 view.due_at,
                 f"{view.attempts_used}/{view.max_attempts}",
@@ -99,16 +112,18 @@ def executions_table(views: list[ExecutionView]) -> str:
             )
             for view in views
         ],
+        optional=("attempts", "queue", "reason", "due"),
     )
 
 
-def _format_details(view: ExecutionView) -> str:
+def _format_details(view: ExecutionView, payload: Any) -> str:
     head = output.key_values(
         [
             ("execution", view.execution_id),
             ("job", view.job_id),
             ("queue", view.queue),
             ("task", view.task),
+            *describe_payload(payload),
             ("state", _state(view)),
             ("reason", view.reason),
             ("origin", view.origin),
@@ -137,6 +152,7 @@ def _format_details(view: ExecutionView) -> str:
             )
             for attempt in view.attempts
         ],
+        optional=("token", "claimed", "finished"),
     )
     return "\n\n".join([head, attempts, *_backtrace(view)])
 

@@ -13,6 +13,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import export as formats
 from timeball.client.cli import output
+from timeball.client.cli.arguments import masked
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.groups import combined
@@ -97,8 +98,9 @@ _search_options = combined(
 """The filters, named like the keyword arguments of `Client.search_executions`."""
 _FIGURES = [
     *("succeeded", "dead", "cancelled", "skipped", "failed attempts"),
-    *("lag p50", "lag p99", "duration p50", "duration p99", "scheduled"),
+    *("lag p50", "lag p99", "duration p50", "duration p99", "waiting"),
 ]
+_MINOR_FIGURES = ("skipped", "cancelled", "lag p50", "duration p50", "failed attempts")
 
 
 @click.command()
@@ -129,7 +131,7 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
         while True:
             room = min(limit - len(found), MAX_BATCH)
             page = await client.search_page(cursor=after, limit=room, **filters)
-            found.extend(page.executions)
+            found.extend(map(masked, page.executions))
             if not warned and page.history.state != "complete":
                 warned = True
                 click.echo(
@@ -175,6 +177,7 @@ def _found_table(found: Sequence[FoundExecution]) -> str:
             )
             for one in found
         ],
+        optional=("worker", "attempts", "queue", "finished"),
     )
 
 
@@ -193,8 +196,7 @@ def last_error(execution: ExecutionView) -> str:
     type=click.Choice(["jsonl", "csv", "excel"]),
     default="jsonl",
     show_default=True,
-    help="jsonl: every field, unchanged. csv: a summary, in UTF-8. "
-    "excel: the same summary as an .xlsx file.",
+    help="jsonl: every field. csv: a summary, in UTF-8. excel: the same summary as an .xlsx file.",
 )
 @_search_options
 @consistency_options
@@ -216,14 +218,14 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 
             with writing_workbook(stream, formats.CSV_COLUMNS) as workbook:
                 async for execution in found:
-                    workbook.add_row(formats.cells(execution))
+                    workbook.add_row(formats.cells(masked(execution)))
         elif form == "csv":
             stream.write(formats.csv_header())
             async for execution in found:
-                stream.write(formats.csv_row(execution, for_terminal=for_terminal))
+                stream.write(formats.csv_row(masked(execution), for_terminal=for_terminal))
         else:
             async for execution in found:
-                stream.write(formats.json_line(execution))
+                stream.write(formats.json_line(masked(execution)))
         stream.flush()
 
     try:
@@ -275,7 +277,7 @@ def _statistics_table(response: Statistics, by: str | None, *, by_step: bool) ->
         for bucket in (series.buckets if by_step else [series.total])
     ]
     headings = [*([by] if by else []), *(["from"] if by_step else []), *_FIGURES]
-    return f"{title}\n{output.table(headings, rows)}"
+    return f"{title}\n{output.table(headings, rows, optional=_MINOR_FIGURES)}"
 
 
 def _figures(bucket: StatisticsBucket) -> list[object]:

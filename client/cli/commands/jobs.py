@@ -8,6 +8,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.commands.timetables import (
     backfill,
@@ -216,12 +217,15 @@ def _updated_options(
 
 
 @job.command()
+@show_sensitive_option
 @consistency_options
 @with_client
 @with_job_id
-def get(cli: CliContext, job_id: str, /, **read_options: Any) -> None:
+def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: Any) -> None:
     """Show a job."""
-    cli.run(lambda client: client.job(job_id, **read_options), _format_details)
+    stored = cli.call(lambda client: client.job(job_id, **read_options))
+    view = stored if show_sensitive else masked(stored)
+    cli.show(view, lambda: _format_details(view))
 
 
 @job.command(name="list")
@@ -240,7 +244,7 @@ def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
     for name in ("created_after", "created_before"):
         filters[name] = filters[name] and parse_timestamp(filters[name])
-    views = cli.collect(Client.jobs, limit, **filters)
+    views = [masked(view) for view in cli.collect(Client.jobs, limit, **filters)]
     cli.show(views, lambda: _jobs_table(views))
 
 
@@ -332,13 +336,14 @@ def _outcome(view: JobView) -> str:
 
 def _jobs_table(views: list[JobView]) -> str:
     return output.table(
-        ["job", "name", "queue", "task", "state", "schedule", "created", "next fire"],
+        ["job", "name", "queue", "task", "arguments", "state", "schedule", "created", "next fire"],
         [
             (
                 view.job_id,
                 view.timetable.name if view.timetable else None,
                 view.queue,
                 view.task,
+                view.summary,
                 _state(view),
                 describe(view.schedule),
                 view.created_at,
@@ -346,6 +351,7 @@ def _jobs_table(views: list[JobView]) -> str:
             )
             for view in views
         ],
+        optional=("created", "schedule", "queue", "name"),
     )
 
 

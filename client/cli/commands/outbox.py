@@ -89,7 +89,9 @@ def list_rows(outboxes: list[Outbox], pending: bool, limit: int) -> None:
     state: table.State = "pending" if pending else "refused"
     rows = [_cells(row) for each in outboxes for row in each.rows(state, limit=limit)]
     header = ("key", "since", "queue", "name", "error")
-    click.echo(output.table(header, rows) if rows else f"no {state} rows")
+    click.echo(
+        output.table(header, rows, optional=("queue", "since")) if rows else f"no {state} rows"
+    )
 
 
 def _cells(row: StoredRow) -> tuple[str, ...]:

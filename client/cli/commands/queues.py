@@ -229,12 +229,12 @@ def _format_details(view: QueueDetails) -> str:
             ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
             ("archive max bytes", view.archive_max_bytes),
             ("version", view.version),
-            ("scheduled", view.scheduled),
-            ("ready", view.ready),
-            ("leased", view.leased),
+            ("waiting", view.scheduled),
+            ("due", view.ready),
+            ("running", view.leased),
             ("dead", view.dead),
             ("used bytes", view.used_bytes),
-            ("waiting claims", view.waiting_claims),
+            ("open claims", view.waiting_claims),
             ("held back by", ", ".join(view.held_back_by or ()) or None),
             ("waiting for a worker", _unserved(view)),
         ]
@@ -242,7 +242,7 @@ def _format_details(view: QueueDetails) -> str:
 
 
 def _table(queues: list[QueueDetails]) -> str:
-    headings = ["queue", "state", "scheduled", "ready", "leased", "dead", "waiting", "concurrency"]
+    headings = ["queue", "state", "waiting", "due", "running", "dead", "open claims", "concurrency"]
     return output.table(
         [*headings, "per key", "rate", "version"],
         [
@@ -261,6 +261,7 @@ def _table(queues: list[QueueDetails]) -> str:
             )
             for view in queues
         ],
+        optional=("version", "open claims", "per key", "rate", "concurrency"),
     )
 
 

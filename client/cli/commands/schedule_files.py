@@ -13,6 +13,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.client import Client
+from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.schedule_files import crontab_jobs
@@ -22,6 +23,7 @@ from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
 from timeball.client.cli.schedule_files.upload import Change, Upload
 from timeball.client.logs import printable
+from timeball.client.sensitive import names_in
 from timeball.client.times import ScheduleWarning
 
 MAX_FILE_BYTES = 256 * 1024 * 1024
@@ -140,20 +142,28 @@ def import_crontab(
 @click.command()
 @click.option("--queue", "-q", help="Only jobs of this queue.")
 @click.option("--owner", help="Only the jobs of this owner.")
+@show_sensitive_option
 @with_client
-def export(cli: CliContext, /, queue: str | None, owner: str | None) -> None:
+def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensitive: bool) -> None:
     """Print the named recurring jobs as a file for `timeball schedule apply`."""
 
     async def fetch(client: Client) -> list[messages.ScheduleView]:
         return [
-            msgspec.structs.replace(view, job=await client.job(view.job_id))  # with its steps
-            if view.job.step_count
+            msgspec.structs.replace(view, job=await client.job(view.job_id))
+            if view.job.step_count or names_in(view.job.payload)  # which a list leaves out
             else view
             for view in await _list(client, queue, owner)
         ]
 
     views = cli.call(fetch)
     named = [view for view in views if view.name]
+    if not show_sensitive and (hidden := [masked(view) for view in named]) != named:
+        named = hidden
+        click.echo(
+            "Warning: sensitive arguments are masked, so the file cannot be applied as it is: "
+            "pass --show-sensitive",
+            err=True,
+        )
     if unnamed := [view.job_id for view in views if not view.name]:
         shown = ", ".join(unnamed[:10]) + ", …" * (len(unnamed) > 10)
         click.echo(f"Warning: recurring jobs without a name are left out: {shown}", err=True)

@@ -8,6 +8,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.arguments import masked
 from timeball.client.cli.commands.declare import declare
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
@@ -55,7 +56,7 @@ for _command in (apply, import_crontab, export, declare):
 def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
     """List recurring jobs by name, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
-    views = cli.collect(Client.schedules, limit + 1, tag=tag, **filters)
+    views = [masked(one) for one in cli.collect(Client.schedules, limit + 1, tag=tag, **filters)]
     cli.show(views[:limit], lambda: _listed(views[:limit]))
     if len(views) > limit:
         click.echo(f"There are more than {limit:,}: raise --limit or add a filter.", err=True)
@@ -75,12 +76,15 @@ def _listed(views: list[ScheduleView]) -> str:
         for view in views
     ]
     headings = ("name", "job", "queue", "owner", "health", "next run", "last outcome")
-    return output.table(headings, rows, notes=[[_summary(view), *_cause(view)] for view in views])
+    notes = [[_summary(view), *_cause(view)] for view in views]
+    return output.table(headings, rows, notes=notes, optional=("owner", "last outcome", "queue"))
 
 
 def _summary(view: ScheduleView) -> str:
     command = Command.of(view.job.payload)
     what = view.job.task if command is None else command.command
+    if command is None and view.job.summary:
+        what = f"{what}({view.job.summary})" if what else view.job.summary
     if view.job.step_count:
         what = f"a workflow of {view.job.step_count:,} steps"
     return f"{view.description}: {what}" if what else view.description

@@ -122,6 +122,7 @@ def fires_table(fires: Sequence[FireView]) -> str:
             for fire in fires
         ],
         notes=[fire.why for fire in fires],
+        optional=("due", "utc"),
     )
 
 
@@ -186,6 +187,7 @@ def _history_table(past: Sequence[FateView]) -> str:
             )
             for fate in past
         ],
+        optional=("to", "count"),
     )
 
 

@@ -95,6 +95,7 @@ def _table(views: list[WorkerView]) -> str:
             )
             for view in views
         ],
+        optional=("version", "host", "last seen", "tasks"),
     )
 
 

@@ -160,6 +160,7 @@ def _table(summaries: Sequence[WorkflowSummary]) -> str:
             (one.workflow_id, one.name, one.state, one.created_at, one.finished_at, one.step_counts)
             for one in summaries
         ],
+        optional=("finished", "created"),
     )
 
 

@@ -7,8 +7,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 from timeball.client.cli import health, output
+from timeball.client.cli.columns import clip
 from timeball.client.cli.top.overview import RANGE_MS, STEP_MS, Overview
-from timeball.client.logs import printable
 from timeball.client.messages import StatisticsBucket
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -39,17 +39,6 @@ def render(overview: Overview, width: int, height: int | None, notice: str = "")
     ]
     lines = head + _stack([each for each in sections if each], height and height - len(head))
     return [line._replace(text=clip(line.text, width)) for line in lines[:height]]
-
-
-def clip(text: str, width: int) -> str:
-    """Escape text, and cut it to `width` terminal columns."""
-    text = printable(text)
-    if output.display_width(text) <= width:
-        return text
-    text = text[:width]
-    while text and output.display_width(text) >= width:
-        text = text[:-1]
-    return f"{text}…"
 
 
 def _stack(sections: list[list[Line]], height: int | None) -> list[Line]:
@@ -96,7 +85,7 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "succeeded": (lambda b: b.succeeded / step_s, "{:,.1f}/s".format),
         "failures": (lambda b: b.failed_attempts / step_s, "{:,.1f}/s".format),
         "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
-        "pending": (lambda b: b.scheduled or 0, "{:,.0f}".format),
+        "waiting": (lambda b: b.scheduled or 0, "{:,.0f}".format),
     }
     for name, (measure, show) in measures.items():
         values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]
@@ -116,7 +105,7 @@ def _queues(overview: Overview, width: int) -> list[Line]:
         oldest = None if due_ms is None else _length(max(overview.time_ms - due_ms, 0))
         counts = (queue.ready, queue.leased, queue.dead, oldest, queue.scheduled)
         rows.append((queue.name, *counts, queue.state))
-    return _table(("queue", "due", "running", "dead", "oldest", "pending", "state"), rows, width)
+    return _table(("queue", "due", "running", "dead", "oldest", "waiting", "state"), rows, width)
 
 
 def _workers(overview: Overview, width: int) -> list[Line]:
@@ -140,16 +129,11 @@ def _schedules(overview: Overview, width: int) -> list[Line]:
 
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[object]], width: int) -> list[Line]:
-    """Shorten the names, and drop columns from the right: half a number would mislead."""
     if not rows:
         return []
     named = [(clip(str(name), max(width // 3, 8)), *rest) for name, *rest in rows]
-    for count in range(len(headings), 0, -1):
-        lines = output.table(headings[:count], [row[:count] for row in named]).split("\n")
-        decisive = lines[:1] if count == len(headings) else lines  # the last column is text
-        if max(map(output.display_width, decisive)) <= width:
-            break
-    return [Line(lines[0], bold=True), *map(Line, lines[1:])]
+    heading, *lines = output.table(headings, named, width=width).split("\n")
+    return [Line(heading, bold=True), *map(Line, lines)]
 
 
 def _length(length_ms: float) -> str:

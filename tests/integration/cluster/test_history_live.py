@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Client, Failure, NewJob, Success, SyncClient
+from timeball.client import Client, Cron, Failure, NewJob, Success, SyncClient
 from timeball.client.cli import main
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -67,6 +67,32 @@ def use_the_commands(url):
         assert client.dead_groups().total == 0
 
 
+def show_sensitive_arguments(url):
+    def run(words, typed=None):
+        return CliRunner().invoke(main, words.split(), input=typed, env={"TIMEBALL_URLS": url})
+
+    card = "4242-4242"
+    call = {"task": "pay", "args": {"order": 7, "card": card}, "sensitive": ["card"]}
+    with SyncClient(url) as client:
+        job = client.create(queue="pay", payload={**call, "headers": {"tenant": "acme"}})
+        client.put_job("nightly", queue="pay", schedule=Cron("0 3 * * *"), payload=call)
+    for words in ("job list", "execution list", "execution search --state any", "schedule list"):
+        assert "order=7, card=***" in run(f"{words} --queue pay").stdout
+        assert card not in run(f"{words} --queue pay --json").stdout
+    details = f"execution get {job.execution_id}"
+    assert '{"tenant":"acme"}' in run(details).stdout
+    for words in (details, f"{details} --json", f"job get {job.job_id}", "schedule export"):
+        hidden = run(words).stdout
+        assert '"***"' in hidden
+        assert card not in hidden
+        assert card in run(f"{words} --show-sensitive").stdout
+    exported = run("schedule export")
+    assert "cannot be applied" in exported.stderr
+    assert "mask of a sensitive argument" in run("schedule apply -", exported.stdout).stderr
+    whole = run("schedule export --show-sensitive").stdout
+    assert "1 unchanged" in run("schedule apply -", whole).stdout
+
+
 def export_to_a_reader_that_leaves(url):
     command = [TIMEBALL, "execution", "export", "--url", url]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as export:
@@ -81,6 +107,7 @@ async def test_history_commands_search_export_count_and_replay_archived_executio
         await fill(cluster.urls[0])
         await asyncio.to_thread(use_the_commands, cluster.urls[0])
         await asyncio.to_thread(export_to_a_reader_that_leaves, cluster.urls[0])
+        await asyncio.to_thread(show_sensitive_arguments, cluster.urls[0])
 
 
 async def test_every_node_has_the_whole_history_after_two_failovers_and_a_wiped_disk():

@@ -381,7 +381,7 @@ def test_tables_align_wide_characters() -> None:
     text = output.table(["name", "n"], [("東京", 5), ("a", None), ("b", 120)])
     assert text.splitlines() == ["NAME    N", "東京    5", "a       -", "b     120"]
     assert output.table(["a"], []) == "no results"
-    assert output.table(["a"], [("x" * 100,)]).splitlines()[1] == "x" * 59 + "…"
+    assert output.table(["a"], [("x" * 100,)]).splitlines()[1] == "x" * 100
 
 
 def test_every_read_command_accepts_consistency_options(kit) -> None:
@@ -401,7 +401,7 @@ def test_every_read_command_accepts_consistency_options(kit) -> None:
             assert result.exit_code == 0, result.output
             assert peer.seen[-1].query["consistency"] == "strong"
             assert peer.seen[-1].query["min_index"] == "9"
-    assert len(peer.seen) == 7  # `cluster` also asks for the counts that a follower lacks
+    assert len(peer.seen) == 8  # `cluster` also reads the queues, and `execution get` the job
 
 
 def test_invalid_consistency_option_is_rejected_before_any_request() -> None:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import Cron, Every, Retry, Worker, task
-from timeball.client.cli.output import display_width
+from timeball.client.cli.columns import display_width
 from timeball.client.cli.top.overview import read_overview
 from timeball.client.cli.top.screen import render
 from timeball.client.errors import PermissionDenied
@@ -47,7 +47,7 @@ def test_top_shows_problems_first_and_sorts_queues_by_load(overview):
     ]
     assert lines[3].startswith("! Schedule mail.send is failing. Its last 4 runs failed: 日本語")
     assert lines[5].startswith(r"! 4 dead letters in the last hour. send: 日本語\x1b]0;title")
-    heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST PENDING STATE")
+    heading = lines.index("QUEUE DUE RUNNING DEAD OLDEST WAITING STATE")
     assert lines[heading + 1] == "abandoned 12 0 0 45s 12 active"
     assert any(line.startswith("failures") and line.count("█") == 4 for line in lines)
     assert "mail.send in 5s dead Every 10 seconds" in lines
