@@ -25,10 +25,10 @@ def test_cli_shows_outcome_runs_and_queue_counts_from_every_node(shared_cluster)
             return result.stdout
 
         assert re.search(r"(?m)^state +dead$", shown("job", "get", died.job_id))
-        assert re.search(r"cli-died +- +dead ", shown("job", "list", "--queue", "cli-died"))
+        assert re.search(r"cli-died +- +- +dead ", shown("job", "list", "--queue", "cli-died"))
         assert re.search(r"(?m)^runs so far +0$", shown("job", "get", never.job_id))
         assert re.search(
             r"cli-ready +active +1 +1 +0 +0 +0 ", shown("queue", "list", "--limit", "9999")
         )
-        assert re.search(r"(?m)^ready +1$", shown("queue", "show", "cli-ready"))
+        assert re.search(r"(?m)^due +1$", shown("queue", "show", "cli-ready"))
         assert re.search(r"(?m)^cli-ready +1 +1 +0 +0$", shown("cluster"))

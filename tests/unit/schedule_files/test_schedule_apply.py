@@ -251,11 +251,11 @@ def test_schedule_list_shows_description_next_run_and_last_outcome(schedule, clu
         cluster.advance_to(next(cluster.client().schedules()).next_at)
         cluster.advance(seconds=1)
     heading, row, note, *rest = schedule("list").stdout.splitlines()
-    assert heading.split() == ["NAME", "JOB", "QUEUE", "OWNER", "NEXT", "RUN", "LAST", "OUTCOME"]
-    name, _, queue, owner, next_run, outcome, _ = row.split()
+    assert " ".join(heading.split()) == "NAME JOB QUEUE OWNER HEALTH NEXT RUN LAST OUTCOME"
+    name, _, queue, owner, _, next_run, outcome, _ = row.split()
     assert (name, queue, owner, outcome) == ("nightly", "reports", "billing", "succeeded")
     assert next_run.endswith("T02:00:00.000Z")
-    assert note == "    At 03:00 on Monday to Friday (Europe/Berlin): report"
+    assert note.startswith("    At 03:00 on Monday to Friday (Europe/Berlin): report")
     assert "waiting" in rest[0]
     assert "more than 1" in schedule("list --limit 1").stderr
 
