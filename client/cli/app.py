@@ -21,6 +21,7 @@ _BUILT_IN = {
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",
+    "notify": "notify",
     "outbox": "commands.outbox",
     "queue": "commands.queues",
     "schedule": "commands.schedules",

@@ -15,9 +15,11 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.notify import worker_command
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.schedule_files import crontab_jobs
 from timeball.client.cli.schedule_files.crontab import read_crontab
+from timeball.client.cli.schedule_files.crontab_mail import MailRules
 from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
@@ -94,6 +96,13 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
     is_flag=True,
     help="Replace the previous import even if it has nothing in common with this file.",
 )
+@click.option(
+    "--mail-via",
+    default=messages.NOTIFICATION_QUEUE,
+    show_default=True,
+    metavar="QUEUE",
+    help="Queue of the jobs that send mail to MAILTO.",
+)
 @_dry_run
 @with_client
 def import_crontab(
@@ -106,12 +115,14 @@ def import_crontab(
     name: str | None,
     overlap: messages.Overlap,
     replace: bool,
+    mail_via: str,
     dry_run: bool,
 ) -> None:
     """Turn a crontab (- for standard input) into recurring jobs that run its commands.
 
     Like `crontab FILE`, it replaces the previous import of that name into that queue. The jobs run
-    on workers that are started with --allow-commands.
+    on workers that are started with --allow-commands. MAILTO becomes a notification rule that
+    mails each failure.
     """
     text = read_text(crontab, "CRONTAB", MAX_FILE_BYTES, errors="surrogateescape")
     entries, notes, left_out = read_crontab(crontab, text, system=system)
@@ -132,11 +143,14 @@ def import_crontab(
         )
         raise InvalidFile([problem])
     options = messages.ScheduleApply(prune=messages.Prune(how.owner, queue), dry_run=dry_run)
-    _run(cli, crontab_jobs.declare(how, entries, existing), options, notes)
+    mail = MailRules(how.owner, queue, mail_via, [entry.command.env for entry in entries])
+    _run(cli, crontab_jobs.declare(how, entries, existing), options, notes, mail)
     if entries and not cli.as_json:
         users = sorted({entry.command.user for entry in entries} - {""})
         run_as = "".join(f" --run-as {user}" for user in users)
         click.echo(f"These jobs need: timeball worker --queue {queue} --allow-commands{run_as}")
+        if job := next(iter(mail.jobs.values()), None):
+            click.echo(f"Mail about their failures needs: {worker_command(job)}")
 
 
 @click.command()
@@ -182,25 +196,36 @@ async def _list(
 
 
 def _run(
-    cli: CliContext, jobs: list[Declaration], options: messages.ScheduleApply, notes: list[str]
+    cli: CliContext,
+    jobs: list[Declaration],
+    options: messages.ScheduleApply,
+    notes: list[str],
+    mail: MailRules | None = None,
 ) -> None:
     async def run(client: Client) -> list[Change]:
         warnings.simplefilter("ignore", ScheduleWarning)  # the check has them, with their lines
         upload = Upload(client, jobs, options)
         await upload.check(_progress)
         notes.extend(upload.warnings)
+        notes.extend(await mail.check(client) if mail else ())
         for note in notes:
             click.echo(f"Warning: {printable(note)}", err=True)
         if not options.dry_run:
             await upload.apply(_progress)
+            for note in await mail.apply(client) if mail else ():
+                notes.append(note)
+                click.echo(f"Warning: {printable(note)}", err=True)
         return list(upload.changes.values())
 
     changes = cli.call(run)
     result = {"dry_run": options.dry_run, "changes": changes, "warnings": notes}
-    cli.show(result, lambda: _report(changes, options.dry_run))
+    rules = mail.changes if mail else []
+    if rules:
+        result["notification_rules"] = rules
+    cli.show(result, lambda: _report(changes, rules, options.dry_run))
 
 
-def _report(changes: list[Change], dry_run: bool) -> str:
+def _report(changes: list[Change], rules: list[Change], dry_run: bool) -> str:
     verbs = {action: f"would {action}" if dry_run else done for action, done in _DONE.items()}
     lines = []
     for change in changes:
@@ -209,6 +234,7 @@ def _report(changes: list[Change], dry_run: bool) -> str:
         elif change.action != "unchanged":
             fields = f" ({', '.join(change.fields)})" if change.fields else ""
             lines.append(f"{verbs[change.action]} {change.name}{fields}: {change.description}")
+    lines += [f"{verbs[rule.action]} rule {rule.name}: {rule.description}" for rule in rules]
     counts: Counter[str] = Counter(change.action for change in changes)
     words = {action: f"to {action}" for action in _DONE} if dry_run else _DONE
     totals = [f"{counts[action]:,} {word}" for action, word in words.items()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from timeball.client.cli.schedule_files.crontab_mail import addresses
 from timeball.client.cli.schedule_files.crontab_times import translate
 from timeball.client.cli.schedule_files.crontab_users import (
     HEADER,
@@ -141,11 +142,11 @@ class _Reader:
             self._warn(f"{name} is ignored, as in cron: it is always the job's user")
         else:
             self._env[name] = value
-        if name in _MAIL and value:
-            self._warn(
-                f"{name} is not carried over: Timeball sends no mail. Output is kept with each"
-                " run, and a failure becomes a dead letter"
-            )
+        if name in _MAIL and value.strip():
+            if not addresses(value):
+                self._warn(f"{name} is not carried over: expected addresses, separated by commas")
+            elif not all("@" in address for address in addresses(value)):
+                self._warn(f"{name} has no domain: only a local mail server can deliver to it")
         elif name == "TZ":
             self._warn("TZ applies to the commands only; set CRON_TZ to move the schedules")
         elif name != name.upper() and name.upper() in _SPECIAL:

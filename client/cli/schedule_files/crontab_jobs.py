@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from timeball.client import messages
 from timeball.client.cli.schedule_files.crontab import Entry
+from timeball.client.cli.schedule_files.crontab_mail import rule_name
 from timeball.client.cli.schedule_files.declarations import Declaration
 from timeball.client.runners.job_command import Command
 
@@ -136,6 +137,7 @@ def _expression(view: messages.ScheduleView) -> str:
 
 def _job(how: Import, entry: Entry) -> messages.JobPut:
     zone = entry.time_zone or how.time_zone
+    mail = rule_name(how.owner, how.queue, entry.command.env)
     return messages.JobPut(
         queue=how.queue,
         payload=entry.command.payload(),
@@ -144,7 +146,7 @@ def _job(how: Import, entry: Entry) -> messages.JobPut:
         ),
         retry=messages.Retry(max_attempts=1),  # commands written for cron do not expect retries
         requires=entry.command.requires(),
-        tags=(messages.OWNER_TAG + how.owner,),
+        tags=(messages.OWNER_TAG + how.owner, *filter(None, [mail])),
     )
 
 

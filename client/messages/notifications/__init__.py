@@ -27,6 +27,8 @@ NameFilter = Annotated[
 NOTIFICATION_QUEUE = "notifications"
 MAIL_TASK = "timeball.notify.mail"
 SLACK_TASK = "timeball.notify.slack"
+MAIL_ADDRESS = r"\A[A-Za-z0-9_!#%&'*+/=^{|}~.-]{1,64}(@[A-Za-z0-9_.-]{1,255})?\Z"
+"""An address, or the name of a user of the mail server's machine."""
 
 
 class NotificationCondition(Request, frozen=True, omit_defaults=True):

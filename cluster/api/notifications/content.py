@@ -19,7 +19,7 @@ from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.origins import UI_PATH
 from timeball.cluster.api.services import Services
 from timeball.cluster.log_time import format_duration
-from timeball.cluster.search.arguments import masked_payload, summarize
+from timeball.cluster.search.arguments import arguments_of, masked_payload, summarize
 from timeball.cluster.state.model.records import Execution, payload_of
 from timeball.cluster.state.model.workflows import DEAD
 from timeball.cluster.state.schema import notifications
@@ -27,6 +27,7 @@ from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.notifications import Example, Incident, NotificationRule
 
 WITHHELD = "(not shown, because the job has sensitive arguments)"
+_COMMAND_TASK = "timeball.command"
 _MAX_MESSAGE = 400
 _MAX_OUTPUT_BYTES = 2_000
 _MAX_PAYLOAD_BYTES = 60_000
@@ -69,6 +70,14 @@ def latest_error(execution: Execution) -> tuple[str, str]:
     output = attempt.output[-_MAX_OUTPUT_BYTES:].decode("utf-8", "ignore")
     cut = "…" if len(attempt.output) > _MAX_OUTPUT_BYTES else ""
     return _shortened(attempt.error.message if attempt.error else ""), cut + output
+
+
+def _arguments(execution: Execution) -> str:
+    """A crontab's job shows its command, and not its variables, which may be secrets."""
+    payload = payload_of(execution)
+    args = arguments_of(payload) if execution.job.options.task == _COMMAND_TASK else None
+    command = args.get("command") if isinstance(args, dict) else None
+    return _shortened(command) if isinstance(command, str) else summarize(payload)
 
 
 def _shortened(text: str) -> str:
@@ -144,7 +153,7 @@ class Composer:
         return replace(
             view,
             task=execution.job.options.task,
-            arguments=summarize(payload_of(execution)),
+            arguments=_arguments(execution),
             message=message,
             output=output if self._rule.definition.include_output else "",
         )

@@ -41,7 +41,6 @@ _FIELDS = {
 _DEFAULT_FOR_MS = {notifications.SCHEDULE_OVERDUE: 3_600_000, notifications.QUEUE_STUCK: 300_000}
 _MAX_CONDITION_BYTES = 4_096
 _UI_URL = re.compile(r"https?://[\w.:\[\]-]+(/[\w./~%-]*)?", re.ASCII)
-_ADDRESS = re.compile(r"[\w!#$%&'*+/=?^`{|}~.-]+(@[\w.-]+)?", re.ASCII)
 
 
 class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
@@ -238,6 +237,6 @@ def _check_mail(args: dict[str, Any]) -> None:
     if not mail.to:
         raise InvalidRequest.at("job.args.to", "give at least one address")
     for address in [*mail.to, *filter(None, [mail.sender])]:
-        if not _ADDRESS.fullmatch(address):
+        if not re.match(messages.MAIL_ADDRESS, address):
             detail = f"expected a plain address such as ops@example.com, got {address[:80]!r}"
             raise InvalidRequest.at("job.args", detail)

@@ -101,6 +101,7 @@ class Observer:
             condition = rule.definition.condition
             unhealthy_ms = now_ms - unhealthy_since.get(job.id, now_ms)
             is_certain = name in condition.schedules or _is_reported(rule, name)
+            is_certain |= status in UNHEALTHY and _has_unnamed_subjects(rule)
             is_confirmed = is_certain or unhealthy_ms >= min(condition.for_ms, CONFIRM_MS)
             if status != "paused" and age_ms >= condition.for_ms and is_confirmed:
                 queue, task = job.queue, job.options.task
@@ -185,9 +186,9 @@ def _usage(name: str, used: int, limit: int) -> tuple[str, int, str]:
 
 
 def _is_reported(rule: NotificationRule, name: str) -> bool:
-    """Only the first subjects are stored. Any later one may have been reported."""
-    incident = rule.incident
-    if incident is None:
-        return False
-    is_cut = incident.total > len(incident.subjects) > 0
-    return name in incident.subjects or (is_cut and name > incident.subjects[-1])
+    return rule.incident is not None and name in rule.incident.subjects
+
+
+def _has_unnamed_subjects(rule: NotificationRule) -> bool:
+    """Only the first subjects are stored, so any other may have been reported too."""
+    return rule.incident is not None and rule.incident.total > len(rule.incident.subjects)

@@ -12,9 +12,14 @@ from timeball.cluster.api import routes
 
 @pytest.fixture
 def cluster(monkeypatch, request):
-    """With the parameter "0.5.0", the node lacks the endpoint that came after that release."""
-    if getattr(request, "param", "") == "0.5.0":
-        older = tuple(each for each in routes.ENDPOINTS if each.id != "applySchedules")
+    """With the parameter "0.5.0" or "0.6.0", the node lacks endpoints of later releases."""
+    if release := getattr(request, "param", ""):
+        newer = (
+            "NotificationRule",
+            "NotificationRules",
+            *["applySchedules"] * (release == "0.5.0"),
+        )
+        older = tuple(each for each in routes.ENDPOINTS if not each.id.endswith(newer))
         monkeypatch.setattr(routes, "ENDPOINTS", older)
     with SyncVirtualCluster() as cluster:
         monkeypatch.setattr(context, "asyncio", SimpleNamespace(run=cluster._run))

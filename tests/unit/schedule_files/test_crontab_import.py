@@ -27,8 +27,7 @@ def test_crontab_import_creates_jobs_and_reports_skipped_lines(schedule, jobs):
     assert "3 to create" in planned.stdout
     assert not jobs()
     result = schedule(IMPORT)
-    mailto, reboot = result.stderr.splitlines()
-    assert mailto.startswith("Warning: crontab:3: MAILTO is not carried over")
+    (reboot,) = result.stderr.splitlines()
     assert reboot.startswith("Warning: crontab:5: @reboot is not carried over")
     assert "on days 1 and 15 of the month, and also on Friday (Europe/Berlin)" in result.stdout
     found = by_program(jobs)
@@ -250,3 +249,54 @@ def test_percent_signs_are_read_as_cron_reads_them(text, command, stdin):
 def test_a_line_that_cron_users_often_misread_gets_a_warning(line):
     [warning] = read_crontab("tab", f'MAILTO=""\n{line}', system=False).warnings
     assert warning.startswith("tab:2: ")
+
+
+MAIL = """\
+@daily /bin/silent
+MAILTO=ops@example.com
+@daily /bin/backup
+MAILTO=""
+@daily /bin/quiet
+MAILFROM=cron@example.com
+MAILTO="b@example.com, a@example.com"
+@daily /bin/report
+"""
+
+
+def mailed(cluster, jobs):
+    """The arguments of the mail about each program's failure."""
+    rules = cluster.client().notification_rules()
+    by_tag = {rule.condition.tags[0]: rule.job.args for rule in rules if rule.owner}
+    found = {
+        name: by_tag.pop(t) for name, j in by_program(jobs).items() for t in {*j.tags} & {*by_tag}
+    }
+    assert not by_tag, "a rule watches no job"
+    return found
+
+
+def test_mailto_becomes_a_rule_for_the_lines_below_it(schedule, jobs, cluster):
+    assert "would create rule mailto-" in schedule(f"{IMPORT} --dry-run", MAIL).stdout
+    assert cluster.client().notification_rules() == []
+    assert "timeball notify worker" in schedule(IMPORT).stdout
+    report = {"sender": "cron@example.com", "to": ["a@example.com", "b@example.com"]}
+    assert mailed(cluster, jobs) == {"backup": {"to": ["ops@example.com"]}, "report": report}
+    assert " rule " not in schedule(IMPORT).stdout
+
+    schedule("import other --queue cron", "MAILTO=ops@example.com\n@hourly /bin/other\n")
+    schedule(IMPORT, MAIL.replace("MAILTO=ops@example.com", ""))
+    assert mailed(cluster, jobs) == {"report": report, "other": {"to": ["ops@example.com"]}}
+
+
+def test_mailto_that_cannot_be_carried_over_is_reported(schedule, jobs, cluster):
+    result = schedule(IMPORT, "MAILTO=$ADMIN\n@daily /bin/a\nMAILTO=root\n@daily /bin/b\n")
+    assert "crontab:1: MAILTO is not carried over" in result.stderr
+    assert "crontab:3: MAILTO has no domain" in result.stderr
+    assert mailed(cluster, jobs) == {"b": {"to": ["root"]}}
+
+
+@pytest.mark.parametrize("cluster", ["0.6.0"], indirect=True)
+def test_crontab_with_mailto_is_imported_into_an_older_cluster_with_a_warning(schedule, jobs):
+    result = schedule(IMPORT, MAIL)
+    assert "MAILTO is not carried over, until you import again" in result.stderr
+    assert "notify worker" not in result.stdout
+    assert len(jobs()) == 4

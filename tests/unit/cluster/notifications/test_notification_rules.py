@@ -30,6 +30,8 @@ from timeball.cluster.api.notifications import notifier, observer, views
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import notifications
 
+pytestmark = pytest.mark.slow
+
 TELL = Job("tell")
 ONCE = Retry(max_attempts=1)
 
@@ -233,6 +235,18 @@ async def test_sensitive_argument_is_in_no_notification(history_nodes):
 
 
 @virtual
+async def test_dead_command_is_reported_with_the_end_of_its_output(history_nodes):
+    client = await history_nodes().ready()
+    await put(client, include_output=True)
+    args = {"command": "/bin/backup --all", "env": {"PASSWORD": "hunter2"}}
+    await client.create(queue="cron", payload={"task": "timeball.command", "args": args})
+    await fail_all(client, "cron", output="é" * 3_000 + "disk full")
+    ((example,),) = [one.examples for one in await receive(client)]
+    assert example.arguments == "/bin/backup --all"
+    assert example.output == "…" + "é" * 995 + "disk full"
+
+
+@virtual
 async def test_overdue_schedule_is_reported_with_its_cause_until_it_succeeds(history_nodes):
     client = await history_nodes().ready()
     await put(client, When("schedule_overdue", for_ms=2_000))
@@ -250,6 +264,20 @@ async def test_overdue_schedule_is_reported_with_its_cause_until_it_succeeds(his
     await client.complete([Success(lease.execution_id, lease.token)])
     (cleared,) = await receive(client)
     assert (cleared.status, cleared.cleared) == ("cleared", ("nightly",))
+
+
+@virtual
+async def test_more_overdue_schedules_than_a_rule_stores_are_counted(history_nodes, monkeypatch):
+    monkeypatch.setattr(notifier, "MAX_SUBJECTS", 2)
+    client = await history_nodes().ready()
+    await put(client, When("schedule_overdue", for_ms=1_000))
+    await client.put_job("weekly", queue="other", schedule=Every(7 * 86_400_000))
+    for name in "abc":
+        job = await client.put_job(name, queue="mail", schedule=Every(86_400_000))
+        await client.trigger_job(job.job_id)
+    await fail_all(client, "mail")
+    assert [one.title for one in await receive(client, 7)] == ["3 schedules are overdue: a, b, …"]
+    assert await receive(client, 3) == []
 
 
 @virtual

@@ -1,0 +1,251 @@
+"""`timeball notify`: notification rules, and the worker that delivers their notifications."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import click
+
+from timeball.client import messages
+from timeball.client.api.client import Client
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, consistency_options, format_error, with_client
+from timeball.client.cli.options.connection import connection_options
+from timeball.client.cli.options.documents import read_json
+from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.groups import combined
+from timeball.client.errors import TimeballError
+from timeball.client.logs import LogFormat, log_format_option, printable
+from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
+
+_KINDS = [kind.replace("_", "-") for kind in get_args(messages.ConditionKind)]
+_FILTERS = {
+    "queue": "Only this queue",
+    "task": "Only jobs of this task",
+    "tag": "Only jobs with this tag",
+    "schedule": "Only the schedule with this name",
+    "workflow": "Only workflows with this name",
+}
+
+
+@click.group()
+def notify() -> None:
+    """Get mail or chat messages when something goes wrong."""
+
+
+def worker_command(job: messages.NotificationJob) -> str:
+    """Return the command that starts a worker for a rule's job."""
+    queue = "" if job.queue == NOTIFICATION_QUEUE else f" --queue {job.queue}"
+    if job.task == MAIL_TASK:
+        return f"TIMEBALL_SMTP_URL=smtp://HOST:587 timeball notify worker{queue}"
+    if job.task == SLACK_TASK:
+        name = f"_{job.args.get('webhook', '')}".upper().replace("-", "_").rstrip("_")
+        return f"TIMEBALL_SLACK_URL{name}=https://… timeball notify worker{queue}"
+    return f"timeball worker {'MODULE' if job.task else '--exec COMMAND'} --queue {job.queue}"
+
+
+@notify.command()
+@click.argument("name")
+@click.option("--on", "kind", required=True, type=click.Choice(_KINDS), help="What to watch for.")
+@combined(
+    *(
+        click.option(
+            f"--{name}",
+            f"{name}s",
+            multiple=True,
+            metavar="PATTERN",
+            help=f"{text}, or a prefix such as 'a*'. Repeatable.",
+        )
+        for name, text in _FILTERS.items()
+    )
+)
+@click.option(
+    "--for",
+    "for_ms",
+    type=DURATION,
+    help="How long a schedule may have no success, or a stuck queue's job may wait. "
+    "[default: 1h and 5m]",
+)
+@click.option("--mail", multiple=True, metavar="ADDRESS", help="Send mail to it. Repeatable.")
+@click.option("--slack", is_flag=True, help="Post to the worker's TIMEBALL_SLACK_URL.")
+@click.option("--slack-to", metavar="NAME", help="Post to the worker's TIMEBALL_SLACK_URL_NAME.")
+@click.option("--call", metavar="TASK", help="Call your own task with the argument `notification`.")
+@click.option("--runner", is_flag=True, help="Create jobs for `timeball worker --exec` or --http.")
+@click.option("--args", metavar="JSON", help="Further arguments of the task, as an object.")
+@click.option(
+    "--via",
+    default=NOTIFICATION_QUEUE,
+    show_default=True,
+    metavar="QUEUE",
+    help="Queue of the jobs that deliver the notifications.",
+)
+@click.option(
+    "--group",
+    "group_ms",
+    type=DURATION,
+    default="1m",
+    show_default=True,
+    help="Shortest time between two notifications. It grows while the condition lasts.",
+)
+@click.option("--no-cleared", is_flag=True, help="Do not notify when the condition has cleared.")
+@click.option(
+    "--output", "include_output", is_flag=True, help="Add the end of a dead job's output."
+)
+@click.option(
+    "--ui-url", default="", help="Address of the web UI, for links. [default: the leader's]"
+)
+@with_client
+def put(
+    cli: CliContext,
+    /,
+    name: str,
+    kind: str,
+    for_ms: int | None,
+    no_cleared: bool,
+    **options: Any,
+) -> None:
+    """Create or replace the notification rule NAME.
+
+    \b
+        timeball notify put failures --on job-died --mail ops@example.com
+    """
+    fields = {f"{each}s": options.pop(f"{each}s") for each in _FILTERS}
+    condition = messages.NotificationCondition(
+        **{"kind": kind.replace("-", "_"), "for_ms": for_ms, **fields}
+    )
+    rule = {key: options.pop(key) for key in ("group_ms", "include_output", "ui_url")}
+    job = _job(**options)
+    cli.run(
+        lambda client: client.put_notification_rule(
+            name, condition, job, send_cleared=not no_cleared, **rule
+        ),
+        lambda changed: (
+            f"{changed.status} {name}\nIts notifications need: {worker_command(job)}\n"
+            f"Try it with: timeball notify test {name}"
+        ),
+    )
+
+
+def _job(
+    mail: tuple[str, ...],
+    slack: bool,
+    slack_to: str | None,
+    call: str | None,
+    runner: bool,
+    args: str | None,
+    via: str,
+) -> messages.NotificationJob:
+    if sum(map(bool, (mail, slack or slack_to, call, runner))) != 1:
+        raise click.UsageError("give exactly one of --mail, --slack, --call and --runner")
+    if args and not (call or runner):
+        raise click.UsageError("--args requires --call or --runner")
+    if mail:
+        to = [address.strip() for given in mail for address in given.split(",")]
+        return messages.NotificationJob(MAIL_TASK, {"to": to}, via)
+    if slack or slack_to:
+        return messages.NotificationJob(SLACK_TASK, {"webhook": slack_to} if slack_to else {}, via)
+    return messages.NotificationJob(call or "", read_json(args or "{}", "--args", dict), via)
+
+
+@notify.command("list")
+@consistency_options
+@with_client
+def list_rules(cli: CliContext, /, **read_options: Any) -> None:
+    """List the rules, with their state and what became of their last notification."""
+    cli.run(lambda client: client.notification_rules(**read_options), _table)
+
+
+def _table(rules: list[messages.NotificationRuleView]) -> str:
+    rows, notes = [], []
+    for rule in rules:
+        last, job = rule.last_notification, rule.job
+        receiver = ", ".join(job.args["to"]) if job.task == MAIL_TASK else job.task or job.queue
+        state = f"firing ({rule.count:,})" if rule.state == "firing" else rule.state
+        rows.append((rule.name, state, receiver, last and f"{last.state} {last.created_at}"))
+        problem = last and last.problem and f"Not delivered. {last.problem}"
+        notes.append(
+            [each for each in (rule.description, ", ".join(rule.subjects), problem) if each]
+        )
+    headings = ("name", "state", "to", "last notification")
+    return output.table(headings, rows, notes=notes) if rows else "No notification rules."
+
+
+@notify.command()
+@click.argument("name")
+@with_client
+def delete(cli: CliContext, name: str) -> None:
+    """Delete the rule NAME, and cancel its undelivered notifications."""
+    cli.run(lambda client: client.delete_notification_rule(name), lambda _: f"deleted {name}")
+
+
+@notify.command("test")
+@click.argument("name")
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=DURATION,
+    default="30s",
+    show_default=True,
+    help="How long to wait for the delivery.",
+)
+@with_client
+def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
+    """Send a test notification through the rule NAME. Exits with 1 unless it is delivered."""
+
+    async def send(client: Client) -> messages.ExecutionView:
+        execution_id = (await client.send_test_notification(name)).execution_id
+        left_ms = wait_ms
+        while True:  # a failed attempt is reported at once
+            view = await client.wait(execution_id, wait_ms=min(left_ms, 1_000))
+            left_ms -= 1_000
+            if left_ms <= 0 or view.state in ("retry", *messages.ENDED):
+                return view
+
+    view = cli.call(send)
+    if view.state == "succeeded" or cli.as_json:
+        cli.show(view, lambda: f"delivered as {view.execution_id}")
+    if view.state != "succeeded":
+        errors = [f"{one.error_type}: {one.message}" for one in view.attempts if one.error_type]
+        waiting = f"start a worker for queue {view.queue}" if view.state == "scheduled" else ""
+        why = printable(errors[-1] if errors else waiting or f"it is {view.state}")
+        raise click.ClickException(f"{view.execution_id} has not been delivered: {why}")
+
+
+@notify.command("worker")
+@click.option(
+    "--queue",
+    "queues",
+    multiple=True,
+    default=[NOTIFICATION_QUEUE],
+    show_default=True,
+    help="Queue to take notifications from. Repeatable.",
+)
+@click.option("--health", metavar="HOST:PORT", help="Serve /healthz, /readyz and /metrics here.")
+@log_format_option
+@connection_options
+def deliver(
+    connection: ConnectionSettings,
+    queues: tuple[str, ...],
+    health: str | None,
+    log_format: LogFormat,
+) -> None:
+    """Deliver notifications by mail and to Slack-compatible webhooks.
+
+    Mail needs TIMEBALL_SMTP_URL: smtp://HOST:587 for STARTTLS, or smtps://HOST:465 for TLS.
+    TIMEBALL_SMTP_USER and TIMEBALL_SMTP_PASSWORD log in, and TIMEBALL_SMTP_FROM is the sender.
+    Chat needs TIMEBALL_SLACK_URL.
+    """
+    from timeball.client.notifications import delivery_tasks
+    from timeball.client.worker import WorkerStartError, run_worker
+
+    try:
+        tasks = [task for queue in dict.fromkeys(queues) for task in delivery_tasks(queue)]
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    try:
+        run_worker(tasks, urls=connection, health=health, log_format=log_format)
+    except WorkerStartError as error:
+        raise click.ClickException(str(error)) from error
+    except TimeballError as error:
+        raise click.ClickException(format_error(error)) from error

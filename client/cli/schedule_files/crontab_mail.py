@@ -1,0 +1,112 @@
+"""Turns a crontab's `MAILTO` into notification rules.
+
+There is one rule for each set of recipients. It watches a tag of the same name, which the jobs
+below that `MAILTO` carry.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from timeball.client import messages
+from timeball.client.api.client import Client
+from timeball.client.cli.context import format_error
+from timeball.client.cli.schedule_files.upload import Change
+from timeball.client.errors import Conflict, PermissionDenied, TimeballError
+from timeball.client.older_servers import lacks_route
+
+_ADDRESS = re.compile(messages.MAIL_ADDRESS)
+
+
+def addresses(value: str) -> list[str]:
+    """Return the addresses in the value of `MAILTO` or `MAILFROM`; none if any is invalid."""
+    found = sorted(set(re.split(r"[,\s]+", value)) - {""})
+    return found if all(map(_ADDRESS.match, found)) else []
+
+
+def rule_name(owner: str, queue: str, env: Mapping[str, str]) -> str:
+    """Return the name of the rule, and the tag, for a job with these variables; "" for no mail."""
+    args = _arguments(env)
+    digest = hashlib.sha256(repr((owner, queue, args)).encode()).hexdigest()
+    return f"mailto-{digest[:10]}" if args["to"] else ""
+
+
+def _arguments(env: Mapping[str, str]) -> dict[str, Any]:
+    sender = addresses(env.get("MAILFROM", ""))
+    return {"to": addresses(env.get("MAILTO", ""))} | ({"sender": sender[0]} if sender else {})
+
+
+class MailRules:
+    """The rules of one import. `envs` has the variables of each of its jobs."""
+
+    def __init__(self, owner: str, queue: str, via: str, envs: list[dict[str, str]]) -> None:
+        self._owner, self._queue = owner, queue
+        self.jobs = {
+            name: messages.NotificationJob(messages.MAIL_TASK, _arguments(env), via)
+            for env in envs
+            if (name := rule_name(owner, queue, env))
+        }
+        """The job of each rule, by name."""
+        self.changes: list[Change] = []
+        self._existing: dict[str, messages.NotificationRuleView] = {}
+
+    async def check(self, client: Client) -> list[str]:
+        """Find out what would change. Return a warning if the rules cannot be managed."""
+        try:
+            rules = await client.notification_rules(consistency="strong")
+        except TimeballError as error:
+            if not (lacks_route(error) or isinstance(error, PermissionDenied)):
+                raise
+            return self._give_up(error) if self.jobs else []
+        mine = (self._owner, (self._queue,))
+        self._existing = {r.name: r for r in rules if (r.owner, r.condition.queues) == mine}
+        for name, job in self.jobs.items():
+            if name not in self._existing:
+                self.changes.append(Change("create", name, _describe(job)))
+            elif self._existing[name].job.queue != job.queue:
+                self.changes.append(Change("change", name, _describe(job), ["queue"]))
+        for name in sorted(self._existing.keys() - self.jobs.keys()):
+            self.changes.append(Change("remove", name, _describe(self._existing[name].job)))
+        return []
+
+    async def apply(self, client: Client) -> list[str]:
+        """Make the changes that `check` found. Return a warning if that is not allowed."""
+        for done, change in enumerate(self.changes):
+            try:
+                if change.action == "remove":
+                    await client.delete_notification_rule(change.name)
+                else:
+                    await self._put(client, change.name)
+            except (PermissionDenied, Conflict) as error:
+                del self.changes[done:]
+                return self._give_up(error)
+            except TimeballError as error:
+                raise click.ClickException(
+                    f"the jobs are imported, but MAILTO is not: {format_error(error)}"
+                ) from error
+        return []
+
+    async def _put(self, client: Client, name: str) -> None:
+        await client.put_notification_rule(
+            name,
+            messages.NotificationCondition("job_died", queues=(self._queue,), tags=(name,)),
+            self.jobs[name],
+            send_cleared=False,
+            include_output=True,
+            owner=self._owner,
+        )
+
+    def _give_up(self, error: TimeballError) -> list[str]:
+        self.jobs = {}
+        is_old = lacks_route(error)
+        why = "the cluster has no notification rules yet; upgrade it" if is_old else error.detail
+        return [f"MAILTO is not carried over, until you import again: {why}"]
+
+
+def _describe(job: messages.NotificationJob) -> str:
+    return f"Mail to {', '.join(job.args.get('to', ()))} when a job fails"

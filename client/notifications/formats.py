@@ -1,0 +1,112 @@
+"""Renders a notification as plain text, HTML and Slack markup.
+
+Names, errors and output come from jobs, so each format escapes every field.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from html import escape
+from urllib.parse import quote
+
+from timeball.client.logs import printable
+from timeball.client.messages import Notification, NotificationExample
+
+_MAX_SLACK_TEXT = 300
+_SLACK_EXAMPLES = 5
+_SLACK_ACTIVE = re.compile(r"(?<=@)|(?<=:)(?=//)|(?<=www)(?=\.)|(?<=\])(?=\()", re.IGNORECASE)
+"""Where a mention or a link begins, also in Mattermost, Rocket.Chat and Discord."""
+
+
+def subject(notification: Notification) -> str:
+    """Return one line for a mail header, in which nothing reads as an encoded word."""
+    line = printable(f"[{notification.cluster}] {notification.title}")
+    return line.replace("=?", "= ?")[:200]
+
+
+def plain_text(notification: Notification) -> str:
+    """Render the body of a mail. A job's own lines are indented."""
+    lines = [printable(notification.title), ""]
+    for example in notification.examples:
+        lines.append(printable(example.name) + _similar(example))
+        lines += [f"  {label}: {printable(value)}" for label, value in _details(example)]
+        for block in filter(None, (_error(example), example.output)):
+            lines += [f"    {line}" for line in _lines(block)]
+        lines += [f"  {_link(example.url)}", ""]
+    lines += [*map(printable, _remarks(notification)), _link(notification.url)]
+    return "\n".join(lines) + "\n"
+
+
+def html(notification: Notification) -> str:
+    """Render the body of a mail as HTML."""
+
+    def text(value: str) -> str:
+        return escape(printable(value))
+
+    parts = [f"<h3>{text(notification.title)}</h3>"]
+    for example in notification.examples:
+        name = f'<a href="{escape(_link(example.url))}">{text(example.name)}</a>'
+        details = "".join(f"<br>{label}: {text(value)}" for label, value in _details(example))
+        parts.append(f"<p><b>{name}</b>{_similar(example)}{details}</p>")
+        for block in filter(None, (_error(example), example.output)):
+            lines = escape("\n".join(_lines(block)))
+            parts.append(f'<pre style="white-space: pre-wrap">{lines}</pre>')
+    parts += [f"<p>{text(remark)}</p>" for remark in _remarks(notification)]
+    parts.append(f'<p><a href="{escape(_link(notification.url))}">Open in Timeball</a></p>')
+    return "\n".join(parts)
+
+
+def slack_text(notification: Notification) -> str:
+    """Render a chat message, with one line for each example."""
+    title = notification.title.partition(": ")[0] if notification.examples else notification.title
+    lines = [f"*{_slack(title)}*"]
+    for example in notification.examples[:_SLACK_EXAMPLES]:
+        texts = (example.name, example.arguments, _error(example))
+        quoted = " ".join(f"`{_slack(each)}`" for each in texts if each)
+        lines.append(f"• {quoted}{_similar(example)} {_slack_link(example.url, example.id)}")
+    lines += map(_slack, _remarks(notification, _SLACK_EXAMPLES))
+    return "\n".join([*lines, _slack_link(notification.url, "Open in Timeball")])
+
+
+def _slack(text: str) -> str:
+    """Keep text on one line, within its code span, and free of mentions and links."""
+    line = printable(" ".join(text.split())).replace("`", "'")
+    line = line if len(line) <= _MAX_SLACK_TEXT else line[: _MAX_SLACK_TEXT - 1] + "…"
+    return escape(_SLACK_ACTIVE.sub("\u200b", line), quote=False)
+
+
+def _slack_link(url: str, label: str) -> str:
+    return f"<{escape(_link(url), quote=False)}|{_slack(label) or 'details'}>"
+
+
+def _link(url: str) -> str:
+    return quote(url, safe=":/?#[]&=%+") if url.startswith(("http://", "https://")) else ""
+
+
+def _lines(block: str) -> Iterator[str]:
+    return (printable(line.expandtabs()) for line in block.splitlines())
+
+
+def _similar(example: NotificationExample) -> str:
+    return f" (and {example.count - 1:,} more like it)" if example.count > 1 else ""
+
+
+def _error(example: NotificationExample) -> str:
+    return ": ".join(filter(None, (example.error_type, example.message)))
+
+
+def _details(example: NotificationExample) -> list[tuple[str, str]]:
+    fields = ("id", "queue", "task", "arguments")
+    values = [(field, getattr(example, field)) for field in fields]
+    return [(field, value) for field, value in values if value and value != example.name]
+
+
+def _remarks(notification: Notification, shown: int | None = None) -> Iterator[str]:
+    if (rest := notification.count - sum(e.count for e in notification.examples[:shown])) > 0:
+        yield f"And {rest:,} more."
+    if notification.cleared:
+        yield f"Fine again: {', '.join(notification.cleared)}."
+    if notification.status == "firing" and notification.total > notification.count:
+        yield f"{notification.total:,} in all since {notification.since}."
+    yield f"Rule {notification.rule} of cluster {notification.cluster}."

@@ -1,0 +1,137 @@
+"""The mail and Slack tasks, against real servers."""
+
+import asyncio
+import re
+import traceback
+
+import pytest
+from aiohttp import web
+
+from timeball.client import NonRetryable, Notification, NotificationExample, RetryLater
+from timeball.client.notifications import delivery_tasks
+from timeball.client.notifications.mail import MailNotSent, MailRefused
+
+pytestmark = pytest.mark.slow
+
+MARKUP = (
+    "<!channel> @here <https://other.test|click> [x](https://other.test) `*b*`"
+    " <script>x</script> =?utf-8?q?a=0ABcc:_b@other.test?=\r\nBcc: c@other.test\n.\n é"
+)
+NOTIFICATION = Notification(
+    id="r.1",
+    rule="r",
+    cluster="test",
+    condition="job_died",
+    status="firing",
+    title=f"3 jobs died: {MARKUP}",
+    count=3,
+    total=3,
+    since="2030-01-01T00:00:00Z",
+    examples=(
+        NotificationExample(
+            name=MARKUP, id="1-2", error_type="E", message=MARKUP, output=MARKUP,
+            url="https://jobs.test/ui/#/executions/1-2",
+        ),
+    ),
+    url="https://jobs.test/ui/#/dead?queue=a&task=b",
+)  # fmt: skip
+
+
+async def mail(environ, to=("ops@example.com",)):
+    (task,) = delivery_tasks(environ=environ)
+    await asyncio.to_thread(task, NOTIFICATION, list(to))
+
+
+async def post(url, **arguments):
+    (task,) = delivery_tasks(environ={"TIMEBALL_SLACK_URL": url, "TIMEBALL_SLACK_URL_ON_CALL": url})
+    await task(NOTIFICATION, **arguments)
+
+
+def shown(caught):
+    return "".join(traceback.format_exception(caught.value))
+
+
+async def test_names_and_errors_stay_text_in_mail_headers_and_html(smtp):
+    await mail(smtp.environ("starttls"))
+    await mail(smtp.environ("tls"))
+    await mail({"TIMEBALL_SMTP_URL": smtp.environ("plain")["TIMEBALL_SMTP_URL"]})
+    assert smtp.recipients == [["ops@example.com"]] * 3
+    message = smtp.messages[0]
+    assert message["Message-ID"] == smtp.messages[1]["Message-ID"]
+    assert "Bcc" not in message
+    assert message["Subject"].startswith("[test] 3 jobs died: <!channel> @here")
+    assert "q?a=0ABcc:_b@other.test?=\\r\\nBcc" in message["Subject"]
+    html = message.get_body(("html",)).get_content()
+    assert set(re.findall(r"<([\w!]+)", html)) == {"h3", "p", "b", "a", "br", "pre"}
+    assert "&lt;script&gt;" in html
+    text = message.get_body(("plain",)).get_content()
+    assert "\n    Bcc: c@other.test" in text
+    assert "And 2 more." in text
+    assert NOTIFICATION.url in text
+
+
+async def test_mail_is_not_sent_without_verified_encryption_or_with_a_wrong_login(smtp):
+    for environ, reason in (
+        (smtp.environ("plain"), "STARTTLS extension not supported"),
+        (smtp.environ("starttls") | {"TIMEBALL_SMTP_CA_FILE": ""}, "CERTIFICATE_VERIFY_FAILED"),
+        (smtp.environ("tls") | {"TIMEBALL_SMTP_CA_FILE": ""}, "CERTIFICATE_VERIFY_FAILED"),
+        (smtp.environ("tls") | {"TIMEBALL_SMTP_PASSWORD": "guess"}, "refused the login"),
+    ):
+        with pytest.raises(MailNotSent, match=reason) as caught:
+            await mail(environ)
+        assert environ["TIMEBALL_SMTP_PASSWORD"] not in shown(caught)
+    assert smtp.messages == []
+
+
+async def test_refused_recipient_fails_the_job_and_only_a_temporary_refusal_is_retried(smtp):
+    smtp.refusals = {"gone@example.com": "550 no such user", "full@example.com": "452 later"}
+    with pytest.raises(MailRefused, match=r"gone@example\.com: 550 no such user"):
+        await mail(smtp.environ("tls"), ["ops@example.com", "gone@example.com"])
+    with pytest.raises(MailNotSent, match="452 later"):
+        await mail(smtp.environ("tls"), ["full@example.com"])
+    assert smtp.recipients == [["ops@example.com"]]
+
+
+async def test_names_and_errors_stay_text_in_slack_markup(webhook):
+    await post(webhook.url, webhook="on-call")
+    title, example, *_ = lines = webhook.texts[0].split("\n")
+    assert (title, len(lines), example.count("`")) == ("*3 jobs died*", 5, 4)
+    assert re.findall(r"<[^>]*>", webhook.texts[0]) == [
+        "<https://jobs.test/ui/#/executions/1-2|1-2>",
+        "<https://jobs.test/ui/#/dead?queue=a&amp;task=b|Open in Timeball>",
+    ]
+    assert "&lt;!channel&gt;" in example
+    assert not re.search(r"@here|://other|\]\(", example)
+
+
+async def test_webhook_failure_is_retried_as_asked_and_never_quotes_the_url(webhook):
+    webhook.responses += [
+        web.Response(status=429, headers={"Retry-After": "7"}),
+        web.Response(status=410, text="channel_is_archived"),
+        web.Response(status=302, text=webhook.url, headers={"Location": webhook.url}),
+    ]
+    with pytest.raises(RetryLater) as busy:
+        await post(webhook.url)
+    assert busy.value.after_ms == 7_000
+    with pytest.raises(NonRetryable, match="channel_is_archived"):
+        await post(webhook.url)
+    for url in (webhook.url, webhook.url.replace("http:", "https:")):
+        with pytest.raises(Exception, match=r"status 302|cannot post") as caught:
+            await post(url)
+        assert "secret-token" not in shown(caught)
+    with pytest.raises(Exception, match="set TIMEBALL_SLACK_URL_OTHER"):
+        await post(webhook.url, webhook="other")
+
+
+def test_invalid_delivery_settings_are_refused_without_quoting_them():
+    login = {"TIMEBALL_SMTP_USER": "u", "TIMEBALL_SMTP_PASSWORD": "hunter2"}
+    for environ in (
+        {},
+        {"TIMEBALL_SMTP_URL": "smtp://u:hunter2@mail.test"},
+        {"TIMEBALL_SMTP_URL": "mail.test:587"},
+        {"TIMEBALL_SMTP_URL": "smtp+insecure://mail.test", **login},
+        {"TIMEBALL_SLACK_URL": "hooks.test/hunter2"},
+    ):
+        with pytest.raises(ValueError, match="TIMEBALL_S") as caught:
+            delivery_tasks(environ=environ)
+        assert "hunter2" not in shown(caught)
