@@ -1,14 +1,17 @@
-"""Client methods that read, list and cancel jobs."""
+"""Client methods that read, list, rerun and cancel jobs."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Any
+
+from msgspec import UNSET
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency
 from timeball.client.times import Time
-from timeball.client.transport.flow import Call
+from timeball.client.transport.flow import Call, encode_request
 
 
 class JobCalls(BaseClient):
@@ -60,6 +63,36 @@ class JobCalls(BaseClient):
         async for page in self._pages("/v1/jobs", messages.JobList, query, consistency, min_index):
             for job in page.jobs:
                 yield job
+
+    async def rerun(
+        self,
+        job_id: str,
+        args: Mapping[str, Any] | None = None,
+        *,
+        remove: Sequence[str] = (),
+        payload: Any = UNSET,
+        request_id: str | None = None,
+    ) -> messages.JobCreated:
+        """Submit a copy of a finished or recurring job, which runs once and is due immediately.
+
+        The copy keeps the job's options, headers and other arguments. It has no idempotency key,
+        debounce or `expires_at`.
+
+        Args:
+            job_id: The job to copy.
+            args: Arguments to add or replace. The worker checks them against the task.
+            remove: The names of arguments to leave out.
+            payload: A whole new payload, in place of `args` and `remove`.
+            request_id: Lets the cluster recognise a repeat of this call. Default: random.
+
+        Raises:
+            NotFound: There is no such job.
+            Conflict: It has not finished, runs a workflow, or takes the results of other steps.
+        """
+        fields = {"args": args and dict(args), "remove": remove}
+        body = encode_request(fields if payload is UNSET else {**fields, "payload": payload})
+        path = f"/v1/jobs/{segment(job_id)}/rerun"
+        return await self._create(path, messages.JobCreated, body, request_id)
 
     async def cancel(self, job_id: str) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`.

@@ -179,6 +179,7 @@ class SyncClient:
     job = blocking(Client.job)
     jobs = iterating(Client.jobs)
     cancel = blocking(Client.cancel)
+    rerun = blocking(Client.rerun)
 
     update_job = blocking(Client.update_job)
     put_job = blocking(Client.put_job)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncIterator, Awaitable, Mapping
+from itertools import islice
 
 import msgspec
 
@@ -65,6 +67,7 @@ class WorkflowCalls(ExecutionCalls):
         step: str | None = None,
         state: messages.StepState | None = None,
         max_steps: int | None = None,
+        failed_first: bool = False,
         consistency: Consistency = "applied",
         min_index: int = 0,
     ) -> messages.WorkflowView:
@@ -77,7 +80,22 @@ class WorkflowCalls(ExecutionCalls):
             step: Only the step with this name.
             state: Only steps in this state.
             max_steps: At most this many steps; `cursor` is set if there are more. Default: all.
+            failed_first: Put the dead steps before the others, so that `max_steps` includes them.
         """
+        if failed_first and step is None and state is None:
+            get = functools.partial(
+                self.workflow,
+                workflow_id,
+                max_steps=max_steps,
+                consistency=consistency,
+                min_index=min_index,
+            )
+            view = await get()
+            dead = {name: one for name, one in view.steps.items() if one.state == "dead"}
+            if len(dead) < view.step_counts.get("dead", 0):
+                dead = (await get(state="dead")).steps
+            ordered = dead | {name: one for name, one in view.steps.items() if name not in dead}
+            return msgspec.structs.replace(view, steps=dict(islice(ordered.items(), max_steps)))
         steps: dict[str, messages.StepView] = {}
 
         def read(cursor: str | None) -> Awaitable[messages.WorkflowView]:

@@ -268,7 +268,8 @@ class ExecutionContext:
         may not be sent.
 
         Args:
-            value: JSON-compatible data of at most 1 KiB, such as ``40`` or ``{"rows": 12_000}``.
+            value: JSON-compatible data of at most 1 KiB, such as ``{"rows": 12_000}``. A percentage
+                such as ``40``, or ``{"done": 3, "total": 10}``, is shown as a bar.
 
         Raises:
             TypeError: The value is not JSON-compatible.

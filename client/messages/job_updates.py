@@ -113,6 +113,17 @@ class JobTriggered(Answer, frozen=True):
     execution_id: str
 
 
+class RerunRequest(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """The optional body of a request to run a job again: how the copy's payload differs."""
+
+    args: Any = None
+    """An object with the arguments to add or replace."""
+    remove: Annotated[tuple[str, ...], Meta(max_length=1_000)] = ()
+    """The names of the arguments to leave out."""
+    payload: Any = UNSET
+    """A whole new payload, in place of `args` and `remove`."""
+
+
 class BackfillRequest(Request, frozen=True):
     """The range of past nominal times to run. Both ends are inclusive."""
 

@@ -350,6 +350,8 @@ class RunningExecution(Answer, frozen=True, kw_only=True):
     started_at: str | None
     stuck: bool = False
     """Whether the attempt has exceeded its timeout and its handler has not stopped."""
+    progress: Any = None
+    """The latest progress that the worker reported; None if it reported none."""
 
 
 class WorkerView(Answer, frozen=True, kw_only=True):

@@ -124,5 +124,12 @@ def _next_steps(settings: Settings) -> str:
             f"  export TIMEBALL_CA_FILE={quote(str(directory / 'ca.pem'))}",
             f"  export TIMEBALL_API_KEY_FILE={quote(str(directory / ADMIN_KEY_FILE))}",
             "  timeball cluster",
+            "",
+            f"The web UI is at {settings.nodes[0].http_url}/ui/. To make a browser trust it, import",
+            "ca.pem as a certificate authority for websites:",
+            "  Chrome, Edge: Settings > Privacy and security > Security > Manage certificates",
+            "  Firefox: Settings > Privacy & Security > View Certificates > Authorities",
+            "  Safari: add it in Keychain Access, and set it to Always Trust",
+            "The browser then trusts whatever ca.key signs, so keep that file private.",
         ]
     )

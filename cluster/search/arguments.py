@@ -67,7 +67,7 @@ def _arguments(payload: Any) -> Any:
     if not _is_call(payload):
         return payload
     args = payload.get("args")
-    if _is_django_call(args):
+    if is_django_call(args):
         return {"args": args["args"], **args["kwargs"]} if args["args"] else args["kwargs"]
     return args
 
@@ -77,7 +77,8 @@ def _is_call(payload: dict[str, Any]) -> bool:
     return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
 
 
-def _is_django_call(args: Any) -> bool:
+def is_django_call(args: Any) -> bool:
+    """Return whether a call's `args` hold the positional and named arguments of a Django task."""
     return type(args) is dict and args.keys() >= _DJANGO_KEYS and type(args["kwargs"]) is dict
 
 
@@ -98,7 +99,7 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
     if "args" not in payload:
         return payload
     args = hide(payload["args"])
-    if _is_django_call(args):
+    if is_django_call(args):
         args["kwargs"] = hide(args["kwargs"])
     return {**payload, "args": args}
 

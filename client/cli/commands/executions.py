@@ -13,6 +13,7 @@ from timeball.client.cli.arguments import describe_payload, payload_of, show_sen
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
+from timeball.client.cli.progress import running_progress
 from timeball.client.logs import printable
 from timeball.client.messages import AttemptView, ExecutionView
 from timeball.client.sensitive import masked_payload
@@ -108,7 +109,9 @@ def executions_table(views: list[ExecutionView]) -> str:
                 _state(view),
                 view.due_at,
                 f"{view.attempts_used}/{view.max_attempts}",
-                view.reason or (view.attempts[-1].message if view.attempts else None),
+                view.reason
+                or running_progress(view)
+                or (view.attempts[-1].message if view.attempts else None),
             )
             for view in views
         ],
@@ -125,6 +128,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("task", view.task),
             *describe_payload(payload),
             ("state", _state(view)),
+            ("progress", running_progress(view)),
             ("reason", view.reason),
             ("origin", view.origin),
             ("nominal", view.nominal_at),

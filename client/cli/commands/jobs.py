@@ -21,7 +21,7 @@ from timeball.client.cli.commands.timetables import (
 )
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.debounce import debounce_options, describe_debounce
-from timeball.client.cli.options.documents import read_json
+from timeball.client.cli.options.documents import read_assignment, read_json
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.idempotency import describe_key, key_options
 from timeball.client.cli.options.job import (
@@ -226,6 +226,36 @@ def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: A
     stored = cli.call(lambda client: client.job(job_id, **read_options))
     view = stored if show_sensitive else masked(stored)
     cli.show(view, lambda: _format_details(view))
+
+
+@job.command()
+@click.option(
+    "--arg",
+    "changes",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Add or replace an argument. VALUE is JSON, or else text. Repeatable.",
+)
+@click.option("--remove", multiple=True, metavar="NAME", help="Leave out an argument. Repeatable.")
+@click.option("--payload", help="A whole new payload: JSON, @FILE, or @- for standard input.")
+@with_client
+@with_job_id
+def rerun(
+    cli: CliContext,
+    job_id: str,
+    /,
+    changes: tuple[str, ...],
+    remove: tuple[str, ...],
+    payload: str | None,
+) -> None:
+    """Submit a copy of a finished or recurring job, optionally with other arguments.
+
+    The copy runs once, now. It keeps the job's options and headers, but not its idempotency key,
+    debounce or --expires-at.
+    """
+    args = dict(read_assignment(change, "--arg") for change in changes) or None
+    whole = {} if payload is None else {"payload": read_json(payload, "--payload")}
+    cli.run(lambda client: client.rerun(job_id, args, remove=remove, **whole), _created)
 
 
 @job.command(name="list")

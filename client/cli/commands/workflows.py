@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from datetime import datetime, timedelta
 from typing import Any, TypeVar, get_args
 
 import click
@@ -30,7 +32,11 @@ from timeball.client.messages.validation import explain
 
 T = TypeVar("T")
 
+_Span = tuple[float, float]
+"""When a step's last attempt started and ended, in epoch seconds."""
+
 _SHOWN_FAILURES = 20
+_TIMELINE_WIDTH = 40
 
 
 @click.group()
@@ -83,11 +89,13 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
     show_default=True,
     help="Maximum number of steps.",
 )
+@click.option("--timeline", is_flag=True, help="Draw when each step ran, in the order of starts.")
 @consistency_options
 @with_client
-def get(cli: CliContext, /, workflow_id: str, **options: Any) -> None:
-    """Show a workflow and its steps, parents first."""
-    view = cli.run(lambda client: client.workflow(workflow_id, **options), _details)
+def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) -> None:
+    """Show a workflow and its steps: the dead ones, and then the others, parents first."""
+    view = cli.call(lambda client: client.workflow(workflow_id, failed_first=True, **options))
+    cli.show(view, lambda: _details(view, timeline=timeline))
     if view.cursor is not None and view.steps:
         click.echo("There are more steps; raise --limit, or select some with --state.", err=True)
 
@@ -164,7 +172,7 @@ def _table(summaries: Sequence[WorkflowSummary]) -> str:
     )
 
 
-def _details(view: WorkflowView) -> str:
+def _details(view: WorkflowView, *, timeline: bool = False) -> str:
     text = output.key_values(
         [
             ("workflow", view.workflow_id),
@@ -181,15 +189,57 @@ def _details(view: WorkflowView) -> str:
     )
     if not view.steps:
         return text
+    now_s = time.time()
+    spans = {name: span for name, step in view.steps.items() if (span := _span(step, now_s))}
+    if timeline:
+        return f"{text}\n\n{_timeline(view, spans)}"
     steps = output.table(
-        ["step", "state", "queue", "execution", "detail"],
+        ["step", "state", "duration", "queue", "execution", "detail"],
         [
-            (name, step.state, step.queue, step.execution_id, _detail(step))
+            (name, step.state, _took(spans.get(name)), step.queue, step.execution_id, _detail(step))
             for name, step in view.steps.items()
         ],
         notes=[[step.error] if step.error else [] for step in view.steps.values()],
     )
     return f"{text}\n\n{steps}"
+
+
+def _span(step: StepView, now_s: float) -> _Span | None:
+    if step.started_at is None:
+        return None
+    start_s = datetime.fromisoformat(step.started_at).timestamp()
+    end_s = datetime.fromisoformat(step.finished_at).timestamp() if step.finished_at else now_s
+    return start_s, max(start_s, end_s)
+
+
+def _took(span: _Span | None) -> str | None:
+    if span is None:
+        return None
+    seconds = span[1] - span[0]
+    if seconds < 60:
+        return f"{seconds * 1_000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+    return str(timedelta(seconds=round(seconds)))
+
+
+def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
+    if not spans:
+        return "none of these steps has started"
+    first_s = min(start_s for start_s, _ in spans.values())
+    last_s = max(end_s for _, end_s in spans.values())
+    scale = _TIMELINE_WIDTH / max(last_s - first_s, 0.001)
+
+    def bar(span: _Span) -> str:
+        left = min(int((span[0] - first_s) * scale), _TIMELINE_WIDTH - 1)
+        width = max(round((span[1] - first_s) * scale) - left, 1)
+        return ("." * left + "#" * width).ljust(_TIMELINE_WIDTH, ".")
+
+    return output.table(
+        ["step", "state", "duration", f"timeline ({_took((first_s, last_s))})"],
+        [
+            (name, view.steps[name].state, _took(span), bar(span))
+            for name, span in sorted(spans.items(), key=lambda item: item[1])
+        ],
+    )
 
 
 def _detail(step: StepView) -> str:

@@ -54,6 +54,19 @@ def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = F
         raise click.BadParameter(source + detail, param_hint=option) from error
 
 
+def read_assignment(given: str, option: str) -> tuple[str, Any]:
+    """Split NAME=VALUE. The value is text unless it is JSON, or begins like a JSON container."""
+    name, equals, text = given.partition("=")
+    if not name or not equals:
+        raise click.BadParameter(f"expected NAME=VALUE, got {given!r}", param_hint=option)
+    if text.startswith(("{", "[", '"')):
+        return name, read_json(text, option)
+    try:
+        return name, msgspec.json.decode(text)
+    except (msgspec.DecodeError, UnicodeError):
+        return name, text
+
+
 def _repeated_keys(text: str) -> list[str]:
     """Return the keys that an object repeats. Decoding keeps only the last value of each."""
     repeated: list[str] = []

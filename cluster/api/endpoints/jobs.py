@@ -94,7 +94,7 @@ class _PendingBatch:
         """By position, for the jobs that have any."""
 
 
-class _PendingCreate(Deferred):
+class PendingCreate(Deferred):
     """The creation of a single job, waiting for its commit."""
 
     __slots__ = ("_over", "_recurs", "_services", "_warnings")
@@ -149,7 +149,7 @@ def create_job(call: Call) -> Deferred:
         body = call.scope.confine(body, "", key)
     parser = JobParser(services, request_id, key, checksummed=True)
     parsed = parser.build(body, "")
-    return _PendingCreate(services, request_id, parsed, parser.checksum)
+    return PendingCreate(services, request_id, parsed, parser.checksum)
 
 
 @endpoints.declare(

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import cast
 
+import msgspec
+
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
@@ -79,4 +81,5 @@ def _running_view(execution: Execution, attempt: Attempt) -> messages.RunningExe
         claimed_at=render_timestamp(attempt.claimed_ms),
         started_at=render_optional(attempt.started_ms),
         stuck=attempt.error is not None,
+        progress=msgspec.msgpack.decode(attempt.progress) if attempt.progress else None,
     )

@@ -70,11 +70,13 @@ export function actionButton(text, subject, run) {
  * A button that opens a dialog.
  * @param {string} text
  * @param {string} subject
- * @param {() => View} content
+ * @param {() => View | Promise<View>} content
  */
 export function dialogButton(text, subject, content) {
   const label = subject ? `${text} ${subject}` : null;
-  return html`<button type="button" aria-label=${label} onClick=${() => showDialog(content())}>
+  const open = () =>
+    Promise.resolve(content()).then(showDialog, (error) => toast(messageOf(error), "bad"));
+  return html`<button type="button" aria-label=${label} onClick=${open}>
     ${text}
   </button>`;
 }

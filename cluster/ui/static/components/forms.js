@@ -2,7 +2,9 @@
 
 import { TIME_UNITS } from "../lib/format.js";
 import { html } from "../lib/html.js";
+import { isObject } from "../lib/json.js";
 import { href, navigate, route } from "../lib/router.js";
+import { useState } from "../vendor/preact-hooks.js";
 
 /**
  * Returns the values of the form that an event occurred in.
@@ -30,6 +32,61 @@ export function field(label, name, value, { hint, ...attributes } = {}) {
     </label>
     ${hint && html`<small id=${hintId}>${hint}</small>`}
   </div>`;
+}
+
+/** @typedef {{hint: string, rows: number, object: boolean}} JsonOptions */
+
+/**
+ * @param {string} text
+ * @param {boolean} object
+ */
+function jsonProblem(text, object) {
+  try {
+    const value = JSON.parse(text);
+    return object && !isObject(value) ? 'Enter a JSON object, such as {"name": "value"}.' : "";
+  } catch (error) {
+    return `This is not valid JSON: ${/** @type {Error} */ (error).message}`;
+  }
+}
+
+/** @param {JsonOptions & {label: string, name: string, text: string}} props */
+function JsonField({ label, name, text, hint, rows, object }) {
+  const [problem, setProblem] = useState("");
+  const areaOf = (/** @type {Event} */ event) => /** @type {HTMLTextAreaElement} */ (event.target);
+  /** @param {Event} event */
+  function onInput(event) {
+    const area = areaOf(event);
+    area.setCustomValidity(jsonProblem(area.value, object));
+    if (problem) setProblem(area.validationMessage);
+  }
+  /** @param {Event} event */
+  function onInvalid(event) {
+    const area = areaOf(event);
+    event.preventDefault();
+    setProblem(area.validationMessage);
+    area.closest("details")?.setAttribute("open", "");
+    area.focus();
+  }
+  return html`<div class="field">
+    <label>
+      <span>${label}</span>
+      <textarea name=${name} class="mono" rows=${rows} defaultValue=${text} aria-label=${label}
+        aria-invalid=${Boolean(problem)} aria-describedby="hint-${name}" autocapitalize="off"
+        spellcheck=${false} onInput=${onInput} onInvalid=${onInvalid}></textarea>
+    </label>
+    <small id="hint-${name}" class=${problem ? "problem bad" : null} aria-live="polite">${problem || hint}</small>
+  </div>`;
+}
+
+/**
+ * A text area that keeps its form from being submitted until it holds valid JSON.
+ * @param {string} label
+ * @param {string} name
+ * @param {string} text
+ * @param {JsonOptions} options
+ */
+export function jsonField(label, name, text, options) {
+  return html`<${JsonField} label=${label} name=${name} text=${text} ...${options} />`;
 }
 
 /**

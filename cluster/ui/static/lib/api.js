@@ -12,6 +12,7 @@ export const BASE_URL = new URL("..", location.href).href;
 const TIMEOUT_MS = 10_000;
 const WRITE_ATTEMPTS = 5;
 const RETRY_MS = 600;
+const REQUEST_ID = "Timeball-Request-Id";
 
 /** Whether the latest request reached the node. */
 export const reachable = new Store(true);
@@ -126,7 +127,7 @@ export async function send(method, target, body = {}, extraHeaders = {}) {
       return await request(target, { method, headers, body: toJson(body) });
     } catch (error) {
       if (!(error instanceof ApiError && error.transient)) throw error;
-      if (error.problem?.outcome !== "not_applied") {
+      if (error.problem?.outcome !== "not_applied" && !(REQUEST_ID in headers)) {
         const advice = "The change may have been applied: check before you try again.";
         throw new ApiError(error.status, `${error.message}. ${advice}`, error.problem);
       }
@@ -134,4 +135,28 @@ export async function send(method, target, body = {}, extraHeaders = {}) {
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
   }
+}
+
+/**
+ * Returns a `send` for one form. However often the form is submitted, it takes effect once.
+ * @returns {typeof send}
+ */
+export function sendingOnce() {
+  const newId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+  let id = newId();
+  let uncertain = false;
+  return async (method, target, body, headers) => {
+    try {
+      return await send(method, target, body, { ...headers, [REQUEST_ID]: id });
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      if (error.problem?.type.endsWith("key-reused"))
+        throw new Error("An earlier attempt took effect, with the values that the form had then.");
+      uncertain ||= error.transient;
+      // The node remembers a rejection too, so the corrected form needs another id.
+      if (!uncertain) id = newId();
+      if (!error.transient) throw error;
+      throw new Error(`${error.message}. It is safe to submit this form again.`);
+    }
+  };
 }

@@ -41,3 +41,14 @@ export function toJson(value, indent) {
     indent,
   );
 }
+
+/**
+ * Whether a value is a JSON object. A number from `parseVerbatim` is not.
+ * @param {unknown} value
+ * @returns {value is Record<string, any>}
+ */
+export function isObject(value) {
+  return (
+    typeof value === "object" && value !== null && Object.getPrototypeOf(value) === Object.prototype
+  );
+}

@@ -2,6 +2,7 @@
 
 import { actionButton, dialogButton, formDialog } from "../components/actions.js";
 import { empty, loaded, PageHeader } from "../components/layout.js";
+import { reportedProgress } from "../components/progress.js";
 import { pager, table } from "../components/table.js";
 import { ago, badge, link, tags } from "../components/values.js";
 import { get, path, send } from "../lib/api.js";
@@ -65,9 +66,9 @@ function runningNow({ name, executions, running }) {
   const shown = executions.slice(0, SHOWN_EXECUTIONS);
   const all = href("executions", "", { worker: name, state: "unfinished" });
   return [
-    shown.map(({ execution_id: id, task, started_at, claimed_at }) => {
+    shown.map(({ execution_id: id, task, started_at, claimed_at, progress }) => {
       const elapsed = duration(Math.max(now() - toMs(started_at ?? claimed_at), 0));
-      return html`<span class="line">${link("executions", id, task || id)} <span class="muted">${elapsed}</span></span>`;
+      return html`<div class="running">${link("executions", id, task || id)}<span class="muted">${elapsed}</span>${reportedProgress(progress)}</div>`;
     }),
     running > shown.length && html`<a href=${all}>and ${count(running - shown.length)} more</a>`,
   ];

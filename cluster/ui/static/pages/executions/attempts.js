@@ -1,7 +1,8 @@
 /** The attempts of an execution: a timeline, and each one's worker, error and output. */
 
 import { facts } from "../../components/layout.js";
-import { badge, codeBlock, jsonBlock, timestamp, toneOf } from "../../components/values.js";
+import { reportedProgress } from "../../components/progress.js";
+import { badge, codeBlock, timestamp, toneOf } from "../../components/values.js";
 import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href } from "../../lib/router.js";
@@ -61,8 +62,8 @@ export function attemptDetails(attempt, open) {
         ["Leased", timestamp(attempt.claimed_at, true)],
         ["Started", timestamp(attempt.started_at, true)],
         ["Finished", timestamp(attempt.finished_at, true)],
+        ["Last progress", outcome !== "open" && reportedProgress(progress)],
       ])}
-      ${progress != null && html`<h3>Progress</h3>${jsonBlock(`Progress of attempt ${number}`, progress)}`}
       ${section("Traceback", backtrace)}
       ${section("Output", output)}
     </div>

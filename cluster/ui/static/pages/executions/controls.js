@@ -1,11 +1,12 @@
 /** Cancels an execution's job, or runs it again. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
-import { getVerbatim, path, send } from "../../lib/api.js";
+import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
-import { href, navigate } from "../../lib/router.js";
+import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
+import { rerunDialog } from "../tasks/rerun.js";
 
 /** @type {Record<string, string>} */
 const NOT_REPLAYED = {
@@ -14,11 +15,6 @@ const NOT_REPLAYED = {
   unknown: "it no longer exists",
   key_taken: "another job now has its idempotency key",
 };
-/** What a copy of a job keeps. Its time, expiry and idempotency key belong to the first run. */
-const COPIED = [
-  ...["queue", "task", "payload", "priority", "partition_key", "concurrency_key"],
-  ...["retry", "timeout_ms", "requires", "tags"],
-];
 
 /**
  * @param {Api.ExecutionView} execution
@@ -36,10 +32,15 @@ export function executionControls(execution, job) {
       dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job))
     );
   }
-  if (state === "dead" && can("admin")) return actionButton("Run again", "", () => replay(id));
-  if (!can("submit") || !job) return null;
-  if (!job.timetable) return dialogButton("Run again", "", () => copyDialog(job));
-  return job.state === "active" && actionButton("Run again", "", () => trigger(job));
+  /** @type {(() => Promise<string>) | undefined} */
+  let repeat;
+  if (state === "dead" && can("admin")) repeat = () => replay(id);
+  else if (can("submit") && job?.timetable && job.state === "active") repeat = () => trigger(job);
+  const copyable = can("submit") && job && !job.step_count;
+  return [
+    repeat && actionButton("Run again", "", repeat),
+    copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
+  ];
 }
 
 /** @param {string} id */
@@ -72,28 +73,5 @@ export function cancelDialog({ job_id: id, timetable }) {
       ${timetable && "This ends the whole schedule, with all future runs. To stop it for a while, pause it. "}
       A worker that is running it will be asked to stop. This cannot be undone.
     </p>`,
-  );
-}
-
-/** @param {Api.JobView} job */
-function copyDialog({ job_id: id, queue }) {
-  // With this key, trying again after a lost response creates no second copy.
-  const key = `run-again-${id}-${crypto.getRandomValues(new Uint32Array(2)).join("-")}`;
-  async function submit() {
-    const original = await getVerbatim(path`v1/jobs/${id}`);
-    const copy = Object.fromEntries(COPIED.map((name) => [name, original[name] || undefined]));
-    /** @type {Api.JobCreated} */
-    const created = await send("POST", "v1/jobs", {
-      ...copy,
-      payload: original.payload,
-      idempotency_key: key,
-    });
-    navigate(href("executions", created.execution_id));
-    return "Submitted a new job.";
-  }
-  return formDialog(
-    { title: "Run this job again?", confirm: "Submit job", submit },
-    html`<p>This submits a new job to queue ${queue}, with the same payload and options.</p>
-      <p class="muted">Binary values and timestamps in the payload are sent as the text that this page shows.</p>`,
   );
 }

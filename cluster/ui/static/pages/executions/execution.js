@@ -1,6 +1,7 @@
 /** The page of one execution, and the redirect from a job to its page. */
 
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { reportedProgress } from "../../components/progress.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { duration, words } from "../../lib/format.js";
@@ -11,6 +12,7 @@ import { can } from "../../lib/session.js";
 import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
 import { getQueue } from "../queues/waiting.js";
+import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptTimeline } from "./attempts.js";
 import { executionControls } from "./controls.js";
 
@@ -42,10 +44,7 @@ function details(execution, job) {
   const waits = state === "scheduled" || state === "retry";
   // A recurring job may have been edited since this run.
   const payloadTitle =
-    job.data?.timetable && job.data.version > 1 ? "Payload of the schedule now" : "Payload";
-  const inputsNote =
-    /** @type {any} */ (job.data?.payload)?.args?.$inputs &&
-    html`<p class="muted">The arguments under <code>$inputs</code> are filled from the results of this step's parents. Their numbers identify parents, and are not the values.</p>`;
+    job.data?.timetable && job.data.version > 1 ? "Arguments of the schedule now" : "Arguments";
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
     ${waits && html`<${Waiting} execution=${execution} />`}
@@ -56,7 +55,7 @@ function details(execution, job) {
     <//>
     <div class="columns">
       <${Card} title=${payloadTitle}>
-        ${loaded(job, (found) => html`<div class="body">${jsonBlock("Payload", found?.payload)}${inputsNote}</div>`)}
+        ${loaded(job, (found) => html`<div class="body">${payloadDetails(found?.payload)}</div>`)}
       <//>
       <${Card} title="Result"><div class="body">${jsonBlock("Result", execution.result)}</div><//>
     </div>`;
@@ -68,7 +67,9 @@ function details(execution, job) {
  */
 function summary(execution, job) {
   const { job_id, workflow_id, origin, queue } = execution;
+  const latest = execution.attempts.at(-1);
   return facts([
+    ["Progress", latest?.outcome === "open" && reportedProgress(latest.progress)],
     ["Queue", link("queues", queue)],
     job?.timetable
       ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]

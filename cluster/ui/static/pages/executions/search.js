@@ -1,12 +1,15 @@
 /** Searches executions. The filters are the API's parameters, and live in the address. */
 
+import { dialogButton } from "../../components/actions.js";
 import { choice, field, filterForm, formValues } from "../../components/forms.js";
 import { historyNotice, loaded, notice, PageHeader } from "../../components/layout.js";
 import { pager } from "../../components/table.js";
 import { html } from "../../lib/html.js";
 import { href, navigate } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
 import { fromInput, toInput } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
+import { runTaskDialog } from "../tasks/new-job.js";
 import { resultTable, useSearch } from "./results.js";
 
 const STATES = {
@@ -81,6 +84,7 @@ export function ExecutionsPage({ query }) {
         <input name="id" aria-label="Execution or job id" placeholder="Execution or job id" autocomplete="off" />
         <button>Open</button>
       </form>
+      ${can("submit") && dialogButton("Run a task", "", runTaskDialog)}
     <//>
     ${filterForm(fields, withTimestamps)}
     ${historyNotice(polled.data?.history)}

@@ -7,6 +7,9 @@ import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { DAY, fromInput, now, toInput, zoneName } from "../../lib/time.js";
 
+/** Begins the tag that names the file or module that manages a schedule. */
+export const OWNER_TAG = "managed-by:";
+
 /** @param {Api.JobView} job */
 export function nameOf(job) {
   return job.timetable?.name ?? job.job_id;

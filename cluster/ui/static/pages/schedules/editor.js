@@ -13,12 +13,11 @@ import { notice } from "../../components/layout.js";
 import { messageOf, path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
 import { useCallback, useState } from "../../vendor/preact-hooks.js";
-import { nameOf } from "./controls.js";
+import { nameOf, OWNER_TAG } from "./controls.js";
 import { Preview } from "./preview.js";
 
 /** @typedef {Api.Cron | Api.Every | Api.Union} Timetable */
 
-const OWNER_TAG = "managed-by:";
 export const OVERLAP = {
   allow: "Run both",
   skip: "Skip the new run",
@@ -47,7 +46,7 @@ export function ownerOf(job) {
  * @param {Record<string, string>} values
  * @returns {Timetable}
  */
-function build(values) {
+export function buildSchedule(values) {
   let others;
   try {
     others = JSON.parse(values.others.trim() || "{}");
@@ -83,7 +82,7 @@ export function editDialog(job, schedule) {
     const { status } = await send(
       "PATCH",
       path`v1/jobs/${job.job_id}`,
-      { schedule: build(values) },
+      { schedule: buildSchedule(values) },
       condition,
     );
     return status === "unchanged" ? "Nothing was changed." : `Saved schedule ${nameOf(job)}.`;
@@ -97,9 +96,9 @@ export function editDialog(job, schedule) {
 }
 
 /** @param {{schedule: Timetable}} props */
-function Editor({ schedule }) {
+export function Editor({ schedule }) {
   const [values, setValues] = useState(/** @type {Record<string, string> | null} */ (null));
-  const edited = useCallback(() => (values ? build(values) : schedule), [values]);
+  const edited = useCallback(() => (values ? buildSchedule(values) : schedule), [values]);
   const type = values?.type ?? schedule.type;
   const cron = schedule.type === "cron" ? schedule : null;
   const others = Object.entries(schedule).filter(([name]) => !IN_FIELDS.includes(name));

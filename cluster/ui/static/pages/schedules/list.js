@@ -1,5 +1,6 @@
 /** The list of schedules, and a timeline of what fires in the next 24 hours. */
 
+import { dialogButton } from "../../components/actions.js";
 import { choice, field, filterForm } from "../../components/forms.js";
 import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
@@ -20,6 +21,7 @@ import {
   zoneOffsetMs,
 } from "../../lib/time.js";
 import { quickControls } from "./controls.js";
+import { createDialog } from "./create.js";
 import { outcomeStrip, STRIP_LENGTH } from "./outcomes.js";
 
 /** @import {Polled} from "../../lib/polling.js" */
@@ -46,7 +48,7 @@ export function SchedulesPage({ query: { search, queue, state, health, cursor } 
     5_000,
   );
   return html`
-    <${PageHeader} title="Schedules" />
+    <${PageHeader} title="Schedules">${can("submit") && dialogButton("New schedule", "", createDialog)}<//>
     ${filterForm([field("Name", "search", search), field("Queue", "queue", queue), choice("Health", "health", health, HEALTH)])}
     <div class="card">${loaded(polled, (list) => [scheduleTable(list.schedules), pager(list.cursor)])}</div>
     ${Boolean(polled.data?.schedules.length) && html`<${NextDay} filter=${filter} />`}`;

@@ -3,7 +3,7 @@
 import { dialogButton } from "../../components/actions.js";
 import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { table } from "../../components/table.js";
-import { ago, badge, jsonBlock, link, timestamp, toneOf } from "../../components/values.js";
+import { ago, badge, link, timestamp, toneOf } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
@@ -12,6 +12,7 @@ import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { cancelDialog } from "../executions/controls.js";
+import { payloadDetails } from "../tasks/arguments.js";
 import { backfillDialog, quickControls } from "./controls.js";
 import { CATCH_UP, editDialog, OVERLAP, ownerOf } from "./editor.js";
 import { explanation, outcomeStrip, stateOf } from "./outcomes.js";
@@ -101,7 +102,7 @@ function details({ job, explained, schedule }, at) {
         <${Card} title="Next runs" aside=${html`<span class="muted">${explained.next[0]?.time_zone}</span>`}>
           ${explained.next.length ? html`<div class="body">${fireList(explained.next)}</div>` : empty("No runs are planned")}
         <//>
-        ${!job.step_count && html`<${Card} title="Payload"><div class="body">${jsonBlock("Payload", job.payload)}</div><//>`}
+        ${!job.step_count && html`<${Card} title="Arguments"><div class="body">${payloadDetails(job.payload)}</div><//>`}
       </div>
     </div>`;
 }

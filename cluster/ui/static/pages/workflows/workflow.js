@@ -2,28 +2,17 @@
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox } from "../../components/forms.js";
-import {
-  Card,
-  empty,
-  facts,
-  loaded,
-  notice,
-  PageHeader,
-  segments,
-} from "../../components/layout.js";
-import { table } from "../../components/table.js";
+import { Card, empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
 import { badge, jsonBlock, link, tags, timestamp } from "../../components/values.js";
 import { get, path, send } from "../../lib/api.js";
-import { count } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { useState } from "../../vendor/preact-hooks.js";
-import { Graph, STEP_STATES } from "./graph.js";
+import { Graph } from "./graph.js";
 import { elapsed, progress } from "./list.js";
+import { Steps } from "./steps.js";
 
-const SHOWN_STEPS = 50;
 const SHOWN_PARENTS = 10;
 
 /**
@@ -105,46 +94,6 @@ function controls({ workflow_id: id, state }) {
         ${checkbox("Also cancel its clean-up and failure steps", "force")}`,
     ),
   );
-}
-
-/** @param {{graph: Api.WorkflowGraph, state?: string}} props */
-function Steps({ graph: { names, states, step_counts: counts }, state }) {
-  const [search, setSearch] = useState("");
-  const [limit, setLimit] = useState(SHOWN_STEPS);
-  const stateAt = (/** @type {number} */ step) => STEP_STATES[Number(states[step])];
-  const matches = [...names.keys()].filter(
-    (step) => (!state || stateAt(step) === state) && names[step].includes(search),
-  );
-  const filters = [undefined, ...STEP_STATES.filter((each) => counts[each] || each === state)].map(
-    (each) => ({
-      text: each ? `${count(counts[each] ?? 0)} ${each}` : "All",
-      href: hrefWith({ state: each }),
-      current: each === state,
-    }),
-  );
-  const onInput = (/** @type {Event} */ event) =>
-    setSearch(/** @type {HTMLInputElement} */ (event.target).value);
-  const aside = html`${segments("Step state", filters)}<input type="search" aria-label="Find a step" placeholder="Find a step" onInput=${onInput} />`;
-  return html`<${Card} title="Steps" aside=${aside}>
-    ${
-      matches.length
-        ? table("Steps", matches.slice(0, limit), String, [
-            {
-              title: "Step",
-              kind: "fill",
-              cell: (step) => html`<a href=${hrefWith({ step: names[step] })}>${names[step]}</a>`,
-            },
-            { title: "State", cell: (step) => badge(stateAt(step)) },
-          ])
-        : empty("No steps match")
-    }
-    ${
-      matches.length > limit &&
-      html`<div class="pager">
-        <button type="button" onClick=${() => setLimit(limit + 4 * SHOWN_STEPS)}>Show more of ${count(matches.length)}</button>
-      </div>`
-    }
-  <//>`;
 }
 
 /** @param {readonly string[] | undefined} names */

@@ -18,7 +18,7 @@ PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "(send|release)OutboxRows|"
-    "(create|put|update|delete|cancel|pause|resume|trigger|backfill|explain)Job"
+    "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|listParents|"

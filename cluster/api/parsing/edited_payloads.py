@@ -1,0 +1,118 @@
+"""Applies a user's edits to a stored payload, and keeps what JSON cannot express.
+
+An editor sees bytes and timestamps as strings. So a part that comes back as JSON shows it keeps its
+stored value, and the type hints of a task's call follow the parts that they describe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.search.arguments import is_django_call
+
+
+def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
+    """Return a payload with some arguments set or removed. Raises InvalidRequest.
+
+    The arguments are those that a search sees: the `args` of a call, or else the payload's keys.
+    """
+    if not called_task(payload):
+        return _edited(payload, changed, removed)
+    old = payload.get("args", {})
+    if is_django_call(old):
+        named = dict(changed)
+        positional = named.pop("args", [] if "args" in removed else old["args"])
+        if not isinstance(positional, list):
+            raise InvalidRequest.at("args.args", "the positional arguments must be a list")
+        kwargs = _edited(old["kwargs"], named, [name for name in removed if name != "args"])
+        new = {**old, "args": positional, "kwargs": kwargs}
+    else:
+        new = _edited(old, changed, removed)
+    edited = {**payload, "args": new}
+    if isinstance(hints := payload.get("types"), list):
+        moves = _Moves()
+        edited["types"] = [
+            [hint[0], *path]
+            for hint in hints
+            if isinstance(hint, list) and (path := moves.follow(hint[1:], old, new))
+        ]
+    return edited
+
+
+def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
+    if not isinstance(old, dict):
+        raise InvalidRequest.at("args", "the job has no named arguments: replace its `payload`")
+    for name in removed:
+        if name not in old:
+            raise InvalidRequest.at("remove", f"the job has no argument {name[:80]!r}")
+    gone = set(removed)
+    kept = {name: value for name, value in old.items() if name not in gone}
+    return kept | {name: keeping_unchanged(old.get(name), new) for name, new in changed.items()}
+
+
+def keeping_unchanged(old: Any, new: Any) -> Any:
+    """Return `new`, with the parts of `old` that it repeats, and with its keys in their order."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        kept = {key: keeping_unchanged(old[key], new[key]) for key in old if key in new}
+        return kept | {key: value for key, value in new.items() if key not in old}
+    if isinstance(old, list) and isinstance(new, list):
+        return [
+            item if source is None else keeping_unchanged(old[source], item)
+            for item, source in zip(new, _sources(old, new), strict=True)
+        ]
+    return old if isinstance(new, str) and _as_json(old) == _as_json(new) else new
+
+
+def _sources(old: list[Any], new: list[Any]) -> list[int | None]:
+    """Return where each new item was: at an equal item, or else at its own position."""
+    unused: dict[bytes, list[int]] = {}
+    for place in reversed(range(len(old))):
+        unused.setdefault(_as_json(old[place]), []).append(place)
+    equal = [places.pop() if (places := unused.get(_as_json(item))) else None for item in new]
+    free = set(range(len(old))).difference(equal)
+    return [at if source is None and at in free else source for at, source in enumerate(equal)]
+
+
+def _as_json(value: Any) -> bytes:
+    return msgspec.json.encode(value, order="sorted")
+
+
+class _Moves:
+    """Finds where the parts of a value are after an edit. Each container is compared only once."""
+
+    def __init__(self) -> None:
+        self._steps: dict[int, dict[Any, tuple[Any, Any, Any] | None]] = {}
+        """By the id of an old container: for each step, the new step and the old and new part."""
+
+    def follow(self, path: list[Any], old: Any, new: Any) -> list[Any] | None:
+        """Return a hint's path in the new value; None if its part is gone or of another kind."""
+        if type(old) is not type(new):
+            return None
+        if not path or not isinstance(old, dict | list) or not isinstance(path[0], str | int):
+            return path
+        if id(old) not in self._steps:
+            self._steps[id(old)] = dict(_steps(old, new))
+        if path[0] not in self._steps[id(old)]:  # a field that travels under another name
+            return path
+        if (found := self._steps[id(old)][path[0]]) is None:
+            return None
+        rest = self.follow(path[1:], *found[1:])
+        return None if rest is None else [found[0], *rest]
+
+
+def _steps(old: Any, new: Any) -> Iterator[tuple[Any, tuple[Any, Any, Any] | None]]:
+    """A hint selects a list's item by position, and a map's item by key or by position."""
+    if isinstance(old, list):
+        places = {source: at for at, source in enumerate(_sources(old, new))}
+        for place, item in enumerate(old):
+            yield place, (places[place], item, new[places[place]]) if place in places else None
+        return
+    positions = {key: at for at, key in enumerate(new)}
+    for place, (key, item) in enumerate(old.items()):
+        yield key, (key, item, new[key]) if key in new else None
+        yield place, (positions[key], item, new[key]) if key in new else None

@@ -1,0 +1,188 @@
+/** The fields that describe a new job of a task, and the dialog that runs one. */
+
+import { formDialog } from "../../components/actions.js";
+import { field, jsonField } from "../../components/forms.js";
+import { notice } from "../../components/layout.js";
+import { get, messageOf, path, sendingOnce } from "../../lib/api.js";
+import { plural } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
+import { usePoll } from "../../lib/polling.js";
+import { href, navigate } from "../../lib/router.js";
+import { useEffect, useState } from "../../vendor/preact-hooks.js";
+import { OWNER_TAG } from "../schedules/controls.js";
+import { maskedArguments, sensitiveNames } from "./arguments.js";
+
+const TYPING_PAUSE_MS = 250;
+/** The tag by which Django finds one job's result. */
+const RESULT_TAG = "django:";
+
+/**
+ * Finds the newest job of a task. Its options are the only record of those in the task's code.
+ * @param {string} task
+ * @returns {Promise<Api.JobView | undefined>}
+ */
+async function earlierJob(task) {
+  /** @type {Api.JobList} */
+  const { jobs } = await get("v1/jobs", { task, limit: 1 });
+  if (jobs.length) return jobs[0];
+  /** @type {Api.SearchPage} */
+  const { executions } = await get("v1/history/executions", { task, state: "any", limit: 1 });
+  return executions[0] && get(path`v1/jobs/${executions[0].job_id}`);
+}
+
+/** @param {Api.JobView | undefined} job */
+function optionsOf(job) {
+  if (!job) return {};
+  const { retry, timeout_ms, priority, requires, expires_after_ms } = job;
+  const tags = job.tags?.filter((tag) => !tag.startsWith(OWNER_TAG) && !tag.startsWith(RESULT_TAG));
+  const { concurrency_key, partition_key } = job;
+  const options = {
+    timeout_ms,
+    priority,
+    concurrency_key,
+    partition_key,
+    requires,
+    tags,
+    expires_after_ms,
+    retry,
+  };
+  return Object.fromEntries(
+    Object.entries(options).filter(([, value]) => value != null && String(value) !== ""),
+  );
+}
+
+/**
+ * Returns the job that `TaskFields` describe. The user may submit before its options are shown.
+ * @param {Record<string, string>} values
+ */
+export async function jobOf({ task: typed, queue, args, options, edited }) {
+  const task = typed.trim();
+  const earlier = await earlierJob(task);
+  const sensitive = sensitiveNames(earlier?.payload);
+  return {
+    ...(edited ? parseVerbatim(options) : optionsOf(earlier)),
+    queue: queue.trim(),
+    payload: { task, args: parseVerbatim(args), ...(sensitive.length && { sensitive }) },
+  };
+}
+
+/**
+ * Says why a job would wait, if it would. A worker that names no tasks takes any.
+ * @param {Api.WorkerList | undefined} list
+ * @param {string} task
+ * @param {string} queue
+ */
+function missingWorker(list, task, queue) {
+  if (!list || list.cursor || !task) return null;
+  const serving = list.workers.filter((one) => !queue || one.queues.includes(queue));
+  if (serving.some((one) => !one.tasks.length || one.tasks.includes(task))) return null;
+  const text = `No worker has the task ${task}${queue && ` in queue ${queue}`}. Its jobs will wait until one does.`;
+  return notice("warning", text);
+}
+
+/**
+ * @param {string} id
+ * @param {string[]} names
+ */
+function suggestions(id, names) {
+  return html`<datalist id=${id}>${[...new Set(names)].sort().map((name) => html`<option value=${name} />`)}</datalist>`;
+}
+
+/** @param {string} task */
+function useEarlierJob(task) {
+  /** @typedef {{task?: string, job?: Api.JobView, problem?: string}} Found */
+  const [found, setFound] = useState(/** @type {Found} */ ({}));
+  useEffect(() => {
+    let current = Boolean(task);
+    const timer = setTimeout(async () => {
+      if (!current) return;
+      const result = await earlierJob(task).then(
+        (job) => ({ job }),
+        (error) => ({ problem: messageOf(error) }),
+      );
+      if (current) setFound({ task, ...result });
+    }, TYPING_PAUSE_MS);
+    return () => {
+      current = false;
+      clearTimeout(timer);
+    };
+  }, [task]);
+  return found.task === task ? found : {};
+}
+
+export function TaskFields() {
+  const [task, setTask] = useState("");
+  const [typedQueue, setQueue] = useState(/** @type {string | null} */ (null));
+  const [editedFor, setEditedFor] = useState(/** @type {string | null} */ (null));
+  /** @type {import("../../lib/polling.js").Polled<Api.WorkerList>} */
+  const { data: list } = usePoll(() => get("v1/workers", { limit: 1_000 }), [], 5_000);
+  const { task: found, job, problem } = useEarlierJob(task);
+  const workers = list?.workers ?? [];
+  const served = [
+    ...new Set(workers.flatMap((one) => (one.tasks.includes(task) ? one.queues : []))),
+  ];
+  const queue = typedQueue ?? job?.queue ?? (found && served.length === 1 ? served[0] : "");
+  const earlierArguments = job && maskedArguments(job.payload);
+  const names = isObject(earlierArguments) ? Object.keys(earlierArguments).join(", ") : "";
+  const textOf = (/** @type {Event} */ event) =>
+    /** @type {HTMLInputElement} */ (event.target).value;
+  const edited = editedFor === task;
+  const origin = job
+    ? `The options are those of its latest job, ${job.job_id}: ${plural(job.retry.max_attempts ?? 0, "attempt")}.`
+    : "No earlier job shows this task's options. Those in its code, such as max_attempts, will not apply unless you enter them.";
+  return html`<div class="stack">
+    <div class="pair">
+      ${field("Task", "task", "", {
+        required: true,
+        pattern: ".*\\S.*",
+        list: "tasks",
+        onInput: (/** @type {Event} */ event) => setTask(textOf(event).trim()),
+      })}
+      ${field("Queue", "queue", "", {
+        required: true,
+        list: "queues",
+        value: queue,
+        onInput: (/** @type {Event} */ event) => setQueue(textOf(event)),
+      })}
+    </div>
+    ${suggestions(
+      "tasks",
+      workers.flatMap((one) => one.tasks),
+    )}
+    ${suggestions("queues", served.length ? served : workers.flatMap((one) => one.queues))}
+    ${found && missingWorker(list, task, queue.trim())}
+    ${jsonField("Arguments", "args", "{}", {
+      object: true,
+      rows: 4,
+      hint: names ? `JSON. Its latest job had: ${names}.` : 'JSON, such as {"order": 1042}.',
+    })}
+    ${found && !edited && (problem ? notice("warning", problem) : notice(job ? "info" : "warning", origin))}
+    <details class="field" onInput=${() => setEditedFor(task)}>
+      <summary>Options</summary>
+      <input type="hidden" name="edited" value=${edited ? "yes" : ""} />
+      <div key=${task}>
+        ${jsonField("Job options", "options", toJson(optionsOf(job), 2), {
+          object: true,
+          rows: 8,
+          hint: 'JSON, such as {"retry": {"max_attempts": 1}, "timeout_ms": 60000}.',
+        })}
+      </div>
+    </details>
+  </div>`;
+}
+
+export function runTaskDialog() {
+  const send = sendingOnce();
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    /** @type {Api.JobCreated} */
+    const created = await send("POST", "v1/jobs", await jobOf(values));
+    navigate(href("executions", created.execution_id));
+    return "Submitted a new job.";
+  }
+  return formDialog(
+    { title: "Run a task", confirm: "Submit job", submit },
+    html`<${TaskFields} />`,
+  );
+}

@@ -1,0 +1,69 @@
+/** Submits a copy of a job with edited arguments. The node makes the copy, so nothing else changes. */
+
+import { formDialog } from "../../components/actions.js";
+import { jsonField } from "../../components/forms.js";
+import { getVerbatim, path, sendingOnce } from "../../lib/api.js";
+import { html } from "../../lib/html.js";
+import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
+import { href, navigate } from "../../lib/router.js";
+import { MASK, maskedArguments, sensitiveNames } from "./arguments.js";
+
+/**
+ * Returns the request that turns the shown arguments into the edited ones.
+ * @param {any} shown
+ * @param {any} edited
+ */
+function changes(shown, edited) {
+  if (!isObject(shown)) return toJson(edited) === toJson(shown) ? {} : { payload: edited };
+  const differs = (/** @type {[string, unknown]} */ [name, value]) =>
+    !Object.hasOwn(shown, name) || toJson(value) !== toJson(shown[name]);
+  return {
+    args: Object.fromEntries(Object.entries(edited).filter(differs)),
+    remove: Object.keys(shown).filter((name) => !Object.hasOwn(edited, name)),
+  };
+}
+
+/** @param {Api.JobView} job */
+export async function rerunDialog({
+  job_id: id,
+  queue,
+  task,
+  timetable,
+  idempotency_key,
+  debounce,
+}) {
+  const { payload } = await getVerbatim(path`v1/jobs/${id}`);
+  const shown = maskedArguments(payload);
+  const hidden = sensitiveNames(payload);
+  const send = sendingOnce();
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    const edited = parseVerbatim(values.args);
+    const renamed =
+      hidden.length &&
+      isObject(shown) &&
+      Object.keys(edited).find((name) => edited[name] === MASK && shown[name] !== MASK);
+    if (renamed)
+      throw new Error(`Enter the value of ${renamed}: ${MASK} cannot move to another name.`);
+    /** @type {Api.JobCreated} */
+    const created = await send("POST", path`v1/jobs/${id}/rerun`, changes(shown, edited));
+    navigate(href("executions", created.execution_id));
+    return "Submitted a new job.";
+  }
+  return formDialog(
+    { title: `Run ${task || "this job"} again`, confirm: "Submit job", submit },
+    html`<p>
+        This submits a new job to queue ${queue}, with the same options and headers.
+        ${idempotency_key && " It has no idempotency key."}
+        ${debounce && " It is not debounced."}
+        ${timetable && " It runs once, outside the schedule and its overlap policy."}
+      </p>
+      ${jsonField(isObject(shown) ? "Arguments" : "Payload", "args", toJson(shown, 2), {
+        object: isObject(shown),
+        rows: 10,
+        hint: hidden.length
+          ? `JSON. A sensitive value stays as it was unless you replace its ${MASK}.`
+          : "JSON.",
+      })}`,
+  );
+}
