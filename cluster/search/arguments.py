@@ -67,7 +67,7 @@ def _arguments(payload: Any) -> Any:
     if not _is_call(payload):
         return payload
     args = payload.get("args")
-    if is_django_call(args):
+    if _is_django_call(args):
         return {"args": args["args"], **args["kwargs"]} if args["args"] else args["kwargs"]
     return args
 
@@ -77,8 +77,7 @@ def _is_call(payload: dict[str, Any]) -> bool:
     return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
 
 
-def is_django_call(args: Any) -> bool:
-    """Return whether a call's `args` hold the positional and named arguments of a Django task."""
+def _is_django_call(args: Any) -> bool:
     return type(args) is dict and args.keys() >= _DJANGO_KEYS and type(args["kwargs"]) is dict
 
 
@@ -99,7 +98,7 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
     if "args" not in payload:
         return payload
     args = hide(payload["args"])
-    if is_django_call(args):
+    if _is_django_call(args):
         args["kwargs"] = hide(args["kwargs"])
     return {**payload, "args": args}
 

@@ -9,6 +9,7 @@ from mutants.api import (
     https_rules,
     monitoring_rules,
     prefetch_rules,
+    rerun_rules,
     schedule_file_rules,
     testing_rules,
 )
@@ -111,5 +112,6 @@ MUTANTS = (
     *client_rules.RULES,
     *config_rules.RULES,
     *auth_rules.RULES,
+    *rerun_rules.RULES,
     *schedule_file_rules.RULES,
 )

@@ -234,7 +234,7 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
         return ("." * left + "#" * width).ljust(_TIMELINE_WIDTH, ".")
 
     return output.table(
-        ["step", "state", "duration", f"timeline ({_took((first_s, last_s))})"],
+        ["step", "state", "duration", "timeline"],
         [
             (name, view.steps[name].state, _took(span), bar(span))
             for name, span in sorted(spans.items(), key=lambda item: item[1])

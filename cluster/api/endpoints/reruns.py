@@ -35,6 +35,9 @@ from timeball.cluster.state.model.records import Job, JobState
 
 endpoints = Endpoints("jobs")
 
+_OWN_TAGS = (OWNER_TAG, "django:")
+"""These belong to the original alone: the owner of a schedule, and the id of a Django result."""
+
 
 @endpoints.declare(
     "POST",
@@ -68,7 +71,7 @@ async def rerun_job(call: Call) -> HandlerResult:
         timeout_ms=job.timeout_ms or None,
         concurrency_key=options.concurrency_key,
         requires=options.requires,
-        tags=tuple(tag for tag in options.tags if not tag.startswith(OWNER_TAG)),
+        tags=tuple(tag for tag in options.tags if not tag.startswith(_OWN_TAGS)),
         expires_after_ms=options.expires_after_ms or None,
         task="" if called_task(payload) else options.task,
     )
@@ -102,7 +105,7 @@ def _payload(job: Job, body: messages.RerunRequest) -> Any:
     changed = _checked(body.args, "args")
     if not isinstance(changed, dict | None):
         raise InvalidRequest.at("args", 'expected arguments by name, such as {"order": 1042}')
-    new = with_arguments(old, changed or {}, body.remove) if changed or body.remove else old
+    new = with_arguments(old, changed or {}, body.remove)
     if called_task(new) and isinstance(new.get("args"), dict) and "$inputs" in new["args"]:
         raise Conflict(f"job {job.id} takes the results of other steps: retry its workflow")
     return new

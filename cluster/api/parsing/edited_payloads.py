@@ -13,24 +13,27 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.parsing.tasks import called_task
-from timeball.cluster.search.arguments import is_django_call
+
+_DJANGO_KEYS = frozenset({"args", "kwargs", "backend", "enqueued_at"})
 
 
 def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
     """Return a payload with some arguments set or removed. Raises InvalidRequest.
 
-    The arguments are those that a search sees: the `args` of a call, or else the payload's keys.
+    The arguments are the `args` of a call, or else the payload's keys. Those of a Django task are
+    its keywords, and `args` for the positional ones. It loses what identifies its earlier result.
     """
     if not called_task(payload):
         return _edited(payload, changed, removed)
     old = payload.get("args", {})
-    if is_django_call(old):
+    if (call := _django_call(payload)) is not None:
         named = dict(changed)
-        positional = named.pop("args", [] if "args" in removed else old["args"])
+        positional = named.pop("args", [] if "args" in removed else call["args"])
         if not isinstance(positional, list):
             raise InvalidRequest.at("args.args", "the positional arguments must be a list")
-        kwargs = _edited(old["kwargs"], named, [name for name in removed if name != "args"])
-        new = {**old, "args": positional, "kwargs": kwargs}
+        kwargs = _edited(call["kwargs"], named, [name for name in removed if name != "args"])
+        kept = {key: value for key, value in call.items() if key not in ("result_id", "run_after")}
+        new = {**old, "call": {**kept, "args": positional, "kwargs": kwargs}}
     else:
         new = _edited(old, changed, removed)
     edited = {**payload, "args": new}
@@ -44,7 +47,15 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
     return edited
 
 
+def _django_call(payload: dict[str, Any]) -> dict[str, Any] | None:
+    args = payload.get("args")
+    call = args.get("call") if isinstance(args, dict) else None
+    return call if isinstance(call, dict) and call.keys() >= _DJANGO_KEYS else None
+
+
 def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
+    if not changed and not removed:
+        return old
     if not isinstance(old, dict):
         raise InvalidRequest.at("args", "the job has no named arguments: replace its `payload`")
     for name in removed:

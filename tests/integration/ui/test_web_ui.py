@@ -216,7 +216,7 @@ async def test_a_read_only_key_sees_its_queues_and_no_controls(open_tab, cluster
     tab.allow_failed_requests("401")
     await tab.sign_in(key.key)
     await tab.shows("read in team-a")
-    controls = re.compile("^(Pause|Resume|Drain|Edit|Run|Backfill|Cancel|Replay|Purge)")
+    controls = re.compile("^(Pause|Resume|Drain|Edit|Run|New|Backfill|Cancel|Replay|Purge)")
     for route in ("queues", "queues/team-a", "schedules", f"schedules/{job.job_id}"):
         await tab.go(route)
         await expect(tab.page.get_by_role("main")).to_contain_text("team-a")

@@ -119,8 +119,8 @@ function Dialog({ title, confirm, danger, wide, submit, children }) {
     <form onSubmit=${onSubmit}>
       <h2>${title}</h2>
       ${children}
-      ${problem && notice("bad", problem)}
       <footer>
+        ${problem && notice("bad", problem)}
         <button type="button" onClick=${close}>Close</button>
         ${submit && html`<button class=${danger ? "danger" : "primary"} aria-disabled=${busy}>${confirm}</button>`}
       </footer>

@@ -5,7 +5,8 @@ import { hrefWith, route } from "../lib/router.js";
 
 /**
  * `kind` holds CSS classes: "number", "actions", "fill" (takes the spare width, and is cut off
- * beyond it), "optional" (hidden on a phone) and "below" (on a line of its own on a phone).
+ * beyond it), "optional" (hidden on a phone), "roomy" (shown only on a wide screen) and "below" (on
+ * a line of its own on a phone).
  * @template Row
  * @typedef {{title: string, kind?: string, cell: (row: Row) => import("../lib/html.js").View}} Column
  */

@@ -50,12 +50,12 @@ function workerTable(workers) {
     },
     {
       title: "Held",
-      kind: "number optional",
+      kind: "number roomy",
       cell: ({ running, concurrency }) =>
         html`${count(running)}${concurrency && html`<span class="muted"> of ${count(concurrency)}</span>`}`,
     },
     { title: "Running now", kind: "fill below", cell: runningNow },
-    { title: "Last seen", kind: "number optional", cell: (worker) => ago(worker.last_seen_at) },
+    { title: "Last seen", kind: "number roomy", cell: (worker) => ago(worker.last_seen_at) },
     canOnCluster("admin") && { title: "Actions", kind: "actions", cell: controls },
   ]);
 }

@@ -79,19 +79,20 @@ function scheduleTable(schedules) {
   return table("Schedules", schedules, (one) => one.job_id, [
     {
       title: "Schedule",
-      kind: "fill",
+      kind: "fill name",
       cell: (one) =>
         html`${scheduleLink(one)}<small title=${one.description}>${one.description}</small>`,
     },
-    {
-      title: "Task",
-      kind: "optional",
-      cell: ({ job }) => html`${job.task}<small>${job.queue}</small>`,
-    },
-    { title: "Recent runs", kind: "optional", cell: (one) => outcomeStrip(one.recent) },
     { title: "Health", kind: "wrap below health", cell: healthCell },
     {
+      title: "Task",
+      kind: "roomy short",
+      cell: ({ job }) => html`${job.task}<small>${job.queue}</small>`,
+    },
+    { title: "Recent runs", kind: "roomy", cell: (one) => outcomeStrip(one.recent) },
+    {
       title: "Next run",
+      kind: "next",
       cell: ({ next_at }) =>
         html`${ago(next_at)}<small>${next_at && dateTime(next_at).slice(5)}</small>`,
     },

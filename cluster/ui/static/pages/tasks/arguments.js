@@ -27,14 +27,23 @@ export function sensitiveNames(payload) {
 }
 
 /**
+ * Returns the arguments and settings of a Django task; nothing for any other payload.
+ * @param {any} payload
+ */
+export function djangoCall(payload) {
+  const call = isCall(payload) && payload.args?.call;
+  return isObject(call) && DJANGO_KEYS.every((key) => key in call) ? call : undefined;
+}
+
+/**
  * Returns the `args` of a task's call, or else the payload itself, with sensitive values masked.
  * @param {any} payload
  * @returns {unknown}
  */
 export function maskedArguments(payload) {
   let values = isCall(payload) ? (payload.args ?? {}) : payload;
-  if (isCall(payload) && isObject(values?.kwargs) && DJANGO_KEYS.every((key) => key in values))
-    values = { ...(values.args?.length && { args: values.args }), ...values.kwargs };
+  const call = djangoCall(payload);
+  if (call) values = { ...(call.args?.length && { args: call.args }), ...call.kwargs };
   const hidden = sensitiveNames(payload);
   if (!isObject(values)) return hidden.length ? MASK : values;
   return Object.fromEntries(
@@ -57,7 +66,7 @@ export function payloadDetails(payload) {
   const values = maskedArguments(payload);
   if (!isObject(values)) return jsonBlock("Payload", values);
   const hidden = sensitiveNames(payload);
-  /** @type {(value: unknown, name: string) => unknown} */
+  /** @type {(value: unknown, name: string) => import("../../lib/html.js").View} */
   function argument(value, name) {
     if (hidden.includes(name))
       return html`<code>${MASK}</code> <span class="muted">sensitive</span>`;

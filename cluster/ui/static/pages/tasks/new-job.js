@@ -9,9 +9,10 @@ import { html } from "../../lib/html.js";
 import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
 import { href, navigate } from "../../lib/router.js";
+import { now } from "../../lib/time.js";
 import { useEffect, useState } from "../../vendor/preact-hooks.js";
 import { OWNER_TAG } from "../schedules/controls.js";
-import { maskedArguments, sensitiveNames } from "./arguments.js";
+import { djangoCall, maskedArguments, sensitiveNames } from "./arguments.js";
 
 const TYPING_PAUSE_MS = 250;
 /** The tag by which Django finds one job's result. */
@@ -53,6 +54,19 @@ function optionsOf(job) {
 }
 
 /**
+ * Wraps the arguments of a Django task as its earlier job did.
+ * @param {Api.JobView | undefined} job
+ * @param {Record<string, unknown>} values
+ */
+function inFormOf(job, values) {
+  const call = djangoCall(job?.payload);
+  if (!call) return values;
+  const { args = [], ...kwargs } = values;
+  const { backend, priority } = call;
+  return { call: { args, kwargs, backend, priority, enqueued_at: new Date(now()).toISOString() } };
+}
+
+/**
  * Returns the job that `TaskFields` describe. The user may submit before its options are shown.
  * @param {Record<string, string>} values
  */
@@ -63,7 +77,11 @@ export async function jobOf({ task: typed, queue, args, options, edited }) {
   return {
     ...(edited ? parseVerbatim(options) : optionsOf(earlier)),
     queue: queue.trim(),
-    payload: { task, args: parseVerbatim(args), ...(sensitive.length && { sensitive }) },
+    payload: {
+      task,
+      args: inFormOf(earlier, parseVerbatim(args)),
+      ...(sensitive.length && { sensitive }),
+    },
   };
 }
 

@@ -1,0 +1,172 @@
+"""Creating jobs and schedules in Chromium, and reading workflows and progress."""
+
+import asyncio
+import re
+
+import pytest
+import pytest_asyncio
+from click.testing import CliRunner
+from playwright.async_api import expect
+
+from timeball.client import (
+    Client,
+    Cron,
+    Failure,
+    NewStep,
+    Retry,
+    Worker,
+    current_execution,
+    task,
+)
+from timeball.client.cli import main
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+ONCE = Retry(max_attempts=1)
+BIG = 2**63 + 1
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def client(shared_cluster):
+    async with Client(shared_cluster.urls) as client:
+        yield client
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def tab(open_tab, shared_cluster):
+    return await open_tab(shared_cluster.urls[0])
+
+
+async def jobs_in(client, queue):
+    return [job async for job in client.jobs(queue=queue, consistency="strong")]
+
+
+async def command(cluster, *words):
+    variables = {"TIMEBALL_URLS": ",".join(cluster.urls)}
+    result = await asyncio.to_thread(CliRunner().invoke, main, words, env=variables)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+async def test_user_can_run_a_task_once_with_its_own_options(tab, client, shared_cluster):
+    @task(name="ui.refund", queue="ui-refunds", retry=ONCE, timeout_ms=600_000)
+    async def refund(order: int):
+        current_execution().progress({"done": 3, "total": 10})
+        await hold.wait()
+
+    hold, lost = asyncio.Event(), []
+
+    async def lose_first_response(route):
+        if lost:
+            return await route.continue_()
+        lost.append(await route.fetch())
+        return await route.abort()
+
+    await client.cancel((await refund.submit(client, 1)).job_id)
+    await shared_cluster.caught_up()
+    await tab.go("executions")
+    await tab.click("Run a task")
+    dialog = tab.page.get_by_role("dialog")
+    await dialog.get_by_label("Task", exact=True).fill("ui.refund")
+    await expect(dialog).to_contain_text("No worker has the task ui.refund in queue ui-refunds")
+    arguments = dialog.get_by_label("Arguments")
+    await arguments.fill("{order: 2}")
+    await tab.click("Submit job")
+    await expect(arguments).to_have_accessible_description(re.compile("not valid JSON"))
+    assert await tab.serious_findings() == []
+    await arguments.fill(f'{{"order": {BIG}}}')
+    await tab.page.route("**/v1/jobs", lose_first_response)
+    await tab.button("Submit job").dblclick()
+    await tab.shows("Submitted a new job.")
+    tab.allow_failed_requests("net::ERR_")
+    new, _ = await jobs_in(client, "ui-refunds")
+    assert (new.payload["args"], new.retry, new.timeout_ms) == ({"order": BIG}, ONCE, 600_000)
+
+    async with Worker(client, tasks=[refund], name="ui-refunder"):
+        try:
+            bar = tab.page.get_by_role("progressbar")
+            await expect(bar).to_have_attribute("aria-valuetext", "3 of 10")
+            assert await tab.serious_findings() == []
+            words = ("workers", "running", "ui-refunder", "--consistency=strong")
+            assert "3 of 10" in await command(shared_cluster, *words)
+            await tab.go("workers")
+            row = tab.page.get_by_role("row").filter(has_text="ui-refunder")
+            await expect(row.get_by_role("progressbar")).to_be_visible()
+            await tab.go("schedules")
+            await tab.click("New schedule")
+            await expect(dialog.locator("datalist option[value='ui.refund']")).to_be_attached()
+        finally:
+            hold.set()
+
+
+async def test_user_can_edit_arguments_without_seeing_sensitive_ones(tab, client, shared_cluster):
+    args = {"order": 1, "card": "secret-card", "big": BIG, "more": {"raw": b"\xff", "n": 1.0}}
+    payload = {"task": "ui.charge", "args": args, "sensitive": ["card"], "headers": {"a": "acme"}}
+    job = await client.create(queue="ui-charges", payload=payload)
+    await client.cancel(job.job_id)
+    await shared_cluster.caught_up()
+    await tab.go(f"executions/{job.execution_id}")
+    card = tab.page.get_by_role("region", name="Arguments")
+    await expect(card).to_contain_text(re.compile(f"order1.*sensitive.*{BIG}.*acme"))
+    await tab.click("Run again")
+    field = tab.page.get_by_role("dialog").get_by_label("Arguments")
+    text = await field.input_value()
+    assert "secret-card" not in text + await tab.page.content()
+    assert await tab.serious_findings() == []
+    await field.fill(text.replace('"order": 1', '"order": 2').replace("1.0", '1.0, "m": 3'))
+    await tab.click("Submit job")
+    await tab.shows("Submitted a new job.")
+    await command(shared_cluster, "job", "rerun", job.job_id, "--arg=card=new", "--arg=order=3")
+    by_command, by_page, _ = await jobs_in(client, "ui-charges")
+    expected = {**args, "order": 2, "more": {**args["more"], "m": 3}}
+    assert repr(by_page.payload) == repr({**payload, "args": expected})
+    assert by_command.payload["args"] == {**args, "order": 3, "card": "new"}
+
+
+async def test_user_can_create_a_schedule_but_not_replace_one(tab, client, shared_cluster):
+    payload = {"task": "ui.digest", "args": {"token": "old"}, "sensitive": ["token"]}
+    yearly = Cron("0 3 1 1 *")
+    await client.put_job("ui.taken", queue="ui-digests", schedule=yearly, payload=payload)
+    await shared_cluster.caught_up()
+    await tab.go("schedules")
+    await tab.click("New schedule")
+    dialog = tab.page.get_by_role("dialog")
+    await dialog.get_by_label("Name", exact=True).fill("ui.taken")
+    await dialog.get_by_label("Task", exact=True).fill("ui.digest")
+    await expect(dialog.get_by_label("Queue", exact=True)).to_have_value("ui-digests")
+    await dialog.get_by_label("Arguments").fill('{"token": "secret-token"}')
+    await dialog.get_by_text("Options", exact=True).click()
+    await dialog.get_by_label("Job options").fill('{"priority": 9}')
+    await dialog.get_by_label("Expression").fill("30 2 1 1 *")
+    await expect(dialog).to_contain_text("At 02:30")
+    await tab.click("Create schedule")
+    await expect(dialog).to_contain_text("A schedule named ui.taken exists")
+    assert await tab.serious_findings() == []
+    await dialog.get_by_label("Name", exact=True).fill("ui.new")
+    await tab.click("Create schedule")
+    await expect(tab.page.get_by_role("region", name="Arguments")).to_contain_text("sensitive")
+    assert "secret-token" not in await tab.page.content()
+    new, old = await jobs_in(client, "ui-digests")
+    assert (new.schedule.expression, new.priority, old.schedule) == ("30 2 1 1 *", 9, yearly)
+    assert new.payload["args"] == {"token": "secret-token"}
+    tab.allow_failed_requests("412")
+
+
+async def test_a_failed_step_beyond_the_first_page_is_listed_first(tab, client, shared_cluster):
+    steps = {f"idle-{number}": NewStep(queue="ui-idle") for number in range(120)}
+    steps["last"] = NewStep(queue="ui-failing", retry=ONCE)
+    workflow = (await client.create_workflow(steps)).workflow_id
+    [held] = (await client.claim(worker="w", queue="ui-failing", wait_ms=30_000)).executions
+    await client.fail([Failure(held.execution_id, held.token, "OSError", "no disk")])
+    await shared_cluster.caught_up()
+    await tab.go(f"workflows/{workflow}")
+    first = tab.page.get_by_role("table", name="Steps").get_by_role("row").nth(1)
+    await expect(first).to_contain_text(re.compile(r"lastdead[\d.]+ m?sOSError: no disk"))
+    timeline = tab.page.get_by_role("region", name="Timeline")
+    await expect(timeline.get_by_role("img", name=re.compile("^dead, "))).to_be_visible()
+    assert await tab.serious_findings() == []
+    words = ("workflow", "get", workflow, "--consistency=strong")
+    listed = await command(shared_cluster, *words)
+    assert re.search(r"DETAIL\nlast +dead +[\d.]+ m?s .*\n +OSError: no disk\nidle-0 ", listed)
+    assert re.search(r"\nlast +dead .* #", await command(shared_cluster, *words, "--timeline"))
+    await client.cancel_workflow(workflow)
