@@ -38,7 +38,9 @@ async def tab(open_tab, shared_cluster):
 
 
 async def jobs_in(client, queue):
-    return [job async for job in client.jobs(queue=queue, consistency="strong")]
+    """Read each job by its id, because a list masks sensitive arguments."""
+    listed = client.jobs(queue=queue, consistency="strong")
+    return [await client.job(job.job_id, consistency="strong") async for job in listed]
 
 
 async def command(cluster, *words):

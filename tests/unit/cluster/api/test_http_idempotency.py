@@ -113,6 +113,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
     by_token_or_claim = {one for one in others if one.startswith(("/v1/executions", "/v1/claims"))}
     assert others - by_token_or_claim == {
         *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
+        "/v1/jobs/{job_id}/rerun",  # a request id, like a create; see test_rerun
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
