@@ -258,6 +258,8 @@ class Fuzzed:
             if case.path == "/v1/workers/{worker}":
                 for place, served in enumerate(case.body["queues"]):
                     served["queue"] = f"served-{place}"
+            if case.path.endswith("/rerun"):
+                case.body = {}
             if case.path == "/v1/workflows":
                 case.body["steps"] = {name: {} for name in case.body["steps"]}
             if case.path.startswith("/v1/bulk"):
