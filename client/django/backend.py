@@ -20,7 +20,7 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, outbox_rows, transactions, values
+from timeball.client.django import jobs, outbox_rows, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
@@ -28,6 +28,7 @@ from timeball.client.hooks.enqueue import Call as OutgoingCall
 from timeball.client.hooks.enqueue import prepare
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
+from timeball.client.outbox import django_transactions as transactions
 from timeball.client.tasks import Envelope
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request

@@ -4,12 +4,16 @@
 |---|---|---|
 | plain | in place | in a thread; with Django, the one that `sync_to_async` uses |
 | async | in the worker's event loop, or else in a new one | in place |
+
+With Django, the queries of an async hook run in the thread of the plain code that calls it. They
+use that thread's connection and transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
 import threading
 from collections.abc import Awaitable, Coroutine
@@ -38,11 +42,16 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     result = hook(argument)
     if result is None or not inspect.isawaitable(result):
         return
+    loop = _worker_loop() if in_worker_loop else None
+    if loop is not None and not loop.is_running():
+        loop = None
+    if "django.db" in sys.modules and running_loop() is None:
+        _await_with_asgiref(result, loop)
+        return
     ended: list[Context] = []
     waiting = _await(result, ended)
-    loop = _worker_loop() if in_worker_loop else None
     try:
-        if loop is not None and loop.is_running() and loop is not running_loop():
+        if loop is not None and loop is not running_loop():
             asyncio.run_coroutine_threadsafe(waiting, loop).result()
         elif running_loop() is None:
             _run_in_new_loop(waiting)
@@ -106,6 +115,24 @@ async def _await(result: Awaitable[object], ended: list[Context]) -> None:
         await result
     finally:
         ended.append(copy_context())
+
+
+def _await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLoop | None) -> None:
+    """Await in `loop`, or else in one of asgiref's choice. `sync_to_async` calls run here."""
+    from asgiref.sync import SyncToAsync, async_to_sync
+
+    state = vars(SyncToAsync.threadlocal)  # where `async_to_sync` looks for its loop
+    before, error = dict(state), sys.exception()
+    frames = None if error is None else error.__traceback__
+    if loop is not None:
+        state.update(main_event_loop=loop, main_event_loop_pid=os.getpid())
+    try:
+        async_to_sync(_await)(result, [])
+    finally:
+        state.clear()
+        state.update(before)
+        if error is not None:  # asgiref raises the task's error again, which adds a frame
+            error.__traceback__ = frames
 
 
 def _run_in_new_loop(waiting: Coroutine[Any, Any, None]) -> None:

@@ -19,11 +19,13 @@ from timeball.client.outbox.writer import SyncWriter, Writer
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
     if connection is None and "django.db" in sys.modules:
+        from timeball.client.outbox import django_transactions
         from timeball.client.outbox.adapters import django
 
         alias = django.alias_in_transaction()
         if alias is not None:
             return SyncWriter(borrow(alias), ())
+        django_transactions.warn_without_outbox()
     if connection is None:
         return current_sync_client()
     if connection.is_async:

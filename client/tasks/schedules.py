@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
-from typing import Any, Generic, NamedTuple, ParamSpec
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.current import current_client, current_sync_client
-from timeball.client.errors import Conflict
+from timeball.client.errors import Conflict, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.messages import (
     OWNER_TAG,
@@ -29,9 +29,11 @@ from timeball.client.tasks.declared_job import (
     without_pile_up,
 )
 from timeball.client.tasks.envelope import Envelope
+from timeball.client.times import normalized
 
 P = ParamSpec("P")
 
+_DAILY = Every(86_400_000)
 _HASH_CHARS = 16
 """Enough for one name per user: two that are shortened must not become the same."""
 
@@ -81,34 +83,74 @@ class ScheduleMethods(Generic[P]):
 
     def put_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
-    ) -> JobChanged:
+    ) -> JobChanged | None:
         """Create or update the schedule `name`, which calls the task with these arguments.
 
         It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
+        Inside Django's `atomic()`, it only has the cluster check the name and the schedule, and
+        returns None. The change is made after the commit, and not after a rollback.
 
         Raises:
             TypeError: The arguments do not match, or the schedule does not recur.
             Conflict: Another task, or a declaration, uses this name in the queue.
             TimeballError: As for `Client.put_job`.
         """
-        return run_sync(_put(current_sync_client().stepped, self, name, schedule, args, kwargs))
+        client, job = current_sync_client().stepped, _job(self, schedule, args, kwargs)
+        if not _open_transactions():
+            return run_sync(_put(client, self, name, job))
+        run_sync(_find(client, self, name, job["schedule"]))
+        _after_commit(lambda: run_sync(_put(client, self, name, job)))
+        return None
 
     async def aput_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
-    ) -> JobChanged:
+    ) -> JobChanged | None:
         """Like `put_schedule`, for async code."""
-        return await _put(current_client(), self, name, schedule, args, kwargs)
+        if blocking := await _in_transaction_thread(self.put_schedule):
+            return cast("None", await blocking(name, schedule, *args, **kwargs))
+        return await _put(current_client(), self, name, _job(self, schedule, args, kwargs))
 
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
 
+        Inside Django's `atomic()`, it is cancelled after the commit, and not after a rollback.
         Raises `Conflict` if another task, or a declaration, uses this name in the queue.
         """
-        return run_sync(_delete(current_sync_client().stepped, self, name))
+        client = current_sync_client().stepped
+        if not _open_transactions():
+            return run_sync(_delete(client, self, name))
+        job_id = run_sync(_find(client, self, name))
+        _after_commit(lambda: run_sync(_delete(client, self, name)))
+        return bool(job_id)
 
     async def adelete_schedule(self, name: str) -> bool:
         """Like `delete_schedule`, for async code."""
+        if blocking := await _in_transaction_thread(self.delete_schedule):
+            return bool(await blocking(name))
         return await _delete(current_client(), self, name)
+
+
+def _open_transactions() -> list[Any]:
+    if "django.db" not in sys.modules:
+        return []
+    from timeball.client.outbox.django_transactions import open_transactions
+
+    return open_transactions()
+
+
+def _after_commit(action: Callable[[], object]) -> None:
+    from timeball.client.outbox.django_transactions import after_commit
+
+    after_commit(_open_transactions(), action)
+
+
+async def _in_transaction_thread(function: Callable[..., Any]) -> Callable[..., Any] | None:
+    """Return a form of `function` that runs in this coroutine's Django transaction, if any."""
+    if "django.db" not in sys.modules:
+        return None
+    from asgiref.sync import sync_to_async
+
+    return sync_to_async(function) if await sync_to_async(_open_transactions)() else None
 
 
 def _job_name(task: Any, name: str) -> str:
@@ -132,18 +174,18 @@ def _options(task: Any, schedule: Timetable) -> dict[str, Any]:
     return {**options, "schedule": schedule if task.app is None else without_pile_up(schedule)}
 
 
-async def _put(
-    client: Client,
-    task: Any,
-    name: str,
-    schedule: Timetable,
-    args: tuple[Any, ...],
-    kwargs: Mapping[str, Any],
-) -> JobChanged:
+def _job(
+    task: Any, schedule: Timetable, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the keywords of `put_job`."""
     options, call = _options(task, schedule), task.envelope(*args, **kwargs)
-    options["tags"] = (*options.get("tags", ()), OWNER_TAG + _owner(task.name))
+    tags = (*options.get("tags", ()), OWNER_TAG + _owner(task.name))
+    return {**options, "tags": tags, "payload": call}
+
+
+async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> JobChanged:
     await _find(client, task, name)
-    return await client.put_job(_job_name(task, name), payload=call, **options)
+    return await client.put_job(_job_name(task, name), **job)
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
@@ -152,10 +194,13 @@ async def _delete(client: Client, task: Any, name: str) -> bool:
     return bool(job_id)
 
 
-async def _find(client: Client, task: Any, name: str) -> str:
-    """Return the id of the task's job of this name, or "". It needs only the role `submit`."""
+async def _find(client: Client, task: Any, name: str, schedule: Timetable | None = None) -> str:
+    """Return the id of the task's job of this name, or "". It needs only the role `submit`.
+
+    With a `schedule`, also raise the error that a put with it would get.
+    """
     job_name = _job_name(task, name)
-    probe = NamedJob(job_name, JobPut(queue=task.queue, schedule=Every(86_400_000)))
+    probe = NamedJob(job_name, JobPut(queue=task.queue, schedule=normalized(schedule or _DAILY)))
     (found,) = await client.check_schedules([probe])
     if found.job_id and found.owner not in map(_owner, (task.name, *task.aliases)):
         user = f"is managed by {found.owner!r}" if found.owner else "belongs to no task"
@@ -163,6 +208,10 @@ async def _find(client: Client, task: Any, name: str) -> str:
             f"the name {job_name!r} is taken by job {found.job_id}, which {user}: give the "
             f"schedule of task {task.name!r} another name, or cancel that job"
         )
+    if schedule is not None and found.problem is not None:
+        error = from_problem(found.problem)
+        if not isinstance(error, Conflict):  # the probe lacks the options that cannot change
+            raise error
     return found.job_id
 
 

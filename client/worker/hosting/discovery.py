@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.current.selection import configured_connection
 from timeball.client.logs import printable
+from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
 from timeball.client.worker.hosting import django_project
@@ -58,6 +59,14 @@ class Application:
         except (TypeError, ValueError) as error:
             raise WorkerStartError(f"configure(): {error}") from error
         return self.connection() if given.is_default and self.connection else given
+
+    def with_django(self, middleware: list[HandlerMiddleware]) -> list[HandlerMiddleware]:
+        """Return a worker's middleware, so that it and the apps' may use Django's ORM."""
+        if not (django_project.is_ready() and (middleware or any(map(_is_wrapped, self.tasks)))):
+            return middleware
+        from timeball.client.worker.hosting.django_requests import around_middleware
+
+        return [around_middleware, *middleware]
 
     def tasks_of(self, queues: Sequence[str]) -> list[Task[..., Any]]:
         """Return the tasks of these queues, or all tasks if none is given."""
@@ -118,6 +127,10 @@ def discover(
             + hint * bool(found.django_tasks)
         )
     return found
+
+
+def _is_wrapped(task: Task[..., Any]) -> bool:
+    return task.app is not None and bool(task.app.middleware)
 
 
 def _import_app(reference: str) -> App:

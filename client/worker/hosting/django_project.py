@@ -32,8 +32,8 @@ _NOT_SET_UP = (
 class InstalledApps(NamedTuple):
     """A source of tasks: each installed app's tasks module, and every imported Django task."""
 
-    backend: str
-    """The alias in `TASKS` whose queues are served."""
+    backend: str | None
+    """The alias in `TASKS` whose queues are served, if the project has a Timeball backend."""
 
 
 def is_ready() -> bool:

@@ -13,13 +13,14 @@ from functools import partial
 from typing import Any
 
 import django
-from asgiref.sync import ThreadSensitiveContext, sync_to_async
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
 from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
+from timeball.client.middleware import Handle
 from timeball.client.tasks import Task
 from timeball.client.worker.hosting.django_project import SETTINGS_VARIABLE
 
@@ -28,6 +29,16 @@ def as_requests(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:
     """Return copies of the tasks whose handlers manage Django's connections."""
     _close_all()  # those that the checks or the imports have opened
     return [_managed(task) for task in tasks]
+
+
+async def around_middleware(context: ExecutionContext, call_next: Handle) -> object:
+    """Close the connections that other middleware opens. This must be the outermost."""
+    async with ThreadSensitiveContext() as scope:
+        try:
+            return await call_next(context)
+        finally:
+            if scope in SyncToAsync.context_to_thread_executor:  # else it has used no thread
+                await sync_to_async(_close_all)()
 
 
 def _managed(task: Task[..., Any]) -> Task[..., Any]:

@@ -182,6 +182,7 @@ def run_worker(
         periodic = periodic_tasks(served, application.modules)
         slots = _slots_by_queue(concurrency, {task.queue for task in served})
         chain = [import_object(each) if isinstance(each, str) else each for each in middleware]
+        chain = application.with_django(chain)
         if recycles:
             chain.insert(0, Recycler(max_jobs, max_memory_bytes, process.recycle))
         if first:

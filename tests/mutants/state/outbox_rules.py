@@ -81,4 +81,12 @@ RULES = (
         "error",
         ["test_rows_of_a_full_queue_wait_and_do_not_starve_other_queues"],
     ),
+    Mutant(
+        "schedule-outlives-rollback",
+        "A schedule that is put inside a transaction does not exist after a rollback.",
+        "client/tasks/schedules.py::ScheduleMethods.put_schedule",
+        "if not _open_transactions():",
+        "if True:",
+        ["test_tasks_see_the_rows_of_a_django_test"],
+    ),
 )

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from timeball.client.api.connection import resolve
 from timeball.client.cli.commands.run_worker import start_worker, worker
-from timeball.client.django.tasks_api import root
-from timeball.client.django.worker import project_backend
 from timeball.client.worker.hosting.django_project import InstalledApps
+
+if TYPE_CHECKING:
+    from timeball.client.django.backend import TimeballBackend
 
 _OPTIONS = [each for each in worker.params if isinstance(each, click.Option)]
 _CONNECTION = ("urls", "api_key", "api_key_file", "ca_file")
@@ -23,14 +26,15 @@ class Command(BaseCommand):
     """Takes its options, their checks and their defaults from `timeball worker`."""
 
     help = (
-        "Run the tasks in each installed app's tasks module, until SIGTERM or Ctrl-C. The backend's"
-        " OPTIONS are the defaults of --url, --api-key, --api-key-file and --ca-file."
+        "Run the tasks in each installed app's tasks module, until SIGTERM or Ctrl-C. If TASKS has"
+        " a Timeball backend, its OPTIONS are the defaults of --url, --api-key, --api-key-file"
+        " and --ca-file."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         add, context = parser.add_argument, click.Context(worker)
         add("modules", nargs="*", metavar="MODULE", help="More modules that define tasks.")
-        add("--backend", default="default", help="Alias in TASKS. [default: default]")
+        add("--backend", help="Alias in TASKS. [default: default]")
         for option in _OPTIONS:
             _, text = option.get_help_record(context) or ("", "")
             form: dict[str, Any] = {"action": "store_true"}
@@ -49,12 +53,7 @@ class Command(BaseCommand):
 
 
 def _run(options: dict[str, Any]) -> None:
-    alias = options["backend"]
-    if (backend := project_backend(alias)) is None:
-        raise CommandError(
-            f"TASKS[{alias!r}] is {type(root.task_backends[alias]).__name__}; set its BACKEND to "
-            "timeball.client.django.TimeballBackend, or choose another with --backend"
-        )
+    backend = _backend(options["backend"])
     context = worker.make_context("timeball_worker", [])
     given = {
         str(option.name): _convert(option, value, context)
@@ -66,12 +65,34 @@ def _run(options: dict[str, Any]) -> None:
         del values[name]
     if "urls" in given:
         given["urls"] = ",".join(given["urls"])
-    connection = backend.connection(*(given.get(name) for name in _CONNECTION))
+    where: list[Any] = [given.get(name) for name in _CONNECTION]
+    try:
+        connection = backend.connection(*where) if backend else resolve(*where)
+    except ValueError as error:
+        raise CommandError(str(error)) from error
     if values["command"] is None and values["target"] is None:
-        values["modules"] = (InstalledApps(alias), *values["modules"])
+        values["modules"] = (InstalledApps(backend.alias if backend else None), *values["modules"])
         values["log_level"] = values["log_level"] or _LOG_LEVELS[options["verbosity"]]
         values["tracebacks"] = values["tracebacks"] or options["traceback"]
     start_worker(connection, **values)
+
+
+def _backend(alias: str | None) -> TimeballBackend | None:
+    """Return the backend to serve, or None for a project that has only Timeball's own tasks."""
+    if alias is None and not getattr(settings, "TASKS", None):
+        return None
+    from timeball.client.django.tasks_api import root
+    from timeball.client.django.worker import project_backend
+
+    if alias is None and project_backend(None) is None:
+        return None
+    alias = alias or "default"
+    if (backend := project_backend(alias)) is None:
+        raise CommandError(
+            f"TASKS[{alias!r}] is {type(root.task_backends[alias]).__name__}; set its BACKEND to "
+            "timeball.client.django.TimeballBackend, or choose another with --backend"
+        )
+    return backend
 
 
 def _convert(option: click.Option, value: Any, context: click.Context) -> Any:

@@ -4,6 +4,7 @@ import contextlib
 import os
 import sys
 import unittest
+from functools import partial
 
 import django
 from django.conf import settings
@@ -25,13 +26,19 @@ settings.configure(
 )
 django.setup()
 
-from asgiref.sync import sync_to_async  # noqa: E402
+from asgiref.sync import async_to_sync, sync_to_async  # noqa: E402
 from django.contrib.contenttypes.models import ContentType as Row  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import IntegrityError, connection, transaction  # noqa: E402
 from django.test import TestCase  # noqa: E402
 
-from timeball.client import App, current_execution  # noqa: E402
+from timeball.client import (  # noqa: E402
+    App,
+    Cron,
+    InvalidRequest,
+    current_execution,
+    current_sync_client,
+)
 from timeball.client.testing import (  # noqa: E402
     ImmediateCluster,
     RealClusterForbidden,
@@ -159,6 +166,48 @@ class InTransaction(TestCase):
             assert rows.count() == 2
             view(acount.enqueue, commit=True)
             assert (len(cluster.enqueued()), len(cluster.errors)) == (3, 1)
+
+    def test_enqueue_in_a_transaction_without_an_outbox_warns(self):
+        apps = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
+        with apps, RecordingCluster():
+            count.enqueue()
+            with self.assertWarnsRegex(RuntimeWarning, "before the commit") as caught:
+                view(count.enqueue, commit=True)
+            assert caught.filename == __file__
+            with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
+                view(count.enqueue, commit=True)
+
+    def test_schedules_change_only_when_the_transaction_commits(self):
+        def names():
+            return [each.name for each in current_sync_client().schedules()]
+
+        blocking = count.put_schedule, count.delete_schedule
+        awaited = async_to_sync(count.aput_schedule), async_to_sync(count.adelete_schedule)
+        for put, delete in (blocking, awaited):
+            with RecordingCluster():
+                view(partial(put, "ann", Cron("0 7 * * *")), commit=False)
+                assert names() == []
+                view(partial(put, "ann", Cron("0 7 * * *")), commit=True)
+                view(partial(delete, "ann"), commit=False)
+                assert names() == ["default.ann"]
+                with transaction.atomic(), self.assertRaises(InvalidRequest):  # noqa: PT027
+                    put("ann", Cron("0 7 * * *", "Europe/Nowhere"))
+                view(partial(delete, "ann"), commit=True)
+                assert names() == []
+
+    def test_async_hook_sees_the_transaction_of_its_enqueue(self):
+        seen = []
+
+        @App("hooked").task
+        def hooked() -> None: ...
+
+        @hooked.before_enqueue
+        async def look(job):
+            seen.append(await rows.acount())
+
+        with RecordingCluster():
+            view(hooked.enqueue, commit=True)
+        assert seen == [1]
 
     def test_virtual(self):
         with SyncVirtualCluster(tasks=[app, wrapped, divide], patience_s=100) as cluster:
