@@ -1,25 +1,56 @@
-"""Settings for development only."""
+"""Settings for development only. Timeball reads TIMEBALL_URLS, or connects to `timeball dev`."""
 
+import os
+import sys
 from pathlib import Path
-
-import django
+from typing import Any
 
 DEBUG = True
 SECRET_KEY = "for development only"
+TIME_ZONE = "UTC"
 ROOT_URLCONF = "mysite.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-DATABASES = {
-    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": Path.cwd() / "db.sqlite3"},
-}
+EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+MIDDLEWARE = ["shop.request_ids.middleware"]
 
-INSTALLED_APPS = ["shop", "timeball.client.django"]
-if django.VERSION < (6,):
-    INSTALLED_APPS.append("django_tasks")
+INSTALLED_APPS = [
+    "shop",
+    "timeball.client.django",  # manage.py timeball_worker
+    "timeball.client.django.outbox",  # inside atomic(), a job is part of the transaction
+]
 
-# Without the option URLS, the backend reads TIMEBALL_URLS, or uses the addresses of `timeball dev`.
-TASKS = {
+DATABASES: dict[str, dict[str, Any]] = {
     "default": {
-        "BACKEND": "timeball.client.django.TimeballBackend",
-        "OPTIONS": {"ENQUEUE_ON_COMMIT": True},
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": Path.cwd() / "db.sqlite3",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},  # concurrent transactions wait, not fail
     }
 }
+if name := os.environ.get("PGDATABASE"):  # psycopg reads PGHOST, PGUSER and PGPASSWORD itself
+    DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "NAME": name}
+
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "filters": {"request_id": {"()": "shop.request_ids.LogFilter"}},
+    "formatters": {"line": {"format": "%(levelname)s [%(request_id)s] %(name)s: %(message)s"}},
+    "handlers": {
+        "console": {
+            "class": "logging.StreamHandler",
+            "filters": ["request_id"],
+            "formatter": "line",
+        }
+    },
+    "loggers": {"shop": {"handlers": ["console"], "level": "INFO", "propagate": False}},
+}
+
+if sys.argv[1:2] == ["test"]:
+    from timeball.client.testing import forbid_real_clusters
+
+    forbid_real_clusters()  # a test without a test cluster fails, and sends nothing
+elif os.environ.get("SENTRY_DSN"):
+    import sentry_sdk
+
+    from timeball.client.sentry import TimeballIntegration
+
+    sentry_sdk.init(integrations=[TimeballIntegration()])

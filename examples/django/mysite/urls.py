@@ -4,6 +4,8 @@ from django.urls import path
 from shop import views
 
 urlpatterns = [
+    path("products/<slug:name>", views.set_price),
     path("orders", views.create_order),
-    path("confirmations/<result_id>", views.get_confirmation),
+    path("orders/<int:order_id>", views.get_order),
+    path("subscriptions", views.set_subscription),
 ]

@@ -1,1 +1,1 @@
-"""An application with a model, a task and two views."""
+"""A shop whose slow work runs as Timeball tasks."""

@@ -5,10 +5,10 @@ import re
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from support.building import ROOT
 from timeball.client import SyncClient
 from timeball.client.cli.commands.run_worker import worker
 from timeball.cluster.dev.local_cluster import free_ports
@@ -48,10 +48,9 @@ assert result.status == "SUCCESSFUL", result.errors
 
 @pytest.fixture
 def project(tmp_path, shared_cluster):
-    """The example project, with other tasks, and with the cluster in its settings."""
-    shutil.copytree(ROOT / "examples/django", tmp_path, dirs_exist_ok=True)
+    """A project with a backend for Django's Tasks API, whose settings name the cluster."""
+    shutil.copytree(Path(__file__).with_name("tasks_api_project"), tmp_path, dirs_exist_ok=True)
     (tmp_path / "shop/tasks.py").write_text(TASKS)
-    (tmp_path / "mysite/urls.py").write_text("urlpatterns = []")
     options = {"QUEUES": ["django-commands"], "OPTIONS": {"URLS": list(shared_cluster.urls)}}
     with (tmp_path / "mysite/settings.py").open("a") as settings:
         settings.write(f"TASKS['default'] |= {options!r}\n")

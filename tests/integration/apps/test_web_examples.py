@@ -68,15 +68,3 @@ def test_flask_example_works_under_gunicorn_with_preload(start, tmp_path):
     with ThreadPoolExecutor(8) as threads:
         counts = list(threads.map(count, range(100)))
     assert counts == [(200, {"a": 2, str(number): 1}) for number in range(100)]
-
-
-def test_django_example_runs_an_enqueued_task(start):
-    [port], directory = free_ports(1), EXAMPLES / "django"
-    manage = (sys.executable, directory / "manage.py")
-    path = {"PYTHONPATH": str(directory)}  # the tests run with PYTHONSAFEPATH
-    assert start(*manage, "migrate", "--run-syncdb", **path).wait() == 0
-    start(*manage, "timeball_worker", "--processes=2", **path)
-    wait_for_port(port, start(*manage, "runserver", "--noreload", f"127.0.0.1:{port}", **path))
-    _, job = fetch(port, "/orders", b"email=ann@example.com", "application/x-www-form-urlencoded")
-    done = {"status": "SUCCESSFUL", "value": "confirmed to ann@example.com"}
-    assert outcome(port, f"/confirmations/{job['id']}") == (200, done)

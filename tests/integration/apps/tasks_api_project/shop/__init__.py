@@ -1,0 +1,1 @@
+"""Each test writes the tasks module."""
