@@ -37,6 +37,12 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
+def uses_django() -> bool:
+    """Whether Django is set up. A library may have imported it in a program that has no project."""
+    registry = getattr(sys.modules.get("django.apps"), "apps", None)
+    return registry is not None and bool(registry.ready)
+
+
 def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> None:
     """Call a hook, and wait for it."""
     result = hook(argument)
@@ -45,7 +51,7 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     loop = _worker_loop() if in_worker_loop else None
     if loop is not None and not loop.is_running():
         loop = None
-    if "django.db" in sys.modules and running_loop() is None:
+    if uses_django() and running_loop() is None:
         _await_with_asgiref(result, loop)
         return
     ended: list[Context] = []

@@ -11,6 +11,7 @@ from timeball.client.api.sync_client import run_sync
 from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import Conflict, from_problem
 from timeball.client.handlers.context import CURRENT
+from timeball.client.hooks.calling import uses_django
 from timeball.client.messages import (
     OWNER_TAG,
     Every,
@@ -131,7 +132,7 @@ class ScheduleMethods(Generic[P]):
 
 
 def _open_transactions() -> list[Any]:
-    if "django.db" not in sys.modules:
+    if not uses_django():
         return []
     from timeball.client.outbox.django_transactions import open_transactions
 
@@ -146,7 +147,7 @@ def _after_commit(action: Callable[[], object]) -> None:
 
 async def _in_transaction_thread(function: Callable[..., Any]) -> Callable[..., Any] | None:
     """Return a form of `function` that runs in this coroutine's Django transaction, if any."""
-    if "django.db" not in sys.modules:
+    if not uses_django():
         return None
     from asgiref.sync import sync_to_async
 
