@@ -6,10 +6,21 @@ import traceback
 
 import pytest
 from aiohttp import web
+from click.testing import CliRunner
 
-from timeball.client import NonRetryable, Notification, NotificationExample, RetryLater
+from timeball.client import (
+    Client,
+    NonRetryable,
+    Notification,
+    NotificationExample,
+    RetryLater,
+    Worker,
+)
+from timeball.client.cli import main
 from timeball.client.notifications import delivery_tasks
 from timeball.client.notifications.mail import MailNotSent, MailRefused
+from timeball.client.runners.job_command import JobCommandRunner
+from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
 
@@ -135,3 +146,30 @@ def test_invalid_delivery_settings_are_refused_without_quoting_them():
         with pytest.raises(ValueError, match="TIMEBALL_S") as caught:
             delivery_tasks(environ=environ)
         assert "hunter2" not in shown(caught)
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with LocalCluster.in_directory(tmp_path, names=["a"]) as cluster:
+        yield cluster
+
+
+async def test_failed_command_of_a_crontab_is_mailed_with_its_output(node, smtp, tmp_path):
+    crontab = tmp_path / "mailed.cron"
+    crontab.write_text("MAILTO=ops@example.com\n@yearly expr 6 \\* 7; exit 3\n")
+    words = ["schedule", "import", str(crontab), "--queue", "mailed", "--mail-via", "mailed-out"]
+    env = {"TIMEBALL_URLS": ",".join(node.urls), "TZ": "UTC"}
+    assert (await asyncio.to_thread(CliRunner().invoke, main, words, env=env)).exit_code == 0
+    commands = JobCommandRunner()
+    tasks = [commands.task("mailed"), *delivery_tasks("mailed-out", smtp.environ("tls"))]
+    async with (
+        Client(node.urls) as client,
+        Worker(client, tasks=tasks, tags=commands.tags),
+    ):
+        (view,) = [one async for one in client.schedules(queue="mailed", consistency="strong")]
+        await client.trigger_job(view.job_id)
+        while not smtp.messages:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    text = smtp.messages[0].get_body(("plain",)).get_content()
+    assert "CommandFailed: exit code 3" in text
+    assert "    42" in text.splitlines()
