@@ -214,9 +214,11 @@ class Composer:
         )
         task = (definition.job.options or NO_OPTIONS).task
         args: dict[str, Any] = msgspec.msgpack.decode(definition.job.payload)
+        headers = {notifications.NOTIFICATION_HEADER: definition.name}
         while True:
             args["notification"] = notification
-            payload = msgspec.msgpack.encode({"task": task, "args": args} if task else args)
+            call = {"task": task, "args": args, "headers": headers}
+            payload = msgspec.msgpack.encode(call if task else args)
             if len(payload) <= _MAX_PAYLOAD_BYTES or not notification.examples:
                 return payload
             notification = replace(notification, examples=notification.examples[:-1])

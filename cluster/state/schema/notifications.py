@@ -25,6 +25,8 @@ OBSERVED: Final = (SCHEDULE_OVERDUE, QUEUE_STUCK, CLUSTER_NEAR_LIMIT)
 
 NOTIFICATION_TAG: Final = "timeball:notification"
 """Marks the job of every notification. No rule counts such a job."""
+NOTIFICATION_HEADER: Final = "from-notification"
+"""A header of a notification's call. The jobs that its task creates inherit it."""
 MAX_RULES = 256
 MAX_EXAMPLES: Final = 10
 MAX_SIMILAR_EXAMPLES: Final = 3

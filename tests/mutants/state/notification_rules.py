@@ -36,6 +36,14 @@ RULES = (
         ["test_dead_notification_notifies_nobody_but_needs_attention"],
     ),
     Mutant(
+        "notify-about-job-of-notification",
+        "No rule counts the death of a job that a notification's task has enqueued.",
+        f"{STATE}/counting.py::execution_ended",
+        " and not _stems_from_notification(job.payload)",
+        "",
+        ["test_job_that_a_notification_enqueues_notifies_nobody"],
+    ),
+    Mutant(
         "notify-piles-up",
         "A rule has at most one notification on its way.",
         f"{STATE}/rules.py::is_on_its_way",

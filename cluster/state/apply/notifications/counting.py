@@ -6,6 +6,7 @@ come here only if there is a rule.
 
 from __future__ import annotations
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
@@ -14,6 +15,7 @@ from timeball.cluster.state.schema.notifications import (
     JOB_DIED,
     MAX_EXAMPLES,
     MAX_SIMILAR_EXAMPLES,
+    NOTIFICATION_HEADER,
     NOTIFICATION_TAG,
     WORKFLOW_FAILED,
     Example,
@@ -22,6 +24,20 @@ from timeball.cluster.state.schema.notifications import (
     matches,
 )
 from timeball.cluster.state.store import Store
+
+
+class _Call(msgspec.Struct):
+    headers: dict[str, str]
+
+
+def _stems_from_notification(payload: bytes) -> bool:
+    """Whether a notification's task has created the job. Counting its death would be a loop."""
+    if NOTIFICATION_HEADER.encode() not in payload:
+        return False
+    try:
+        return NOTIFICATION_HEADER in msgspec.msgpack.decode(payload, type=_Call).headers
+    except (ValueError, RecursionError):
+        return False
 
 
 def schedule_name(job: Job) -> str:
@@ -54,7 +70,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     job = execution.job
     if NOTIFICATION_TAG in job.options.tags:
         _record_outcome(store, execution)
-    elif execution.state is ExecutionState.DEAD:
+    elif execution.state is ExecutionState.DEAD and not _stems_from_notification(job.payload):
         name = schedule_name(job) or job.options.task
         example = Example(job.id, execution.nominal_ms, job.queue, name, error_type_of(execution))
         for rule in store.notification_rules.values():
@@ -64,6 +80,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
 
 def workflow_failed(store: Store, workflow: Workflow) -> None:
     """Count a workflow that has just failed."""
+    if any(_stems_from_notification(one.job.payload) for one in workflow.subgraphs[0].graph.steps):
+        return
     example = Example(workflow.id, 0, min(workflow.queues, default=""), workflow.name)
     names = (workflow.name,) if workflow.name else ()
     for rule in store.notification_rules.values():

@@ -22,10 +22,12 @@ from timeball.client import (
     PermissionDenied,
     Retry,
     Success,
+    task,
 )
 from timeball.client import NotificationCondition as When
 from timeball.client import NotificationJob as Job
 from timeball.client.messages import Hold, NewStep
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.api.notifications import notifier, observer, views
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import notifications
@@ -194,6 +196,26 @@ async def test_dead_notification_notifies_nobody_but_needs_attention(history_nod
     await client.send_test_notification("r")
     assert [one.status for one in await receive(client, 0)] == ["test"]
     assert "A notification of rule r has not been delivered" not in await titles(client)
+
+
+async def test_job_that_a_notification_enqueues_notifies_nobody():
+    received = []
+
+    @task(retry=ONCE)
+    async def send(text: str) -> None:
+        raise ConnectionError(text)
+
+    @task(queue="notifications")
+    async def page(notification: Notification) -> None:
+        received.append(notification.count)
+        await send.aenqueue(notification.title)
+
+    async with VirtualCluster(tasks=[send, page]) as cluster:
+        await put(cluster.client(), job=Job(page.name))
+        await send.aenqueue("from-notification")
+        await asyncio.sleep(10)
+        assert (await cluster.client().queue("default")).dead == 2
+    assert received == [1]
 
 
 @virtual
