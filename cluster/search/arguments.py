@@ -67,8 +67,8 @@ def _arguments(payload: Any) -> Any:
     if not _is_call(payload):
         return payload
     args = payload.get("args")
-    if _is_django_call(args):
-        return {"args": args["args"], **args["kwargs"]} if args["args"] else args["kwargs"]
+    if call := django_call(args):
+        return {"args": call["args"], **call["kwargs"]} if call["args"] else call["kwargs"]
     return args
 
 
@@ -77,8 +77,12 @@ def _is_call(payload: dict[str, Any]) -> bool:
     return named and ("args" in payload or _CALL_KEYS.issuperset(payload))
 
 
-def _is_django_call(args: Any) -> bool:
-    return type(args) is dict and args.keys() >= _DJANGO_KEYS and type(args["kwargs"]) is dict
+def django_call(args: Any) -> dict[str, Any] | None:
+    """Return what the Django backend has stored in the `args` of a call; None for other tasks."""
+    call = args.get("call") if type(args) is dict else None
+    if type(call) is dict and call.keys() >= _DJANGO_KEYS and type(call["kwargs"]) is dict:
+        return call
+    return None
 
 
 def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
@@ -98,8 +102,8 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
     if "args" not in payload:
         return payload
     args = hide(payload["args"])
-    if _is_django_call(args):
-        args["kwargs"] = hide(args["kwargs"])
+    if call := django_call(args):
+        args["call"] = {**call, "kwargs": hide(call["kwargs"])}
     return {**payload, "args": args}
 
 

@@ -13,8 +13,7 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.parsing.tasks import called_task
-
-_DJANGO_KEYS = frozenset({"args", "kwargs", "backend", "enqueued_at"})
+from timeball.cluster.search.arguments import django_call
 
 
 def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
@@ -26,7 +25,7 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
     if not called_task(payload):
         return _edited(payload, changed, removed)
     old = payload.get("args", {})
-    if (call := _django_call(payload)) is not None:
+    if (call := django_call(old)) is not None:
         named = dict(changed)
         positional = named.pop("args", [] if "args" in removed else call["args"])
         if not isinstance(positional, list):
@@ -45,12 +44,6 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
             if isinstance(hint, list) and (path := moves.follow(hint[1:], old, new))
         ]
     return edited
-
-
-def _django_call(payload: dict[str, Any]) -> dict[str, Any] | None:
-    args = payload.get("args")
-    call = args.get("call") if isinstance(args, dict) else None
-    return call if isinstance(call, dict) and call.keys() >= _DJANGO_KEYS else None
 
 
 def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:

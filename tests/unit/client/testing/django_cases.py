@@ -123,6 +123,7 @@ class InTransaction(TestCase):
         with RecordingCluster() as cluster:
             result = divide.enqueue(2)
             cluster.assert_enqueued(divide, by=2)
+            assert [job.summary for job in cluster.client().jobs()] == ["args=[2]"]
             cluster.run_due()
             result.refresh()
             assert result.return_value == 0.5

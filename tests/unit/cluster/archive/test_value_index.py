@@ -160,7 +160,7 @@ DJANGO = {"args": [1], "kwargs": {"to": "a", "card": "4242"}, "backend": "b", "e
     ("payload", "summary"),
     [
         ({"task": "t", "args": {"n": [1, None], "card": 4242}}, "n=[1, null], card=***"),
-        ({"task": "t", "args": DJANGO}, 'args=[1], to="a", card=***'),
+        ({"task": "t", "args": {"call": DJANGO}}, 'args=[1], to="a", card=***'),
         ({"task": "t", "args": ["4242"]}, "***"),
         ({"task": "t"}, ""),
         ({"card": "4242"}, 'card=***, sensitive=["card"]'),
