@@ -250,4 +250,5 @@ def _view(action: bulk.BulkAction) -> messages.BulkAction:
 
 
 def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
-    return [messages.LeftAlone(reason, count, _EXPLANATIONS[reason]) for reason, count in counts]
+    """A leader with a later release may have counted a reason that this one does not know."""
+    return [messages.LeftAlone(why, count, _EXPLANATIONS.get(why, "")) for why, count in counts]

@@ -20,10 +20,12 @@ from timeball.cluster.api.endpoints.workflows import parse_workflow
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import create_error
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
+from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.outbox import RowReceipt
@@ -33,6 +35,10 @@ from timeball.cluster.state.schema.workflows import WorkflowResult
 endpoints = Endpoints("outbox")
 
 _ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded)
+_ROWS_FULL = (
+    "the cluster has reached its limit of outbox rows that no relay has released: release the keys"
+    " of sent rows, or raise `idempotency_keys_held`"
+)
 
 
 @endpoints.declare(
@@ -50,6 +56,7 @@ async def send_rows(call: Call) -> HandlerResult:
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
     proposed: dict[int, Promise[Any]] = {}
+    latest: dict[LineName, str] = {}
     await services.admit_batch()
     try:
         await services.time_slice.begin()
@@ -64,7 +71,8 @@ async def send_rows(call: Call) -> HandlerResult:
                 outcome = services.state.row_receipts.find(row.key) or error
             if isinstance(outcome, ParsedJob):
                 jobs[place] = outcome
-                send = operations.SendRow(row.key, body.seen_index, outcome.job)
+                after = _previous_submit(latest, row.key, outcome.job)
+                send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
                 proposed[place] = services.propose(send)
             elif isinstance(outcome, operations.CreateWorkflow):
                 send = operations.SendRow(row.key, body.seen_index, workflow=outcome)
@@ -83,6 +91,18 @@ async def send_rows(call: Call) -> HandlerResult:
         if services.time_slice.clock() >= services.time_slice.ends_s:
             await services.time_slice.yield_now()
     return HandlerResult(messages.RowsSent(results, services.state.applied_index))
+
+
+def _previous_submit(latest: dict[LineName, str], key: str, job: operations.NewJob) -> str:
+    """Return the request's previous row with the same debounce key, and note this one.
+
+    If that row had to wait and this one did not, its older arguments would later replace these.
+    """
+    if job.options is None or job.options.debounce is None:
+        return ""
+    name = line_name(job.queue, job.options)
+    previous, latest[name] = latest.get(name, ""), key
+    return previous
 
 
 def _require_scope(call: Call, rows: list[messages.OutboxRow]) -> None:
@@ -124,6 +144,8 @@ def _render(
         case WorkflowResult():
             steps = row.workflow.steps.values() if row.workflow else ()
             error = refusal_error(services.state, outcome, [step.queue for step in steps])
+        case Created(status=CreateStatus.KEYS_FULL) if _holds_most_rows(services):
+            error = cluster_full(_ROWS_FULL)
         case Created():
             error = create_error(services, outcome, "", parsed.over if parsed else None)
         case TimeballError():
@@ -131,6 +153,11 @@ def _render(
         case _:
             return messages.RowResult("stale")
     return messages.RowResult("refused", problem=error.problem())
+
+
+def _holds_most_rows(services: Services) -> bool:
+    state = services.state
+    return len(state.row_receipts.held) >= state.settings.idempotency_keys_held
 
 
 @endpoints.declare(

@@ -16,7 +16,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.transitions import TransitionEvent
-from timeball.cluster.state.schema.operations import PurgeDead, Replay
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
 
@@ -53,7 +53,9 @@ def replay_dead(store: Store, execution: Execution) -> ItemResult:
     execution.attempts_used = 0
     execution.reason = ""
     if job.options.debounce is not None:
-        execution.sequence = store.number_occurrence()  # it joins the end of its line
+        # It joins the end of its line. The replays of one entry share a number, so the newest of
+        # them runs last, although lists of dead letters start with it.
+        execution.sequence = store.applied_index * NUMBERED_PER_ENTRY
         store.debounced.add(execution)
     reschedule(store, execution, TransitionEvent.REPLAY, store.log_time_ms)
     store.counters.replayed += 1

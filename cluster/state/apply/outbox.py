@@ -24,6 +24,8 @@ def send_row(store: Store, operation: SendRow) -> RowReceipt | Created | Workflo
     key, work, receipts = operation.key, operation.workflow or operation.job, store.outbox
     known = receipts.find(key)
     is_current = receipts.forgotten_index() <= operation.seen_index < store.applied_index
+    if operation.after and receipts.find(operation.after) is None:
+        is_current = False
     is_full = len(receipts.held) >= store.settings.idempotency_keys_held
     if work is None or not 0 < len(key) <= MAX_KEY_CHARS:
         return Created(CreateStatus.INVALID, 0, 0)

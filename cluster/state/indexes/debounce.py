@@ -16,7 +16,7 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema.definitions import Options
 
 _SHARDS: Final = 64
-_Name: TypeAlias = tuple[str, str, bytes]
+LineName: TypeAlias = tuple[str, str, bytes]
 
 
 class _Line:
@@ -34,12 +34,12 @@ class DebounceLines:
     __slots__ = ("_shards", "count")
 
     def __init__(self) -> None:
-        self._shards: list[dict[_Name, _Line]] = [{} for _ in range(_SHARDS)]
+        self._shards: list[dict[LineName, _Line]] = [{} for _ in range(_SHARDS)]
         self.count = 0
 
     def add(self, execution: Execution) -> None:
         """Add the execution of a debounced job to its line."""
-        name = _name(execution.job.queue, execution.job.options)
+        name = line_name(execution.job.queue, execution.job.options)
         line = self._shard(name).setdefault(name, _Line())
         insort(line.executions, execution, key=_place)
         if not execution.token:
@@ -48,7 +48,7 @@ class DebounceLines:
 
     def remove(self, execution: Execution) -> Execution | None:
         """Remove an execution that has ended. Return the one that is now first in its line."""
-        name = _name(execution.job.queue, execution.job.options)
+        name = line_name(execution.job.queue, execution.job.options)
         shard = self._shard(name)
         line = shard[name]
         del line.executions[bisect_left(line.executions, _place(execution), key=_place)]
@@ -62,7 +62,7 @@ class DebounceLines:
 
     def find_open(self, queue: str, options: Options) -> Execution | None:
         """Return the execution that a submit with these options merges into, if there is one."""
-        name = _name(queue, options)
+        name = line_name(queue, options)
         line = self._shard(name).get(name)
         newest = None if line is None else line.newest
         return None if newest is None or newest.token else newest
@@ -72,15 +72,15 @@ class DebounceLines:
         job = execution.job
         if not self.count or job.options.debounce is None:
             return None
-        name = _name(job.queue, job.options)
+        name = line_name(job.queue, job.options)
         first = self._shard(name)[name].executions[0]
         return None if first is execution else first
 
-    def _shard(self, name: _Name) -> dict[_Name, _Line]:
+    def _shard(self, name: LineName) -> dict[LineName, _Line]:
         return self._shards[hash(name) % _SHARDS]
 
 
-def _name(queue: str, options: Options) -> _Name:
+def line_name(queue: str, options: Options) -> LineName:
     """The concurrency key is part of the name, because a job's concurrency key cannot change."""
     assert options.debounce is not None
     return queue, options.concurrency_key, options.debounce.digest

@@ -681,7 +681,8 @@ class SetBudget(Operation, frozen=True, tag=40):
 class SendRow(Operation, frozen=True, tag=43):
     """Create an outbox row's `job` or `workflow`, unless `key` has a receipt. See `apply.outbox`.
 
-    The entry at `seen_index` was committed before the row was read from its database.
+    The entry at `seen_index` was committed before the row was read from its database. `after` is
+    the key of a row that this one must not overtake.
     """
 
     LEVEL = feature_levels.OUTBOX
@@ -691,6 +692,7 @@ class SendRow(Operation, frozen=True, tag=43):
     seen_index: int
     job: NewJob | None = None
     workflow: CreateWorkflow | None = None
+    after: str = ""
 
     def required_level(self) -> int:
         """Return the highest level that the row or its content needs."""

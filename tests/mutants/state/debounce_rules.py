@@ -66,6 +66,14 @@ RULES = (
         ["test_run_for_submits_during_a_run_starts_when_that_one_ends"],
     ),
     Mutant(
+        "replays-run-newest-first",
+        "Of the debounced jobs that are replayed together, the newest runs last.",
+        "cluster/state/apply/dead_letters.py::replay_dead",
+        "store.applied_index * NUMBERED_PER_ENTRY",
+        "store.number_occurrence()",
+        ["test_dead_letters_that_are_replayed_together_run_oldest_first"],
+    ),
+    Mutant(
         "merged-request-is-forgotten",
         "A repeat of a merged submit does not overwrite a later one.",
         f"{JOBS}::create_jobs",

@@ -66,6 +66,14 @@ RULES = (
         ["test_index_from_another_cluster_is_stale"],
     ),
     Mutant(
+        "outbox-row-overtakes-an-earlier-submit",
+        "An older debounced row never replaces the arguments of a newer one.",
+        SEND,
+        "is_current = False",
+        "pass",
+        ["test_debounced_row_does_not_overtake_an_earlier_one_that_waits"],
+    ),
+    Mutant(
         "outbox-receipts-are-not-in-snapshots",
         "Snapshots contain the held and the released receipts.",
         "cluster/state/indexes/outbox.py::RowReceipts.all",

@@ -92,6 +92,28 @@ def test_idempotency_key_and_debounce_work_across_direct_and_relayed_jobs(shop):
     assert shop.numbers() == [1, 4]
 
 
+def test_debounced_row_does_not_overtake_an_earlier_one_that_waits(shop):
+    debounced = shop.send.with_options(debounce=Debounce("d", 60_000)).using(shop.connection)
+    shop.client.update_queue("mail", max_bytes=5_000)
+    with shop.connection:
+        debounced.enqueue(1, "x" * 6_000)
+        debounced.enqueue(2)
+    shop.commit(3, debounce=Debounce("other", 60_000))
+    shop.sender().send()
+    assert shop.states() == ["pending", "pending", "sent"]
+    shop.client.update_queue("mail", max_bytes=50_000)
+    shop.outbox.relay()
+    assert shop.numbers() == [3, 2]
+
+
+def test_debounced_row_does_not_wait_for_one_that_is_refused(shop):
+    shop.send.with_options(idempotency_key="k").enqueue(0)
+    shop.commit(1, debounce=Debounce("d", 60_000), idempotency_key="k")
+    shop.commit(2, debounce=Debounce("d", 60_000))
+    shop.outbox.relay()
+    assert (shop.numbers(), shop.states()) == ([0, 2], ["refused", "done"])
+
+
 def test_delay_starts_when_the_cluster_accepts_the_job(shop):
     job = shop.commit(1, schedule=After(60_000))
     shop.cluster.advance(hours=1)

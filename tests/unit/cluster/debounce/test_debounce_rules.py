@@ -141,6 +141,20 @@ def test_replayed_dead_letter_waits_for_the_run_with_its_debounce_key(state):
     assert state.take(first)
 
 
+def test_dead_letters_that_are_replayed_together_run_oldest_first(state):
+    dead = []
+    for _ in range(2):
+        dead.append(state.submit(retry=RetryPolicy(max_attempts=1)))
+        state.now_ms += 1_000
+        state.apply(op.Fail([op.Failure(*state.take(dead[-1]))]))
+    older, newer = dead
+    state.apply(op.Replay([(one.job, one.nominal_ms, 0) for one in (newer, older)]))
+    state.reload()
+    assert state.take(newer) is None
+    state.apply(op.Succeed([op.Success(*state.take(older), b"")]))
+    assert state.take(newer)
+
+
 def test_merge_needs_room_only_for_what_grows(state):
     first = state.submit()
     state.apply(op.ConfigureQueue("q", -1, QueueChange(max_pending=1, max_bytes=5_000)))
