@@ -75,6 +75,7 @@ SEEN: dict[str, tuple[tuple[str, ...], set[str]]] = {
     "silence-counts-as-loss": (("slow", "wipe"), {"flow"}),
     "submit-merges-into-a-leased-job": (("kill",), {"debounce_lost"}),
     "merge-keeps-the-due-time": (("kill",), {"debounce_early"}),
+    "outbox-stale-send-is-accepted": (("kill",), {"outbox_twice"}),
     **{name: ((), {rule}) for name, (_, rule) in OF_TASKS_AND_WORKFLOWS.items()},
 }
 """For each bug: the fault kinds that expose it (empty: any), and the rules that it violates."""
@@ -129,6 +130,7 @@ def test_simulation_checkers_detect_each_injected_bug(name: str, tmp_path: Path)
             *(() if name in OF_TASKS_AND_WORKFLOWS else ("--basic",)),
             *(("--early-pauses",) if name == "times-before-the-creation" else ()),
             *(("--debounce",) if rules & {"debounce_lost", "debounce_early"} else ()),
+            *(("--outbox",) if "outbox_twice" in rules else ()),
         ],
         capture_output=True,
         text=True,

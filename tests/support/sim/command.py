@@ -35,8 +35,9 @@ def main(arguments: list[str] | None = None) -> int:
         chosen = [plan(seed, asked.only, basic=asked.basic) for seed in seeds]
     if asked.early_pauses:
         chosen = [msgspec.structs.replace(one, early_pauses=True) for one in chosen]
-    if asked.debounce:
-        alone = {"workers": 0, "submitters": 0, "timekeepers": 0, "composers": 0, "debouncer": True}
+    if asked.debounce or asked.outbox:
+        alone = {"workers": 0, "submitters": 0, "timekeepers": 0, "composers": 0}
+        alone |= {"debouncer": asked.debounce, "outbox": asked.outbox}
         chosen = [msgspec.structs.replace(one, administrator=False, **alone) for one in chosen]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
@@ -51,6 +52,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--seed", type=int, help="replay this seed alone, and keep its trace")
     parser.add_argument("--debounce", action="store_true", help="submit only debounced jobs")
+    parser.add_argument("--outbox", action="store_true", help="submit only through an outbox")
     parser.add_argument("--plan", type=Path, help="replay a plan that was written before")
     parser.add_argument("--shrink", action="store_true", help="leave out faults while it fails")
     parser.add_argument(

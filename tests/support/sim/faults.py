@@ -61,6 +61,8 @@ TIMEKEEPERS = (0, 2, 4)
 SHORT_RETENTION_EVERY = 4
 BULK_SEEDS = 2
 """Seeds with this remainder of 8 have a client that starts bulk actions."""
+OUTBOX_SEEDS = 1
+"""Seeds with this remainder of 8 have an outbox."""
 DEBOUNCER_SEEDS = 5
 """Seeds with this remainder of 8 have a client that submits debounced jobs."""
 
@@ -103,6 +105,7 @@ class Plan(msgspec.Struct, frozen=True):
     """Whether one more timekeeper pauses each of its jobs before the first run."""
     debouncer: bool = False
     bulk: bool = False
+    outbox: bool = False
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
@@ -121,6 +124,7 @@ def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
         nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
         return replace(chosen, **nobody_else, composers=2, short_retention=True)
     chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS, bulk=seed % 8 == BULK_SEEDS)
+    chosen = replace(chosen, outbox=seed % 8 == OUTBOX_SEEDS)
     return replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True, composers=1)
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from mutants.dispatch import task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import flow_rules
-from mutants.state import debounce_rules, idempotency_rules, workflow_rules
+from mutants.state import debounce_rules, idempotency_rules, outbox_rules, workflow_rules
 
 ROOT = Path(__file__).parents[3]
 _OTHERS = (
@@ -29,6 +29,7 @@ _OTHERS = (
     "expired-step-strands-its-workflow",
     "submit-merges-into-a-leased-job",
     "merge-keeps-the-due-time",
+    "outbox-stale-send-is-accepted",
 )
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
@@ -37,6 +38,7 @@ BY_NAME: dict[str, Mutant] = {
         *debounce_rules.RULES,
         *flow_rules.RULES,
         *idempotency_rules.RULES,
+        *outbox_rules.RULES,
         *task_rules.RULES,
         *workflow_rules.RULES,
     )

@@ -32,6 +32,7 @@ from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
+from support.sim.outbox import RELEASED_KEPT, Relays
 from support.sim.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.workflows import Composer, Scheduler, StepWorker, WorkflowClient, check_at_rest
 from timeball.bench.verify.history import AnyEvent, FinalState
@@ -39,6 +40,7 @@ from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.indexes import outbox as row_receipts
 from timeball.cluster.state.schema import workflows as workflow_limits
 
 SETTLE_S = 90.0
@@ -117,9 +119,7 @@ class Simulation:
         )
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
-        self._submitters: list[
-            Submitter | Timekeeper | Operator | Administrator | Composer | Scheduler | Debouncer
-        ] = []
+        self._submitters: list[Any] = []
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
         self._injector = Injector(self, self._new_rng())
@@ -198,6 +198,9 @@ class Simulation:
         if plan.debouncer:
             rng = random.Random(f"{plan.seed}/debouncer")
             self._submitters.append(Debouncer(self._around, "debouncer", rng))
+        if plan.outbox:
+            rng = random.Random(f"{plan.seed}/relays")
+            self._submitters.append(Relays(self._around, "relays", rng))
         if plan.composers:
             self._start_workflows()
         self._auditor.process.start(self._audit())
@@ -270,7 +273,7 @@ class Simulation:
                 self.events, final, skewed=self._skewed
             )
             for submitter in self._submitters:
-                if isinstance(submitter, Debouncer):
+                if isinstance(submitter, Debouncer | Relays):
                     self._consensus_checker.violations += submitter.judge()
             if self.plan.composers:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
@@ -532,5 +535,6 @@ def quiet() -> Iterator[None]:
 def simulate(plan: Plan) -> Outcome:
     """Run a plan."""
     work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.short_retention else {}
-    with quiet(), mock.patch.dict(vars(workflow_limits), work):
+    forgetful = mock.patch.object(row_receipts, "RELEASED_KEPT", RELEASED_KEPT)
+    with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
         return Simulation(plan).run()
