@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from functools import partial
 
 from timeball.cluster.api.notifications.content import Composer
 from timeball.cluster.api.notifications.observer import Found, Observer
@@ -82,16 +84,23 @@ class Notifier:
 
     async def _report_events(self) -> None:
         for rule in self._rules(counted=True):
-            await self._propose(decide_events(self._services, rule))
+            await self._report(decide_events, rule)
 
     async def _report_observed(self, observer: Observer) -> None:
         rules = self._rules(counted=False)
         found = await observer.observe(rules)
         for rule in rules:
             if (subjects := found.get(rule.definition.name)) is not None:
-                await self._propose(decide_observed(self._services, rule, subjects))
+                await self._report(partial(decide_observed, found=subjects), rule)
 
-    async def _propose(self, operation: Notify | None) -> None:
+    async def _report(
+        self, decide: Callable[[Services, NotificationRule], Notify | None], rule: NotificationRule
+    ) -> None:
+        try:
+            operation = decide(self._services, rule)
+        except Exception:  # noqa: BLE001 — one rule must not silence those after it
+            _log.exception("could not check the notification rule %r", rule.definition.name)
+            return
         if operation is not None:
             await self._services.propose(operation).wait()
 

@@ -393,3 +393,19 @@ async def test_rule_that_could_not_work_is_refused(history_nodes, monkeypatch):
     assert [(await put(client)).status for _ in range(2)] == ["created", "unchanged"]
     with pytest.raises(Overloaded, match="limit of 1 notification rules"):
         await put(client, name="s")
+
+
+@virtual
+async def test_error_in_one_rule_does_not_silence_the_others(history_nodes, monkeypatch, caplog):
+    def decide(services, rule, original=notifier.decide_events):
+        if rule.definition.name == "broken":
+            raise ValueError
+        return original(services, rule)
+
+    monkeypatch.setattr(notifier, "decide_events", decide)
+    client = await history_nodes(keep=100).ready()
+    await put(client, name="broken")
+    await put(client, name="working")
+    await kill(client)
+    assert [one.rule for one in await receive(client)] == ["working"]
+    assert "could not check the notification rule 'broken'" in caplog.text
