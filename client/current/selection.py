@@ -18,6 +18,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any
 
 from timeball.client.api import connection
@@ -183,11 +184,11 @@ def configured_middleware() -> Sequence[CreateMiddleware]:
     return () if _configured is None else _configured.options.get("middleware", ())
 
 
-def worker_client(*where: Any) -> Client:
-    """Create a worker's client from the arguments of `resolve`, or else from `configure`."""
+def worker_connection(*where: Any) -> ConnectionSettings:
+    """Return a worker's cluster from the arguments of `resolve`, or else from `configure`."""
     if _configured is not None and all(each is None for each in where):
-        where = _configured.where
-    return Client(resolve(*where), middleware=configured_middleware())
+        return replace(_configured.connection(), is_given=False)
+    return resolve(*where)
 
 
 @contextmanager

@@ -73,4 +73,6 @@ def call_plain(function: Handler, context: ExecutionContext) -> object:
     if result is not None and inspect.iscoroutine(result):
         result.close()
         raise TypeError("the handler is a plain function that returned a coroutine: make it async")
+    if context.follow_ups is not None:  # it may have added some in an event loop of its own
+        context.follow_ups.finish_blocking()
     return result

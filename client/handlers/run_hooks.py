@@ -181,8 +181,8 @@ def _closing_hooks(hooks: Hooks, run: TaskRun) -> Iterator[tuple[HookKind, Hook]
         kind = claim_failure(context, is_final(run.error, context))
         if kind is not None:
             yield from ((kind, hook) for hook in hooks.of_run.get(kind, ()))
-    if claim(context, "after_run"):
-        yield from (("after_run", hook) for hook in hooks.of_run.get("after_run", ()))
+    claim(context, "after_run")  # from the worker only: middleware may run the task again
+    yield from (("after_run", hook) for hook in hooks.of_run.get("after_run", ()))
 
 
 def _is_failure(error: BaseException, context: ExecutionContext) -> bool:

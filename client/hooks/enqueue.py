@@ -76,9 +76,14 @@ class Call(NamedTuple):
         return () if self.task is None else self.task._hooks.before_enqueue
 
 
-def needs_preparing(task: Any) -> bool:
-    """Return False if `prepare` would not change a job of this task."""
-    return bool(task._hooks.before_enqueue or PROPAGATORS or EXECUTION.get(None) is not None)
+def needs_preparing(*tasks: Any) -> bool:
+    """Return False if `prepare` would not change the jobs of these tasks, which may be None."""
+    for task in tasks:
+        if task is not None and task._hooks.before_enqueue:
+            return True
+    running = EXECUTION.get(None)
+    payload = None if running is None else running.payload
+    return bool(PROPAGATORS) or (type(payload) is dict and "headers" in payload)
 
 
 def prepare(calls: Iterable[Call]) -> list[Any]:

@@ -53,7 +53,7 @@ def name_of(hook: Hook) -> str:
 
 
 def _check(kind: HookKind, hook: Hook) -> None:
-    if not callable(hook) or hasattr(hook, "_hooks"):
+    if not callable(hook) or isinstance(getattr(hook, "_hooks", None), Hooks):
         raise TypeError(
             f"{kind} takes a plain or async function, got {hook!r:.80}; to run a task, enqueue it "
             "in that function"

@@ -162,7 +162,9 @@ def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
         return []
     from timeball.client.outbox.adapters import django
 
-    aliases = django.aliases() if not urls or django.is_outbox_cluster(urls) else []
+    aliases = django.aliases()  # first, because it works without settings
+    if aliases and urls and not django.is_outbox_cluster(urls):
+        return []
     return [Outbox(django.database(alias)) for alias in aliases]
 
 

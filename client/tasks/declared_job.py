@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -16,6 +16,7 @@ from timeball.client.api.create_middleware import chain
 from timeball.client.api.job_keywords import JobKeywords
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError
 from timeball.client.messages import (
+    DeclarationResult,
     DeclaredJob,
     JobCreated,
     JobPut,
@@ -78,22 +79,28 @@ def declared_job(
 
 
 async def submit_declared(
-    client: Client, declared: DeclaredJob, job: NewJob, request_id: str | None
+    client: Client, forms: Sequence[DeclaredJob], job: NewJob, request_id: str | None
 ) -> JobCreated:
     """Return the task's job, and create it if no worker has.
 
     Submits and workers use the same request, so they leave one job in any order. If the cluster
-    refuses the declaration, it refuses a worker's too, and this is a plain create.
+    refuses the declaration, it refuses a worker's too, and this is a plain create. `forms` are
+    the declarations under the task's name and under each alias.
     """
 
     async def last(job: NewJob) -> JobCreated:
         put = _definition(
             _without_headers(job.payload), {name: getattr(job, name) for name in DECLARABLE}
         )
-        if all(getattr(put, n) == getattr(declared.job, n) for n in (*_IDENTITY, "requires")):
-            request = ScheduleDeclaration((replace(declared, job=put),), submit=True)
+        if all(getattr(put, n) == getattr(forms[0].job, n) for n in (*_IDENTITY, "requires")):
             try:
                 with suppress(InvalidRequest, Conflict):  # the create reports what is invalid
+                    declared = replace(forms[0], job=put)
+                    if len(forms) > 1:
+                        probe = ScheduleDeclaration(tuple(forms), dry_run=True)
+                        found = form_in_use(forms, await client.declare_schedules(probe))
+                        declared = declared if found is forms[0] else found
+                    request = ScheduleDeclaration((declared,), submit=True)
                     (result,) = await client.declare_schedules(request)
                     if result.job is not None:
                         return result.job
@@ -103,6 +110,12 @@ async def submit_declared(
         return await client._create_one(request_id, job)
 
     return await chain(client._middleware, last)(job)
+
+
+def form_in_use(forms: Sequence[DeclaredJob], results: Iterable[DeclarationResult]) -> DeclaredJob:
+    """Return the form of a renamed task that a dry run has found a job for, or else the first."""
+    ranks = {each.name: (not each.job_id, each.status != "ended") for each in results}
+    return min(forms, key=lambda job: ranks.get(job.name, ()))
 
 
 def with_periodic_warning(task: str, is_declared: bool, created: Any) -> Any:

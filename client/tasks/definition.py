@@ -223,8 +223,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
                 f"{type(client).__name__}; write {self.name}.submit(client, ...)"
             )
         payload = self._envelope(args, kwargs)
-        if "schedule" in self.declared_options and (declared := self._declaration(payload)):
-            create = partial(self._submit_declared, client, declared, payload)
+        if "schedule" in self.declared_options and (forms := self._declarations(payload)):
+            create = partial(self._submit_declared, client, forms, payload)
             return self._bound(client, create, is_declared=True)
         create = partial(creator(self.app, client).create, payload=payload, **self.options)
         if needs_preparing(self):
@@ -358,9 +358,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             guard.note_task(self)
         call = Envelope(self.name, plain, {**self.headers, **headers}, types, self._marks(plain))
         job = NewStep(payload=call, **options)
-        step: Step[Any] = Step(self.name, job, parents, self._result_type)
-        step._call = Call(self, job, given)
-        return step
+        return Step(self.name, job, parents, self._result_type, Call(self, job, given))
 
     def envelope(self, /, *args: P.args, **kwargs: P.kwargs) -> Envelope:
         """Return the payload for a call with these arguments. Validates them like `submit`.
@@ -398,25 +396,26 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             create = partial(then, client, create, warn)
         return then(client, create, partial(bind, client, partial(self.result, client)))
 
-    def _declaration(self, call: Envelope) -> DeclaredJob | None:
-        """Return what workers declare for this task, if it is this call on a schedule."""
+    def _declarations(self, call: Envelope) -> list[DeclaredJob]:
+        """Return what workers declare under each name, if this is that call on a schedule."""
         given = {k: v for k, v in self.declared_options.items() if v is not None}
         recurs = all(isinstance(o.get("schedule"), Recurring) for o in (given, self.options))
         if recurs and not call.args and given.keys() <= DECLARABLE:
             with suppress(InvalidRequest, TypeError, ValueError):  # the create reports it
-                return declared_job(owner_module(self, self.__module__), call, given)
-        return None
+                module, names = owner_module(self, self.__module__), (self.name, *self.aliases)
+                return [declared_job(module, Envelope(name), given) for name in names]
+        return []
 
     def _submit_declared(
-        self, client: Client | SyncClient, declared: DeclaredJob, call: Envelope
+        self, client: Client | SyncClient, forms: Sequence[DeclaredJob], call: Envelope
     ) -> Any:
         options: dict[str, Any] = {k: v for k, v in self.options.items() if v is not None}
         request_id = options.pop("request_id", None)
 
         def create(job: NewJob) -> Any:
             if isinstance(client, Client):
-                return submit_declared(client, declared, job, request_id)
-            return run_sync(submit_declared(client.stepped, declared, job, request_id))
+                return submit_declared(client, forms, job, request_id)
+            return run_sync(submit_declared(client.stepped, forms, job, request_id))
 
         return around_create(self.app, client, create, NewJob(payload=call, **options))
 

@@ -18,6 +18,7 @@ from timeball.client.messages.schedule_list import ANY_MODULE, app_module
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     declared_job,
+    form_in_use,
     name_of,
     owner_module,
     undeclarable,
@@ -112,8 +113,7 @@ class PeriodicTasks:
             results = await client.declare_schedules(probe)
         except InvalidRequest:
             return self.request  # which is rejected too, with the position of the invalid job
-        ranks = {each.name: (not each.job_id, each.status != "ended") for each in results}
-        jobs = [min(e.forms, key=lambda job: ranks.get(job.name, ())) for e in self._entries]
+        jobs = [form_in_use(e.forms, results if len(e.forms) > 1 else ()) for e in self._entries]
         modules = {each.module for each in results if each.module}
         known = sorted(name for name in modules if not _is_unimported(name.rpartition("/")[2]))
         vouched = tuple(dict.fromkeys((*known, *self.request.modules)))

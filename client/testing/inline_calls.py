@@ -24,8 +24,9 @@ from typing import Any
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.outcomes import Prepared
+from timeball.client.hooks.calling import running_loop
 from timeball.client.middleware import HandlerMiddleware, chain
-from timeball.client.testing.loops import in_new_thread, running_loop
+from timeball.client.testing.loops import in_new_thread
 from timeball.client.worker.hosting import django_project
 
 Call = Callable[[], object]

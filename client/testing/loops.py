@@ -10,6 +10,7 @@ from concurrent import futures
 from functools import partial
 from typing import Any, TypeVar
 
+from timeball.client.hooks.calling import running_loop
 from timeball.client.testing.virtual_time import TimeStood
 
 T = TypeVar("T")
@@ -20,14 +21,6 @@ _WOULD_BLOCK = (
     "a blocking call would stop the event loop that runs the virtual cluster: await the async "
     "form (aenqueue, Client), wrap the code in asyncio.to_thread, or use ImmediateCluster"
 )
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return this thread's running event loop, if it has one."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def in_new_thread(function: Callable[[], T]) -> T:

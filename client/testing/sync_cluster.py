@@ -18,9 +18,10 @@ from typing import Any, Self, TypeVar
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.handlers.context import CURRENT
+from timeball.client.hooks.calling import running_loop
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
-from timeball.client.testing.loops import SteppedLoop, running_loop
+from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import RemoteTransport, SteppedTransport
 from timeball.client.times import Duration

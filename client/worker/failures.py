@@ -95,7 +95,8 @@ class FailureNotifier:
         """Like `notify`, for an attempt that the cluster has failed, and may retry."""
 
         async def run() -> None:
-            final = is_final(error, lease.context) or await self._is_dead(lease)
+            delivery = lease.delivery  # `retry_on` has no say: the cluster has decided
+            final = delivery.attempt >= delivery.max_attempts or await self._is_dead(lease)
             if work := self._record(lease, error, in_worker_loop=True, final=final):
                 await self._call(work)
 
@@ -107,6 +108,17 @@ class FailureNotifier:
         if work := self._record(lease, error, in_worker_loop=False):
             self._start_thread(work).join(_BLOCKED_WAIT_S)
         _flush()
+
+    def warn_if_recovered(self, lease: Lease) -> None:
+        """Warn if middleware has made a success of an attempt whose `on_failure` hooks have run."""
+        hooks = self._hooks_of(lease) if "on_failure" in lease.context.notes else None
+        if hooks is not None and "on_failure" in hooks.of_run:
+            log.warning(
+                "execution %s succeeds although the on_failure hooks of task %r have run, because "
+                "middleware has handled the error; handle it in the task to keep them from running",
+                lease.delivery.execution_id,
+                hooks.task.name,
+            )
 
     async def close(self, abandoned: list[Lease], wait_ms: int) -> None:
         """Wait for the hooks that are running, and let the error trackers send their events."""
@@ -127,7 +139,7 @@ class FailureNotifier:
             task.cancel()
 
     def _record(
-        self, lease: Lease, error: BaseException, in_worker_loop: bool, final: bool = False
+        self, lease: Lease, error: BaseException, in_worker_loop: bool, final: bool | None = None
     ) -> Callable[[], None] | None:
         """Tell the error trackers. Return a function that calls the hooks, if any are due."""
         context, hooks = lease.context, self._hooks_of(lease)
@@ -135,7 +147,8 @@ class FailureNotifier:
             return None
         if context.is_interrupted and context.cancelled:
             return self._hook_calls(lease, None, error, in_worker_loop)
-        final = final or is_final(error, context)
+        if final is None:
+            final = is_final(error, context)
         if final and claim(context, "observed"):
             for observer in OBSERVERS:
                 observer.failed(context, error)
@@ -206,9 +219,8 @@ def _call_hooks(hooks: Hooks, kinds: list[HookKind], run: TaskRun, in_worker_loo
         for hook in hooks.of_run[kind]:
             with logging_errors(kind, hook, run):
                 call_blocking(hook, run, in_worker_loop)
-    if (database := sys.modules.get("django.db")) and sys.modules[
-        "django.conf"
-    ].settings.configured:
+    database = sys.modules.get("django.db")
+    if database is not None and sys.modules["django.conf"].settings.configured:
         database.connections.close_all()  # those of this thread, which ends
 
 

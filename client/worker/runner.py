@@ -280,6 +280,8 @@ class HandlerRunner:
             return result if prepared is None else prepared.original
 
         result = await chain(self._middleware, innermost)(lease.context)
+        if lease.context.notes:
+            self._reporter.notifier.warn_if_recovered(lease)
         return result if prepared is None else prepared.prepare(result)
 
     async def _call(self, lease: Lease, context: ExecutionContext) -> object:

@@ -22,7 +22,12 @@ from typing import Any, NoReturn, Self, get_args
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
 from timeball.client.api.job_keywords import as_tags
-from timeball.client.current.selection import set_for_tasks, worker_client, working_with
+from timeball.client.current.selection import (
+    configured_middleware,
+    set_for_tasks,
+    worker_connection,
+    working_with,
+)
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling
@@ -114,7 +119,8 @@ class Worker:
     ) -> None:
         owns_client = client is None
         if client is None:
-            client = worker_client(urls, api_key, api_key_file, ca_file)
+            settings = worker_connection(urls, api_key, api_key_file, ca_file)
+            client = Client(settings, middleware=configured_middleware())
         elif any(given is not None for given in (urls, api_key, api_key_file, ca_file)):
             raise TypeError(
                 "with a client, pass urls, api_key, api_key_file and ca_file to Client, not Worker"

@@ -13,10 +13,10 @@ import msgspec
 from timeball.client.api.workflows import encode_steps
 from timeball.client.headers import ignoring_headers
 from timeball.client.hooks.calling import running_loop
-from timeball.client.hooks.enqueue import Call, aprepare, prepare
+from timeball.client.hooks.enqueue import Call, aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
 from timeball.client.transport.flow import encode_request
-from timeball.client.workflows.steps import Graph, Step, Steps, flatten
+from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
 _MAX_BYTES = MAX_BODY_BYTES - 128 * 1024
 """Leaves room in the request for the result."""
@@ -46,10 +46,14 @@ class FollowUps:
     @property
     def encoded(self) -> EncodedFollowUps:
         """All follow-ups. Without `finish`, the hooks of those that wait block this thread."""
+        self.finish_blocking()
+        return self._encoded
+
+    def finish_blocking(self) -> None:
+        """Like `finish`, in this thread."""
         while self._waiting:
             variables, calls, names = self._waiting.popleft()
             self._store(variables.run(prepare, calls), names)
-        return self._encoded
 
     async def finish(self) -> None:
         """Run the hooks that are waiting, with their callers' context variables."""
@@ -63,7 +67,9 @@ class FollowUps:
 
     def _add(self, calls: list[Call], names: list[str] | None) -> None:
         """Add steps with these names, or else jobs."""
-        if running_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
+        if not (self._waiting or needs_preparing(*[call.task for call in calls])):
+            self._store([call.job for call in calls], names)
+        elif running_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
             self._waiting.append((copy_context(), calls, names))
         else:
             self._store(prepare(calls), names)
@@ -94,7 +100,7 @@ class FollowUps:
                 steps |= item
             else:
                 steps |= self._graph.add(flatten([item]))
-        self._add(self._graph.calls(steps), list(steps))
+        self._add(calls_of(steps, self._graph.calls), list(steps))
 
     def _store_steps(self, steps: dict[str, NewStep]) -> None:
         count = len(self._encoded.steps) + len(steps)

@@ -31,12 +31,16 @@ class Step(Generic[T_co]):
     """One call of a task in a workflow. Create it with `Task.step`."""
 
     def __init__(
-        self, task: str, job: NewStep, parents: Iterable[Step[Any]], decode: Callable[..., T_co]
+        self,
+        task: str,
+        job: NewStep,
+        parents: Iterable[Step[Any]],
+        decode: Callable[..., T_co],
+        call: Call | None = None,
     ) -> None:
         self._task = task
         self._job = job
-        self._call = Call(None, job)
-        """`Task.step` replaces this, so that the task's hooks apply."""
+        self._call = call or Call(None, job)
         self._parents = dict.fromkeys(parents)
         self._decode = decode
         self._when: When = "success"
@@ -114,6 +118,9 @@ class Output:
     def __repr__(self) -> str:
         return f"<output of {self.step!r}>"
 
+    def __deepcopy__(self, _: object) -> Self:
+        return self
+
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(self._explanation())
 
@@ -154,12 +161,20 @@ def _is_single_output(value: object) -> bool:
     return isinstance(value, Output) and value.added_task is None
 
 
+def calls_of(steps: Mapping[str, NewStep], known: Mapping[str, Call]) -> list[Call]:
+    """Return rendered steps with the tasks that made them, to be prepared for sending."""
+    return [
+        Call(call.task, job, call.arguments) if (call := known.get(name)) else Call(None, job)
+        for name, job in steps.items()
+    ]
+
+
 class Graph:
     """Gives steps their names, and renders them as `NewStep`s, parents first."""
 
     def __init__(self) -> None:
         self.names: dict[Step[Any], str] = {}
-        self._calls: dict[str, Call] = {}
+        self.calls: dict[str, Call] = {}
         self._taken: set[str] = set()
         self._numbers: Counter[str] = Counter()
 
@@ -171,15 +186,10 @@ class Graph:
         rendered = {}
         for step in self._parents_first(steps):
             self.names[step] = name = self._name(step)
-            self._calls[name] = step._call
+            self.calls[name] = step._call
             after = tuple(self.names[parent] for parent in step._parents)
             rendered[name] = msgspec.structs.replace(step._job, after=after, when=step._when)
         return rendered
-
-    def calls(self, steps: Mapping[str, NewStep]) -> list[Call]:
-        """Return rendered steps with their tasks, to be prepared for sending."""
-        plain = Call(None, NewStep())
-        return [self._calls.get(name, plain)._replace(job=job) for name, job in steps.items()]
 
     def reserve(self, names: Iterable[str]) -> None:
         """Reserve the names of steps that are already rendered. Raises ValueError."""

@@ -12,7 +12,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import NotFound
-from timeball.client.hooks.enqueue import send_prepared
+from timeball.client.hooks.enqueue import needs_preparing, send_prepared
 from timeball.client.messages import (
     MAX_DELAY_MS,
     NewStep,
@@ -22,7 +22,7 @@ from timeball.client.messages import (
 )
 from timeball.client.outbox import adapters, routing
 from timeball.client.times import Duration
-from timeball.client.workflows.steps import Graph, Step, Steps, flatten
+from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -114,11 +114,17 @@ class Workflow(Generic[T_co]):
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
         if not self.steps:
             raise ValueError("a workflow needs at least one step")
-        self._graph = graph
+        self._calls = graph.calls
+        self._tasks = list({id(call.task): call.task for call in graph.calls.values()}.values())
         self._results = [(graph.names[step], step._decode) for step in results]
 
     def __repr__(self) -> str:
         return f"<workflow {self.name!r} of {len(self.steps)} steps>"
+
+    @property
+    def _app(self) -> object:
+        """The first app of its tasks that has an outbox, if any."""
+        return next((task.app for task in self._tasks if task.app and task.app.outboxes), None)
 
     def using(self, connection: object, /) -> Self:
         """Return a copy that enqueues in a connection's transaction; see `Task.using`."""
@@ -128,24 +134,24 @@ class Workflow(Generic[T_co]):
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
-        client = routing.enqueuing_sync_client(self._connection)
+        client = routing.enqueuing_sync_client(self._connection, self._app)
         return self.submit(client, idempotency_key=idempotency_key)
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        client = await routing.enqueuing_client(self._connection)
+        client = await routing.enqueuing_client(self._connection, self._app)
         return await self.submit(client, idempotency_key=idempotency_key)
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Wait for a run and return its result: `result` with the current client."""
         return self.result(
-            routing.reading_sync_client(workflow_id, None), workflow_id, wait_ms=wait_ms
+            routing.reading_sync_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
         )
 
     async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Like `get_result`, for async code."""
         return await self.result(
-            routing.reading_client(workflow_id, None), workflow_id, wait_ms=wait_ms
+            routing.reading_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
         )
 
     @overload
@@ -165,12 +171,17 @@ class Workflow(Generic[T_co]):
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
             return kind(created.workflow_id, created.status, partial(self.result, client))
 
-        def create(jobs: list[NewStep]) -> Any:
-            steps = dict(zip(names, jobs, strict=True))
+        def create(steps: dict[str, NewStep]) -> Any:
             return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)
 
-        names, calls = list(self.steps), self._graph.calls(self.steps)
-        return then(client, partial(send_prepared, client, calls, create), run)
+        if not needs_preparing(*self._tasks):
+            return then(client, partial(create, self.steps), run)
+
+        def send(jobs: list[NewStep]) -> Any:
+            return create(dict(zip(names, jobs, strict=True)))
+
+        names, calls = list(self.steps), calls_of(self.steps, self._calls)
+        return then(client, partial(send_prepared, client, calls, send), run)
 
     @overload
     def result(

@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from support.tasks.worker_programs import free_dev_port, open_project
+from timeball.client import Outbox
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -124,6 +125,29 @@ async def test_crashed_processes_restart_with_backoff_and_orphaned_processes_dra
     assert await project.result(job) == second
     await worker.exit_code()
     assert f"down {second}" in worker.output
+
+
+OUTBOX = """
+import sqlite3
+
+def connect():
+    print("connected", os.getpid(), flush=True)
+    return sqlite3.connect("shop.db")
+
+@App("shop", outbox=Outbox(connect)).task(queue="{queue}")
+def send(): ...
+"""
+
+
+async def test_only_one_of_a_workers_processes_connects_to_the_outbox(project):
+    await asyncio.to_thread(Outbox(project.directory / "shop.db").create_tables)
+    project.write(TASKS + OUTBOX)
+    worker = await project.run("worker tasks --processes 2")
+    await worker.ready(2)
+    await worker.expect("connected")
+    worker.process.terminate()
+    assert await worker.exit_code() == 0
+    assert len(set(re.findall(r"connected (\d+)", worker.output))) == 1
 
 
 async def test_terminated_worker_process_is_not_replaced(project):

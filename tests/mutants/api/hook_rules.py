@@ -38,6 +38,22 @@ RULES = (
         ["test_a_stuck_handler_gets_on_failure_once_while_it_still_runs"],
     ),
     Mutant(
+        "retried-refusal-is-final",
+        "`on_failure` does not run for a refused completion that the cluster retries.",
+        "client/worker/failures.py::FailureNotifier._record",
+        "if final is None:",
+        "if not final:",
+        ["test_a_refusal_that_the_cluster_retries_is_not_final_because_of_retry_on"],
+    ),
+    Mutant(
+        "follow-up-hook-fails-outside-its-attempt",
+        "The hooks of a plain task's follow-ups run within its attempt.",
+        "client/handlers/executors.py::call_plain",
+        "context.follow_ups.finish_blocking()",
+        "pass",
+        ["test_a_hook_of_a_follow_up_from_a_plain_tasks_own_loop_fails_only_the_attempt"],
+    ),
+    Mutant(
         "cancel-calls-failure-hooks",
         "An error of a cancelled job is no failure.",
         f"{RUN_HOOKS}::_is_failure",

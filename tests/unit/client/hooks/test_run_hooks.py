@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import os
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -236,6 +237,43 @@ async def test_follow_ups_that_the_cluster_refuses_for_good_are_a_final_failure(
     calls = record(one, ["on_retry", "on_failure"])
     view = await run_once(cluster, one)
     assert (view.state, len(view.attempts), calls) == ("dead", 1, ["on_failure CompletionRefused"])
+
+
+async def test_a_refusal_that_the_cluster_retries_is_not_final_because_of_retry_on(cluster):
+    await cluster.client().update_queue("full", max_pending=1)
+    await cluster.client().create(queue="full")
+    follow_up = NewJob(queue="full")
+    one = make(lambda: current_execution().follow_up(follow_up), True, retry_on=OSError)
+    calls = record(one, ["on_retry", "on_failure"])
+    view = await run_once(cluster, one)
+    assert len(view.attempts) == 2
+    assert calls == ["on_retry CompletionRefused", "on_failure CompletionRefused"]
+
+
+async def test_each_run_that_middleware_repeats_gets_after_run(cluster, caplog):
+    async def again(context, call_next):
+        try:
+            return await call_next(context)
+        except NonRetryable:
+            return await call_next(context)
+
+    functions = [int, raising(NonRetryable())]
+    calls = record(one := make(lambda: functions.pop()(), True))
+    assert (await run_once(cluster, one, middleware=[again])).state == "succeeded"
+    first = ["before_run", "on_failure NonRetryable", "after_run NonRetryable"]
+    assert calls == [*first, "before_run", "after_run"]
+    assert "succeeds although the on_failure hooks" in caplog.text
+
+
+async def test_a_hook_of_a_follow_up_from_a_plain_tasks_own_loop_fails_only_the_attempt(cluster):
+    child, hook = make(int, False, name="child"), Mock(side_effect=NonRetryable("no tenant"))
+    child.before_enqueue(hook)
+
+    async def add():
+        current_execution().follow_up(child.step())
+
+    view = await run_once(cluster, make(lambda: asyncio.run(add()), False))
+    assert (view.state, view.attempts[-1].message, hook.call_count) == ("dead", "no tenant", 1)
 
 
 async def test_an_error_in_middleware_reaches_the_hooks(cluster):

@@ -166,6 +166,17 @@ async def test_moved_periodic_task_keeps_its_one_job(cluster):
     assert await prune(cluster, [new]) == {"default.shop.reports.digest": "unchanged"}
 
 
+@pytest.mark.parametrize("has_old_job", [False, True])
+async def test_submit_of_a_moved_periodic_task_leaves_one_job(cluster, has_old_job):
+    old = define(App("shop").task(schedule=HOURLY), [])
+    new = define(App("shop").task(schedule=HOURLY, aliases=[old.name]), [], module="shop.mail")
+    await prune(cluster, [old] if has_old_job else [])
+    job = await new.submit(cluster.api)
+    await work(cluster, [new], seconds=1)
+    found = {name: view.job_id for name, view in (await jobs(cluster)).items()}
+    assert found == {f"default.{(old if has_old_job else new).name}": job.job_id}
+
+
 async def test_new_periodic_task_with_an_alias_gets_a_job_of_its_own_name(cluster):
     digest = define(App("shop").task(schedule=HOURLY, aliases=["old"]), [])
     assert await prune(cluster, [digest]) == {"default.shop.reports.digest": "created"}

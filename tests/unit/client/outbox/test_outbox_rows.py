@@ -1,6 +1,10 @@
 """What a row keeps of a direct enqueue, and what becomes of one that the cluster does not take."""
 
+import copy
+import os
 import sqlite3
+import subprocess
+import sys
 from datetime import timedelta
 
 import pytest
@@ -19,6 +23,8 @@ from timeball.client import (
     Retry,
     RowRefused,
     SyncClient,
+    Worker,
+    Workflow,
     use_client,
 )
 from timeball.client.cli.commands.outbox import outbox as command
@@ -216,3 +222,22 @@ def test_immediate_cluster_runs_a_relayed_job_inline(tmp_path):
         outbox.relay()
         assert ran == [7]
         cluster.assert_enqueued(note, 7)
+
+
+def test_a_workflow_finds_its_row_in_the_outbox_of_its_tasks_app(shop):
+    workflow = copy.deepcopy(Workflow(shop.send.step(shop.send.step(7).output)))
+    with shop.connection:
+        run = workflow.using(shop.connection).enqueue()
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        assert workflow.get_result(run.workflow_id) == 7
+
+
+@pytest.mark.slow
+def test_django_without_settings_has_no_outbox_for_a_worker():
+    program = (
+        "import django.db\n"
+        "from timeball.client.outbox.outbox import outboxes_of\n"
+        "print(outboxes_of([], ['http://127.0.0.1:9']))"
+    )
+    variables = {k: v for k, v in os.environ.items() if k != "DJANGO_SETTINGS_MODULE"}
+    assert subprocess.check_output([sys.executable, "-c", program], env=variables) == b"[]\n"

@@ -6,7 +6,9 @@ import gc
 import sys
 from types import SimpleNamespace
 
-from timeball.client import task
+from timeball.client import Workflow, current_execution, task
+from timeball.client.hooks import enqueue
+from timeball.client.testing import ImmediateCluster
 
 
 def test_ordinary_job_adds_no_call_between_its_handler_and_the_task_function():
@@ -31,3 +33,20 @@ def test_ordinary_job_adds_no_call_between_its_handler_and_the_task_function():
     finally:
         sys.setprofile(previous)
     assert calls == ["handle", "double"]
+
+
+def test_jobs_without_hooks_or_headers_are_not_prepared(monkeypatch):
+    @task
+    def child() -> None: ...
+
+    @task
+    def parent() -> None:
+        child.enqueue()
+        Workflow(child.step()).enqueue()
+        current_execution().follow_up(child.step())
+
+    monkeypatch.setattr(enqueue, "PROPAGATORS", [])
+    monkeypatch.setattr(enqueue, "_Batch", None)
+    with ImmediateCluster() as cluster:
+        parent.enqueue()
+        assert len(cluster.enqueued(child)) == 3

@@ -12,6 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from timeball.client import Client, SyncClient, Worker, configure, task
+from timeball.client.outbox.waiting import uses_network
 from timeball.client.testing import (
     ImmediateCluster,
     RealClusterForbidden,
@@ -120,6 +121,15 @@ def test_a_client_that_the_test_names_works_beside_a_virtual_cluster_only(real):
             assert client.create().job_id == "real"
         with RecordingCluster():
             assert client.create().job_id != "real"
+
+
+async def test_a_worker_keeps_the_urls_that_the_test_names_but_not_configured_ones(real):
+    configure(real.url)
+    try:
+        async with VirtualCluster(), Worker(urls=real.url).client as named:
+            assert (uses_network(named), uses_network(Worker().client)) == (True, False)
+    finally:
+        configure()
 
 
 def test_a_real_cluster_can_be_allowed_by_its_urls(real, application):
