@@ -196,3 +196,15 @@ async def test_app_prunes_deleted_modules_but_not_unimported_ones_or_other_apps(
     statuses = await prune(cluster, release(App("shop"), "shop"))
     assert statuses == {"default.shop.digest": "unchanged", "default.deleted.digest": "removed"}
     assert len(await jobs(cluster)) == 3
+
+
+async def test_runs_of_a_named_schedule_have_the_headers_of_its_options(cluster):
+    seen = []
+
+    @task
+    async def report() -> None:
+        seen.append(dict(current_execution().headers))
+
+    await report.with_options(headers={"tenant": "acme"}).aput_schedule("acme", MINUTELY)
+    await work(cluster, [report], minutes=1)
+    assert seen == [{"tenant": "acme"}]
