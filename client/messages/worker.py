@@ -352,6 +352,8 @@ class RunningExecution(Answer, frozen=True, kw_only=True):
     """Whether the attempt has exceeded its timeout and its handler has not stopped."""
     progress: Any = None
     """The latest progress that the worker reported; None if it reported none."""
+    summary: str = ""
+    """Its arguments in at most 120 characters; sensitive ones masked."""
 
 
 class WorkerView(Answer, frozen=True, kw_only=True):

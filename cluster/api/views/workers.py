@@ -12,8 +12,9 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.dispatch.worker_registry import Presence
+from timeball.cluster.search.arguments import summarize
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Attempt, Execution
+from timeball.cluster.state.model.records import Attempt, Execution, payload_of
 from timeball.cluster.state.queries import QueuePredicate
 
 EXECUTIONS_SHOWN = 10
@@ -82,4 +83,5 @@ def _running_view(execution: Execution, attempt: Attempt) -> messages.RunningExe
         started_at=render_optional(attempt.started_ms),
         stuck=attempt.error is not None,
         progress=msgspec.msgpack.decode(attempt.progress) if attempt.progress else None,
+        summary=summarize(payload_of(execution)),
     )

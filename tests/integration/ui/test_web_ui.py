@@ -19,6 +19,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 ONCE = Retry(max_attempts=1)
 YEARLY = Cron("0 3 1 1 *")
 SECTIONS = ("", "queues", "schedules", "executions", "workflows", "dead", "workers", "cluster")
+SECTIONS += ("bulk", "notifications")
 
 
 def markup(field):
@@ -80,7 +81,8 @@ async def test_user_can_replay_one_group_of_dead_letters(admin, client):
 
     ids = await run(client, load, "key", "key", "key", "disk")
     await admin.go("dead")
-    await expect(admin.page.get_by_role("row").filter(has_text="KeyError")).to_contain_text("3")
+    groups = admin.page.get_by_role("table", name="Dead letters", exact=True).get_by_role("row")
+    await expect(groups.filter(has_text="KeyError")).to_contain_text("3")
     await admin.click("Replay load KeyError")
     assert await admin.serious_findings() == []
     await admin.click("Replay 3 dead letters")
@@ -163,8 +165,8 @@ async def test_schedule_page_opens_by_name_and_shows_why_a_run_failed(admin, cli
 
 
 async def test_empty_search_result_explains_what_the_filters_excluded(admin):
-    await admin.go("executions?task=unheard-of")
-    await admin.shows("Each filter must match the whole value. For those that are waiting")
+    await admin.go("executions?task=unheard-of&state=dead")
+    await admin.shows("A value or a name must match as a whole. Search in any state")
     await admin.go("dead?task=unheard-of")
     await admin.shows("No dead letters match")
 

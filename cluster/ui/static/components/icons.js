@@ -13,6 +13,9 @@ const PATHS = {
   workers:
     "M4 4h8v8H4zM6.5 1.5V4M9.5 1.5V4M6.5 12v2.5M9.5 12v2.5M1.5 6.5H4M1.5 9.5H4M12 6.5h2.5M12 9.5h2.5",
   cluster: "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h.5M4.5 11.25h.5",
+  bulk: "M8 1.75 1.75 5 8 8.25 14.25 5zM1.75 8 8 11.25 14.25 8M1.75 11 8 14.25 14.25 11",
+  notifications: "M2.5 11.5h11L12 9V6a4 4 0 0 0-8 0v3zM6.5 14h3",
+  search: "M7 2a5 5 0 1 0 0 10A5 5 0 0 0 7 2zM10.75 10.75 14 14",
   good: `${CIRCLE}M5.25 8.25l2 2 3.5-4`,
   info: `${CIRCLE}M8 7.5V11M8 5v.1`,
   warning: "M8 2 1.5 13.5h13zM8 6.5v3M8 11.5v.1",

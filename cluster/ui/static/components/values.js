@@ -63,6 +63,14 @@ export function link(section, id, text = id) {
 }
 
 /**
+ * A name that is cut off at its start, because a task's module comes before its function.
+ * @param {string} name
+ */
+export function taskName(name) {
+  return html`<span class="task-name" title=${name}><bdi dir="ltr">${name}</bdi></span>`;
+}
+
+/**
  * A count that is subdued if it is zero, and otherwise leads to what it counts.
  * @param {number | null | undefined} value
  * @param {string} [target]

@@ -1,10 +1,11 @@
 /** Dead letters, grouped by queue, task and error type, to replay or purge in bulk. */
 
 import { dialogButton, formDialog, showDialog, toast } from "../components/actions.js";
+import { nameField } from "../components/completion.js";
 import { field, filterForm } from "../components/forms.js";
 import { empty, historyNotice, loaded, PageHeader } from "../components/layout.js";
 import { table } from "../components/table.js";
-import { ago } from "../components/values.js";
+import { ago, taskName } from "../components/values.js";
 import { get, messageOf, path, send } from "../lib/api.js";
 import { count, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
@@ -13,6 +14,7 @@ import { href } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { Store, useStore } from "../lib/store.js";
 import { now, toMs } from "../lib/time.js";
+import { LatestExecutions } from "./executions/results.js";
 
 /** @typedef {{queue?: string, task?: string, error_type?: string, died_before?: number}} Selection */
 
@@ -40,9 +42,10 @@ export function DeadLettersPage({ query: { queue, task, error_type } }) {
     <${PageHeader} title="Dead letters" subtitle=${total ? `${plural(total, "execution")} failed for good` : null}>
       ${Boolean(total) && can("admin") && VERBS.map((verb) => html`<button type="button" onClick=${() => confirmAll(verb, filter)}>${verb} all</button>`)}
     <//>
-    ${filterForm([field("Task", "task", task), field("Queue", "queue", queue), field("Error type", "error_type", error_type)])}
+    ${filterForm([nameField("Task", "task", task, "tasks"), nameField("Queue", "queue", queue, "queues"), field("Error type", "error_type", error_type)])}
     ${historyNotice(polled.data?.history)}
-    <div class="card">${loaded(polled, (list) => (list.groups.length ? groupTable(list) : noGroups(filter)))}</div>`;
+    <div class="card">${loaded(polled, (list) => (list.groups.length ? groupTable(list) : noGroups(filter)))}</div>
+    ${Boolean(total) && html`<${LatestExecutions} title="Latest dead letters" filter=${{ ...filter, state: "dead" }} />`}`;
 }
 
 /** @param {Selection} filter */
@@ -78,7 +81,7 @@ function groupTable({ groups, total }) {
       {
         title: "Task",
         cell: (group) =>
-          html`<a href=${search(group)}>${group.task || "No task"}</a><small>${group.queue}</small>`,
+          html`<a href=${search(group)}>${taskName(group.task || "No task")}</a><small>${group.queue}</small>`,
       },
       {
         title: "Latest error",

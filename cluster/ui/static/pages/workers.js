@@ -4,7 +4,7 @@ import { actionButton, dialogButton, formDialog } from "../components/actions.js
 import { empty, loaded, PageHeader } from "../components/layout.js";
 import { reportedProgress } from "../components/progress.js";
 import { pager, table } from "../components/table.js";
-import { ago, badge, link, tags } from "../components/values.js";
+import { ago, badge, tags, taskName } from "../components/values.js";
 import { get, path, send } from "../lib/api.js";
 import { count, duration } from "../lib/format.js";
 import { html } from "../lib/html.js";
@@ -66,9 +66,15 @@ function runningNow({ name, executions, running }) {
   const shown = executions.slice(0, SHOWN_EXECUTIONS);
   const all = href("executions", "", { worker: name, state: "unfinished" });
   return [
-    shown.map(({ execution_id: id, task, started_at, claimed_at, progress }) => {
+    shown.map(({ execution_id: id, task, summary, started_at, claimed_at, progress }) => {
       const elapsed = duration(Math.max(now() - toMs(started_at ?? claimed_at), 0));
-      return html`<div class="running">${link("executions", id, task || id)}<span class="muted">${elapsed}</span>${reportedProgress(progress)}</div>`;
+      return html`<div class="held">
+        <div class="running">
+          <a href=${href("executions", id)}>${taskName(task || id)}</a>
+          <span class="muted">${elapsed}</span>${reportedProgress(progress)}
+        </div>
+        ${summary && html`<code class="arguments">${summary}</code>`}${task && html`<small>${id}</small>`}
+      </div>`;
     }),
     running > shown.length && html`<a href=${all}>and ${count(running - shown.length)} more</a>`,
   ];

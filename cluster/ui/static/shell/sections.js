@@ -1,10 +1,12 @@
 /** The sections of the UI, with their pages, keyboard shortcuts and who may open them. */
 
 import { can, canOnCluster } from "../lib/session.js";
+import { BulkActionPage, BulkActionsPage } from "../pages/bulk/actions.js";
 import { ClusterPage } from "../pages/cluster/cluster.js";
 import { DeadLettersPage } from "../pages/dead-letters.js";
 import { ExecutionPage, JobPage } from "../pages/executions/execution.js";
 import { ExecutionsPage } from "../pages/executions/search.js";
+import { NotificationsPage } from "../pages/notifications/rules.js";
 import { OverviewPage } from "../pages/overview/overview.js";
 import { QueuePage, QueuesPage } from "../pages/queues/queues.js";
 import { SchedulesPage } from "../pages/schedules/list.js";
@@ -54,6 +56,21 @@ export const SECTIONS = [
     detail: WorkflowPage,
   },
   { path: "dead", name: "Dead letters", icon: "dead", key: "d", list: DeadLettersPage },
+  {
+    path: "bulk",
+    name: "Bulk actions",
+    icon: "bulk",
+    key: "b",
+    list: BulkActionsPage,
+    detail: BulkActionPage,
+  },
+  {
+    path: "notifications",
+    name: "Notifications",
+    icon: "notifications",
+    key: "n",
+    list: NotificationsPage,
+  },
   {
     path: "workers",
     name: "Workers",

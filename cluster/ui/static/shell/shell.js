@@ -3,6 +3,7 @@
 import { dialogButton, Overlays } from "../components/actions.js";
 import { icon, logo } from "../components/icons.js";
 import { empty, notice, PageHeader } from "../components/layout.js";
+import { SearchForm } from "../components/search-box.js";
 import { get, messageOf, reachable } from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { live, usePoll } from "../lib/polling.js";
@@ -19,6 +20,8 @@ import {
 } from "../vendor/preact-hooks.js";
 import { allowedSections, pageOf, SECTIONS } from "./sections.js";
 import { onShortcut, shortcutsDialog } from "./shortcuts.js";
+
+const OWN_SEARCH_BOX = [href(""), href("executions")];
 
 /** @param {{identity: Api.Identity}} props */
 export function Shell({ identity }) {
@@ -67,6 +70,7 @@ export function Shell({ identity }) {
     </header>
     <main ref=${main} tabindex="-1">
       <${ConnectionNotice} cluster=${cluster} />
+      ${!OWN_SEARCH_BOX.includes(page) && html`<${SearchForm} key="search ${page}" />`}
       <${Page} key=${page + useStore(zone)} ...${current} />
     </main>
     <${Overlays} />

@@ -15,7 +15,7 @@ export function shortcutsDialog() {
     { title: "Keyboard shortcuts" },
     html`<dl class="shortcuts">
       ${rows}
-      <dt><kbd>/</kbd></dt><dd>Search on this page</dd>
+      <dt><kbd>/</kbd></dt><dd>Search executions</dd>
       <dt><kbd>?</kbd></dt><dd>This list</dd>
     </dl>`,
   );
@@ -30,9 +30,7 @@ export function onShortcut(event) {
   if (section) navigate(href(section.path));
   else if (event.key === "?") showDialog(shortcutsDialog());
   else if (event.key === "/")
-    (document.querySelector("[role=search]") ?? document.querySelector("main"))
-      ?.querySelector("input")
-      ?.focus();
+    /** @type {HTMLInputElement | null} */ (document.querySelector(".search-box input"))?.focus();
   else return;
   event.preventDefault();
 }

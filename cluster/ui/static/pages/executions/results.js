@@ -1,22 +1,14 @@
-/** Loads and shows the executions that match a search. */
+/** The table in which every page lists executions. */
 
 import { Card, empty, loaded } from "../../components/layout.js";
 import { table } from "../../components/table.js";
-import { ago, badge, link } from "../../components/values.js";
+import { ago, badge, taskName } from "../../components/values.js";
 import { get } from "../../lib/api.js";
 import { duration, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { now, toMs } from "../../lib/time.js";
-
-/**
- * @param {import("../../lib/api.js").Query} query
- * @returns {import("../../lib/polling.js").Polled<Api.SearchPage>}
- */
-export function useSearch(query) {
-  return usePoll(() => get("v1/history/executions", query), [query], 5_000);
-}
 
 /** @param {Api.AttemptView | undefined} attempt */
 export function attemptMs(attempt) {
@@ -31,56 +23,67 @@ export function errorText({ error_type, message }) {
 }
 
 /** @param {Api.FoundExecution} execution */
-function outcomeText({ state, attempts, reason }) {
-  const last = attempts.findLast((attempt) => errorText(attempt));
-  const text = state !== "succeeded" && last ? errorText(last) : words(reason);
-  return html`<span class="muted" title=${text}>${text}</span>`;
+function identity({ execution_id: id, task, job_name, step }) {
+  const name = task || job_name || step;
+  return html`<a href=${href("executions", id)}>${taskName(name || id)}</a>${name && html`<small>${id}</small>`}`;
+}
+
+/** @param {Api.FoundExecution} execution */
+function content({ summary, state, attempts, reason }) {
+  const last = state !== "succeeded" && attempts.findLast((attempt) => errorText(attempt));
+  const outcome = last ? errorText(last) : words(reason);
+  return [
+    summary && html`<code class="arguments">${summary}</code>`,
+    outcome &&
+      html`<small class=${last ? "problem bad" : null} title=${outcome}>${outcome}</small>`,
+  ];
 }
 
 /**
- * @param {Api.SearchPage} page
- * @param {string} [help] Shown if nothing matches.
+ * @param {string} label
+ * @param {Api.FoundExecution[]} executions
  */
-export function resultTable({ executions, cursor }, help) {
-  if (!executions.length) {
-    return empty(
-      cursor ? "No match so far" : "No executions match",
-      cursor ? "The next page searches further back." : help,
-    );
-  }
-  const finished = executions.some((one) => one.finished_at);
-  return table("Executions", executions, (one) => one.execution_id, [
-    {
-      title: "Execution",
-      cell: (one) =>
-        link(
-          "executions",
-          one.execution_id,
-          one.task || one.job_name || one.step || one.execution_id,
-        ),
-    },
+export function executionTable(label, executions) {
+  const finished = executions.filter((one) => one.finished_at).length;
+  const time = finished === executions.length ? "Finished" : finished ? "Finished or due" : "Due";
+  return table(label, executions, (one) => one.execution_id, [
+    { title: "Execution", kind: "execution", cell: identity },
     { title: "State", cell: (one) => badge(one.state) },
-    { title: "Queue", kind: "optional", cell: (one) => one.queue },
-    { title: finished ? "Finished" : "Due", cell: (one) => ago(one.finished_at ?? one.due_at) },
+    { title: "Arguments and error", kind: "fill below content", cell: content },
     {
-      title: "Duration",
-      kind: "number optional",
-      cell: (one) => duration(attemptMs(one.attempts.at(-1))),
+      title: "Queue and worker",
+      kind: "optional place",
+      cell: ({ queue, attempts }) => {
+        const worker = attempts.at(-1)?.worker;
+        return html`<span title=${queue}>${queue}</span><small title=${worker}>${worker}</small>`;
+      },
     },
     {
       title: "Attempts",
       kind: "number optional",
-      cell: (one) => `${one.attempts_used} of ${one.max_attempts}`,
+      cell: ({ attempts, attempts_used: used, max_attempts: allowed }) =>
+        html`${used} of ${allowed}${attempts.length > 0 && html`<small title="Duration of the last attempt">${duration(attemptMs(attempts.at(-1)))}</small>`}`,
     },
-    { title: "Worker", kind: "optional", cell: (one) => one.attempts.at(-1)?.worker },
-    { title: "Error", kind: "fill optional", cell: outcomeText },
+    { title: time, kind: "when", cell: (one) => ago(one.finished_at ?? one.due_at) },
   ]);
 }
 
-/** @param {{filter: Record<string, string>}} props */
-export function RecentExecutions({ filter }) {
+/**
+ * A card with the first executions that match a filter.
+ * @param {{title: string, filter: import("../../lib/api.js").Query}} props
+ */
+export function LatestExecutions({ title, filter }) {
+  /** @type {import("../../lib/polling.js").Polled<Api.SearchPage>} */
+  const polled = usePoll(
+    () => get("v1/history/executions", { ...filter, limit: 10 }),
+    [filter],
+    5_000,
+  );
   const all = html`<a href=${href("executions", "", filter)}>Search all</a>`;
-  return html`<${Card} title="Recently finished" aside=${all}>
-    ${loaded(useSearch({ ...filter, limit: 10 }), resultTable)}
+  return html`<${Card} title=${title} aside=${all}>
+    ${loaded(polled, ({ executions, cursor }) => {
+      if (executions.length) return executionTable(title, executions);
+      return cursor ? empty("No match so far", '"Search all" looks further.') : empty("None");
+    })}
   <//>`;
 }

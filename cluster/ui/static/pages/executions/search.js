@@ -1,19 +1,24 @@
-/** Searches executions. The filters are the API's parameters, and live in the address. */
+/** Searches executions. The text and the filters are the API's parameters, and live in the address. */
 
 import { dialogButton } from "../../components/actions.js";
-import { choice, field, filterForm, formValues } from "../../components/forms.js";
-import { historyNotice, loaded, notice, PageHeader } from "../../components/layout.js";
-import { pager } from "../../components/table.js";
+import { nameField } from "../../components/completion.js";
+import { choice, field, filterForm } from "../../components/forms.js";
+import { notice, PageHeader } from "../../components/layout.js";
+import { searchField } from "../../components/search-box.js";
+import { link } from "../../components/values.js";
 import { html } from "../../lib/html.js";
-import { href, navigate } from "../../lib/router.js";
+import { hrefWith } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { fromInput, toInput } from "../../lib/time.js";
 import { useState } from "../../vendor/preact-hooks.js";
+import { RunningActions } from "../bulk/actions.js";
+import { bulkControls } from "../bulk/start.js";
 import { runTaskDialog } from "../tasks/new-job.js";
-import { resultTable, useSearch } from "./results.js";
+import { Matches } from "./matches.js";
 
 const STATES = {
-  "": "Finished",
+  "": "Any state",
+  finished: "Finished",
   succeeded: "Succeeded",
   dead: "Dead",
   cancelled: "Cancelled",
@@ -24,70 +29,78 @@ const STATES = {
   leased: "Leased",
   running: "Running",
 };
-const MAIN_FILTERS = { task: "Task", queue: "Queue", error_type: "Error type" };
 const MORE_FILTERS = {
+  error_type: "Error type",
   worker: "Worker",
   tag: "Tag",
   job: "Job id",
   idempotency_key: "Idempotency key",
 };
 const TIME_FILTERS = { finished_after: "Finished after", finished_before: "Finished before" };
+const EXAMPLES = [
+  ["order=1042", "An argument"],
+  ['customer.name="Jane Doe"', "A nested argument; quote a value that has spaces"],
+  ["1042", "An id, a task, a tag, a key, or the value of any argument, at any depth"],
+  ["connection refused", "Words of an error"],
+  [
+    "task:charge state:dead",
+    "Filters: also queue, tag, key, id, workflow, worker, error and error_type",
+  ],
+];
 
 /** @param {Record<string, string>} values */
-function withTimestamps(values) {
+function toParameters(values) {
   for (const name of Object.keys(TIME_FILTERS)) values[name] &&= fromInput(values[name]);
-  return values;
+  return { ...values, q: values.q.trim() };
 }
 
-/** @param {Record<string, string>} query */
-function helpIfEmpty(query) {
-  return [
-    Object.keys({ ...MAIN_FILTERS, ...MORE_FILTERS }).some((name) => query[name]) &&
-      "Each filter must match the whole value.",
-    !query.state && 'For those that are waiting or running, choose the state "Not finished".',
-  ]
-    .filter(Boolean)
-    .join(" ");
-}
-
-/** @param {SubmitEvent} event */
-function openById(event) {
-  event.preventDefault();
-  const id = formValues(event).id.trim();
-  if (/^\d+$/.test(id)) navigate(href("jobs", id));
-  else if (id) navigate(href(id.startsWith("wf-") ? "workflows" : "executions", id));
+function syntax() {
+  return html`<details class="syntax">
+    <summary>What can I search for?</summary>
+    <dl>${EXAMPLES.map(([text, meaning]) => html`<dt><code>${text}</code></dt><dd>${meaning}</dd>`)}</dl>
+    <p class="muted">Every term must match. Sensitive arguments cannot be searched.</p>
+  </details>`;
 }
 
 /** @param {import("../../lib/router.js").Route} route */
 export function ExecutionsPage({ query }) {
   const [expanded, setExpanded] = useState(false);
+  const [submissions, setSubmissions] = useState(0);
   const more =
     expanded || Object.keys({ ...MORE_FILTERS, ...TIME_FILTERS }).some((name) => name in query);
-  const polled = useSearch({ limit: 50, ...query });
-  const textFields = (/** @type {Record<string, string>} */ labels) =>
-    Object.entries(labels).map(([name, label]) =>
-      field(label, name, query[name], { placeholder: query[name] === "" ? "None" : null }),
-    );
+  const hint = (/** @type {string} */ name) => ({
+    placeholder: query[name] === "" ? "None" : null,
+  });
   const fields = html`
+    ${searchField(query.q, true)}
     ${choice("State", "state", query.state, STATES)}
-    ${textFields(MAIN_FILTERS)}
+    ${nameField("Task", "task", query.task, "tasks", hint("task"))}
+    ${nameField("Queue", "queue", query.queue, "queues")}
     <div class="more" hidden=${!more}>
-      ${textFields(MORE_FILTERS)}
+      ${Object.entries(MORE_FILTERS).map(([name, label]) => field(label, name, query[name], hint(name)))}
       ${Object.entries(TIME_FILTERS).map(([name, label]) =>
         field(label, name, toInput(query[name] ?? ""), { type: "datetime-local", step: 1 }),
       )}
     </div>
     ${!more && html`<button type="button" onClick=${() => setExpanded(true)}>More filters</button>`}`;
+  const { cursor, limit, ...filter } = query;
+  const filtered = Object.keys(filter).length > 0;
+  const workflow = /^wf-\d+$/.exec(query.q ?? "")?.[0];
+  const help =
+    filtered &&
+    html`A value or a name must match as a whole.
+      ${query.state && html` <a href=${hrefWith({ state: null })}>Search in any state</a>`}`;
+  // With `q`, even an empty one, the node searches every state unless the text names one.
+  const search = filtered ? { q: "", ...filter } : {};
   return html`
     <${PageHeader} title="Executions">
-      <form class="controls" onSubmit=${openById}>
-        <input name="id" aria-label="Execution or job id" placeholder="Execution or job id" autocomplete="off" />
-        <button>Open</button>
-      </form>
       ${can("submit") && dialogButton("Run a task", "", runTaskDialog)}
     <//>
-    ${filterForm(fields, withTimestamps)}
-    ${historyNotice(polled.data?.history)}
-    ${polled.data?.warnings?.map((warning) => notice("warning", warning))}
-    <div class="card">${loaded(polled, (page) => [resultTable(page, helpIfEmpty(query)), pager(page.cursor)])}</div>`;
+    <div class="stack" onSubmit=${() => setSubmissions(submissions + 1)}>
+      ${filterForm(fields, toParameters)}${syntax()}
+    </div>
+    <${RunningActions} />
+    ${workflow && notice("info", link("workflows", workflow, `Open workflow ${workflow}`))}
+    <${Matches} key=${JSON.stringify([search, submissions])} query=${search} help=${help}
+      title=${filtered ? "Matches" : "Recently finished"} controls=${bulkControls(filter)} />`;
 }

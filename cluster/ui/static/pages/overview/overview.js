@@ -2,6 +2,7 @@
 
 import { Attention } from "../../components/attention.js";
 import { Card, empty, loaded, PageHeader } from "../../components/layout.js";
+import { SearchForm } from "../../components/search-box.js";
 import {
   chosenRange,
   rangePicker,
@@ -9,13 +10,14 @@ import {
   useStatistics,
 } from "../../components/statistics.js";
 import { table } from "../../components/table.js";
-import { codeBlock, tally } from "../../components/values.js";
+import { codeBlock, tally, taskName } from "../../components/values.js";
 import { BASE_URL } from "../../lib/api.js";
 import { duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
+import { RunningActions } from "../bulk/actions.js";
 import { queueTable } from "../queues/queues.js";
 import { getQueues } from "../queues/waiting.js";
 
@@ -26,7 +28,9 @@ export function OverviewPage() {
   const queues = usePoll(() => getQueues({ limit: LOADED_QUEUES }), []);
   return html`
     <${PageHeader} title="Overview">${rangePicker()}<//>
+    <${SearchForm} large />
     <${Attention} />
+    <${RunningActions} />
     ${queues.data?.queues.length === 0 && firstJob()}
     <${StatisticsCharts} />
     <div class="columns">
@@ -71,13 +75,13 @@ function Tasks() {
     ${loaded(polled, ({ series, history }) => {
       if (history.state === "off") return empty("Statistics need the archive");
       if (!series.length) return empty("Nothing has finished in this time");
-      const search = (/** @type {Api.StatisticsSeries} */ { name }, state = "") =>
-        href("executions", "", { task: name, state: state || null });
+      const search = (/** @type {Api.StatisticsSeries} */ { name }, state = "finished") =>
+        href("executions", "", { task: name, state });
       return table("Tasks", series, (row) => row.name ?? "", [
         {
           title: "Task",
           kind: "fill",
-          cell: (row) => html`<a href=${search(row)}>${row.name || "No task"}</a>`,
+          cell: (row) => html`<a href=${search(row)}>${taskName(row.name || "No task")}</a>`,
         },
         { title: "Succeeded", kind: "number", cell: (row) => tally(row.total.succeeded ?? 0) },
         {

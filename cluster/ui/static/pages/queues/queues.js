@@ -9,7 +9,9 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { RecentExecutions } from "../executions/results.js";
+import { RunningActions } from "../bulk/actions.js";
+import { emptyQueueButton } from "../bulk/start.js";
+import { LatestExecutions } from "../executions/results.js";
 import { queueControls } from "./controls.js";
 import { getQueue, getQueues, rateText } from "./waiting.js";
 
@@ -86,8 +88,9 @@ export function QueuePage({ id }) {
   const { data } = polled;
   return html`
     <${PageHeader} title=${id} parent=${["queues", "Queues"]} status=${data && badge(data.state)}>
-      ${data && queueControls(data)}${rangePicker()}
+      ${data && [queueControls(data), emptyQueueButton(id)]}${rangePicker()}
     <//>
+    <${RunningActions} />
     ${loaded(polled, queueDetails)}`;
 }
 
@@ -109,5 +112,6 @@ function queueDetails(queue) {
       ])}
     </div>
     <${StatisticsCharts} queue=${queue.name} />
-    <${RecentExecutions} filter=${{ queue: queue.name }} />`;
+    <${LatestExecutions} title="Not finished" filter=${{ queue: queue.name, state: "unfinished" }} />
+    <${LatestExecutions} title="Recently finished" filter=${{ queue: queue.name, state: "finished" }} />`;
 }

@@ -1,0 +1,35 @@
+/** Describes a bulk action, for its confirmation and for its page. */
+
+import { count, words } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+
+/** @typedef {Api.BulkAction["action"]} Kind */
+
+/** @type {Record<Kind, {name: string, done: string}>} */
+export const KINDS = {
+  cancel: { name: "Cancel", done: "cancelled" },
+  run_now: { name: "Run now", done: "made due" },
+  retry: { name: "Retry", done: "retried" },
+  move: { name: "Move", done: "moved" },
+  empty: { name: "Empty queue", done: "cancelled" },
+};
+
+/** @param {Record<string, unknown>} filter */
+export function filterTags(filter) {
+  return Object.entries(filter).map(
+    ([name, value]) =>
+      html`<span class="tag">${name === "q" ? "search" : words(name)}: <b>${value === "" ? "none" : String(value)}</b></span>`,
+  );
+}
+
+/**
+ * Says what is left alone, and why.
+ * @param {Pick<Api.BulkAction, "left_alone" | "asked_to_stop">} counts
+ */
+export function exceptions({ left_alone: groups, asked_to_stop: running }) {
+  if (!groups.length && !running) return null;
+  return html`<ul class="exceptions">
+    ${running > 0 && html`<li><strong>${count(running)} running.</strong> Their workers are asked to stop, but they may still succeed.</li>`}
+    ${groups.map((one) => html`<li><strong>${count(one.count)} left alone.</strong> ${one.detail}</li>`)}
+  </ul>`;
+}

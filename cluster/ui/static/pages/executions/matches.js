@@ -1,0 +1,144 @@
+/** Runs a search, says how far it got, and continues it on request. */
+
+import { Card, empty, historyNotice, loaded, notice } from "../../components/layout.js";
+import { get, messageOf } from "../../lib/api.js";
+import { plural } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { toJson } from "../../lib/json.js";
+import { usePoll } from "../../lib/polling.js";
+import { dateTime } from "../../lib/time.js";
+import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
+import { executionTable } from "./results.js";
+
+/** @import {Query} from "../../lib/api.js" */
+/** @import {View} from "../../lib/html.js" */
+
+const PAGE_SIZE = 50;
+/** The node bounds each request. After this many, the user decides whether to go on. */
+const MAX_REQUESTS = 10;
+
+/**
+ * An execution that has finished between two requests is listed once, in its later state.
+ * @param {Api.SearchPage} page
+ * @param {Api.SearchPage} next
+ */
+function joined(page, next) {
+  const byId = new Map(
+    [...page.executions, ...next.executions].map((one) => [one.execution_id, one]),
+  );
+  const history = next.history.state === "complete" ? page.history : next.history;
+  return { ...next, history, executions: [...byId.values()] };
+}
+
+/**
+ * Only a search of one request is kept current: polling a longer one would repeat its whole scan.
+ * @param {Query} query
+ */
+function useSearch(query) {
+  /** @typedef {{page: Api.SearchPage, wanted: number, busy: boolean, error?: unknown}} Continued */
+  const [continued, setContinued] = useState(/** @type {Continued | null} */ (null));
+  const status = useRef({ continued: false, closed: false }).current;
+  /** @type {(changes: Query) => Promise<Api.SearchPage>} */
+  const request = (changes) => get("v1/history/executions", { ...query, ...changes });
+  /** @type {import("../../lib/polling.js").Polled<Api.SearchPage>} */
+  const first = usePoll(
+    async (previous) => (status.continued && previous) || request({ limit: PAGE_SIZE }),
+    [],
+    5_000,
+  );
+
+  /**
+   * @param {Api.SearchPage} page
+   * @param {number} wanted
+   */
+  async function extend(page, wanted) {
+    status.continued = true;
+    let error;
+    for (let sent = 0; sent < MAX_REQUESTS && !error && !status.closed; sent++) {
+      if (!page.cursor || page.executions.length >= wanted) break;
+      setContinued({ page, wanted, busy: true });
+      try {
+        const limit = wanted - page.executions.length;
+        page = joined(page, await request({ cursor: page.cursor, limit }));
+      } catch (caught) {
+        error = caught;
+      }
+    }
+    setContinued({ page, wanted, busy: false, error });
+  }
+
+  useLayoutEffect(() => {
+    const page = first.data;
+    if (!status.continued && page?.cursor && page.executions.length < PAGE_SIZE)
+      extend(page, PAGE_SIZE);
+  }, [first.data]);
+  useLayoutEffect(
+    () => () => {
+      status.closed = true;
+    },
+    [],
+  );
+  const { page = first.data, wanted = PAGE_SIZE, busy = false, error } = continued ?? {};
+  return {
+    polled: continued ? { data: page } : first,
+    busy,
+    error,
+    full: (page?.executions.length ?? 0) >= wanted,
+    more: () => page && !busy && extend(page, page.executions.length + PAGE_SIZE),
+  };
+}
+
+/** @param {Api.SearchPage} page */
+function reach({ progress }) {
+  if (!progress) return "";
+  const { detail, reached_at: at } = progress;
+  return `It has ${at ? detail.replace(at, dateTime(at)) : detail}.`;
+}
+
+/**
+ * Saves one line of JSON for each execution. The node has masked the sensitive arguments.
+ * @param {Api.FoundExecution[]} executions
+ */
+function download(executions) {
+  const lines = executions.map((one) => `${toJson(one)}\n`);
+  const url = URL.createObjectURL(new Blob(lines, { type: "application/x-ndjson" }));
+  Object.assign(document.createElement("a"), { href: url, download: "executions.jsonl" }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}
+
+/** @param {{title: string, query: Query, help: View, controls: View}} props Its key must change with the query. */
+export function Matches({ title, query, help, controls }) {
+  const { polled, busy, error, full, more } = useSearch(query);
+  const page = polled.data;
+  const rows = page?.executions ?? [];
+  const amount = page?.cursor
+    ? `${plural(rows.length, "execution")} so far`
+    : plural(rows.length, "execution");
+  const aside =
+    page &&
+    html`<span class="muted" role="status">${amount}</span>
+      ${(rows.length > 0 || page.cursor) && controls}
+      ${rows.length > 0 && html`<button type="button" title="Download the rows below as JSON lines" onClick=${() => download(rows)}>Export</button>`}`;
+  /** @param {Api.SearchPage} page */
+  const unfinished = (page) => html`<div class="pager reach" aria-busy=${busy}>
+    <p role="status">
+      <strong>${busy ? "Searching…" : full ? "There may be more." : "This search is incomplete."}</strong>
+      ${" "}<span class="muted">${reach(page)}</span>
+    </p>
+    <button type="button" aria-disabled=${busy} onClick=${more}>${full ? "Show more" : "Continue searching"}</button>
+  </div>`;
+  return html`
+    ${historyNotice(page?.history)}
+    ${page?.warnings?.map((warning) => notice("warning", warning))}
+    <${Card} title=${title} aside=${aside}>
+      ${loaded(polled, (page) => [
+        rows.length > 0
+          ? executionTable("Executions", rows)
+          : page.cursor
+            ? empty("No match so far")
+            : empty("No executions match", help),
+        page.cursor && unfinished(page),
+      ])}
+    <//>
+    ${error && notice("bad", `The search was interrupted. ${messageOf(error)}`)}`;
+}

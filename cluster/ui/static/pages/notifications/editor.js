@@ -1,0 +1,194 @@
+/** The dialog that creates or edits a notification rule. */
+
+import { formDialog } from "../../components/actions.js";
+import {
+  checkbox,
+  choice,
+  durationField,
+  durationValue,
+  field,
+  formValues,
+  jsonField,
+} from "../../components/forms.js";
+import { notice } from "../../components/layout.js";
+import { BASE_URL, get, getVerbatim, path, sendingOnce } from "../../lib/api.js";
+import { splitList } from "../../lib/format.js";
+import { html } from "../../lib/html.js";
+import { parseVerbatim, toJson } from "../../lib/json.js";
+import { canOnCluster } from "../../lib/session.js";
+import { useState } from "../../vendor/preact-hooks.js";
+
+/** @typedef {Api.NotificationRuleView} Rule */
+/** @typedef {"queues" | "tasks" | "tags" | "schedules" | "workflows"} FilterName */
+/** @typedef {{text: string, filters: FilterName[], wait?: [label: string, ms: number]}} Kind */
+
+export const RULES = "v1/notification-rules";
+export const MAIL_TASK = "timeball.notify.mail";
+export const SLACK_TASK = "timeball.notify.slack";
+export const DEFAULT_QUEUE = "notifications";
+/** @type {FilterName[]} */
+const JOB_FILTERS = ["queues", "tasks", "tags", "schedules"];
+/** @type {Record<string, Kind>} */
+const CONDITIONS = {
+  job_died: { text: "A job dies", filters: JOB_FILTERS },
+  workflow_failed: { text: "A workflow fails", filters: ["queues", "schedules", "workflows"] },
+  schedule_overdue: {
+    text: "A schedule has had no success for too long",
+    filters: JOB_FILTERS,
+    wait: ["Without a success for", 3_600_000],
+  },
+  queue_stuck: { text: "A queue is stuck", filters: ["queues"], wait: ["Stuck for", 300_000] },
+  cluster_near_limit: { text: "The cluster is near a limit", filters: [] },
+};
+const CHANNELS = { mail: "Mail", slack: "Slack", task: "Your own task or runner" };
+
+/** @param {Rule["job"]} job */
+export function channelOf({ task }) {
+  return task === MAIL_TASK ? "mail" : task === SLACK_TASK ? "slack" : "task";
+}
+
+/**
+ * What the form does not show, such as the job's retry policy, stays as it was.
+ * @param {Record<string, string>} values
+ * @param {Rule | undefined} rule
+ * @param {Record<string, unknown>} args The rule's arguments, with exact numbers.
+ */
+function definitionOf(values, rule, args) {
+  const { filters, wait } = CONDITIONS[values.kind];
+  const kept = rule && channelOf(rule.job) === values.channel ? args : {};
+  /** @type {(name: FilterName) => readonly string[]} */
+  const patterns = (name) => {
+    const before = rule?.condition[name] ?? []; // a name in it may contain a comma
+    return values[name] === before.join(", ") ? before : splitList(values[name]);
+  };
+  const call =
+    values.channel === "mail"
+      ? { task: MAIL_TASK, args: { ...kept, to: splitList(values.to) } }
+      : values.channel === "slack"
+        ? { task: SLACK_TASK, args: { ...kept, webhook: values.webhook || undefined } }
+        : { task: values.task.trim(), args: parseVerbatim(values.args) };
+  return {
+    condition: {
+      kind: values.kind,
+      ...Object.fromEntries(filters.map((name) => [name, patterns(name)])),
+      ...(wait && { for_ms: durationValue(values, "wait") }),
+    },
+    job: { ...rule?.job, ...call, queue: values.queue.trim() },
+    group_ms: durationValue(values, "group") ?? undefined,
+    send_cleared: "send_cleared" in values,
+    include_output: "include_output" in values,
+    ui_url: values.ui_url.trim(),
+    owner: rule?.owner,
+  };
+}
+
+/** @param {{rule?: Rule, args: Record<string, unknown>}} props */
+function RuleFields({ rule, args }) {
+  const initial = {
+    kind: rule?.condition.kind ?? "job_died",
+    channel: rule ? channelOf(rule.job) : "mail",
+  };
+  const [{ kind, channel }, setValues] = useState(/** @type {Record<string, string>} */ (initial));
+  const { filters, wait } = CONDITIONS[kind];
+  const kinds = Object.entries(CONDITIONS)
+    .filter(([name]) => name !== "cluster_near_limit" || canOnCluster("admin"))
+    .map(([name, { text }]) => [name, text]);
+  const filterField = (/** @type {FilterName} */ name) =>
+    html`<div key=${name}>
+      ${field(name[0].toUpperCase() + name.slice(1), name, rule?.condition[name]?.join(", "), { placeholder: "All" })}
+    </div>`;
+  const waitMs = kind === initial.kind ? rule?.condition.for_ms : null;
+  const onChange = (/** @type {Event} */ event) => setValues(formValues(event));
+  return html`<div class="columns" onChange=${onChange}>
+    <div class="stack">
+      ${!rule && field("Name", "name", "", { required: true, placeholder: "on-call" })}
+      ${choice("Notify when", "kind", initial.kind, Object.fromEntries(kinds))}
+      ${
+        filters.length > 0 &&
+        html`<div class="pair filter-pairs">${filters.map(filterField)}</div>
+          <small>Names, or prefixes such as billing-*, separated by commas.</small>`
+      }
+      ${wait && html`<div key=${kind}>${durationField(wait[0], "wait", waitMs ?? wait[1])}</div>`}
+      ${checkbox("Also say when it has cleared", "send_cleared", rule?.send_cleared ?? true)}
+      ${kind === "job_died" && checkbox("Include the end of the job's output", "include_output", rule?.include_output)}
+    </div>
+    <div class="stack">
+      ${choice("Deliver by", "channel", initial.channel, CHANNELS)}
+      <div class="stack" key=${channel}>
+        ${channelFields(channel, channel === initial.channel ? rule?.job.task : "", channel === initial.channel ? args : {})}
+      </div>
+      <div class="pair">
+        ${field("Queue of the notifications", "queue", rule?.job.queue ?? DEFAULT_QUEUE, { required: true })}
+        ${durationField("Group events for", "group", rule?.group_ms ?? 60_000)}
+      </div>
+      ${field("Links begin with", "ui_url", rule ? rule.ui_url : `${BASE_URL}ui/`, { placeholder: "The leader's web UI" })}
+    </div>
+  </div>`;
+}
+
+/**
+ * @param {string} channel
+ * @param {string | undefined} task
+ * @param {Record<string, unknown>} args
+ */
+function channelFields(channel, task, args) {
+  if (channel === "mail") {
+    const hint = "Mail addresses, separated by commas.";
+    return field("To", "to", [args.to ?? []].flat().join(", "), { required: true, hint });
+  }
+  if (channel === "slack") {
+    return field("Webhook name (optional)", "webhook", String(args.webhook ?? ""), {
+      pattern: "[\\w\\-]*",
+      title: "A name such as billing, not the address",
+      hint: "Its address is a secret. The worker reads it from TIMEBALL_SLACK_URL, or from TIMEBALL_SLACK_URL_NAME.",
+    });
+  }
+  return [
+    field("Task", "task", task, { hint: "Leave it empty for a runner." }),
+    jsonField("Arguments", "args", toJson(args, 2), {
+      object: true,
+      rows: 3,
+      hint: "JSON. The argument notification is added. Everyone who can read the rule sees these.",
+    }),
+  ];
+}
+
+/**
+ * Reads a rule as it is now: the page's list may be some seconds old.
+ * @param {string} name
+ * @param {(target: string) => Promise<Api.NotificationRuleList>} read
+ */
+async function currentRule(name, read = get) {
+  return (await read(`${RULES}?consistency=strong`)).rules.find((one) => one.name === name);
+}
+
+/** @param {string} [edited] The rule's name. Without one, the dialog creates a rule. */
+export async function ruleDialog(edited) {
+  const [rule, exact] = edited
+    ? await Promise.all([currentRule(edited), currentRule(edited, getVerbatim)])
+    : [];
+  if (edited && !(rule && exact)) throw new Error(`Rule ${edited} has been deleted.`);
+  const args = exact?.job.args ?? {};
+  const send = sendingOnce();
+  let unused = "";
+  /** @param {Record<string, string>} values */
+  async function submit(values) {
+    const name = rule?.name ?? values.name.trim();
+    // Saving would replace a rule of the same name. A repeated attempt may find its own rule.
+    if (!rule && name !== unused && (await currentRule(name)))
+      throw new Error(`A rule named ${name} exists: edit it, or choose another name.`);
+    unused = name;
+    await send("PUT", `${RULES}/${path`${name}`}`, definitionOf(values, rule, args));
+    return `Saved rule ${name}.`;
+  }
+  return formDialog(
+    {
+      title: rule ? `Edit rule ${rule.name}` : "New notification rule",
+      confirm: "Save",
+      wide: true,
+      submit,
+    },
+    html`${rule?.owner && notice("warning", `This rule is managed by ${rule.owner}, which will overwrite your changes.`)}
+      <${RuleFields} rule=${rule} args=${args} />`,
+  );
+}
