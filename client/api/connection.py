@@ -34,6 +34,10 @@ CA_FILE_VARIABLE = "TIMEBALL_CA_FILE"
 _KEY = re.compile(r"[A-Za-z0-9._~+/-]{1,1024}=*")
 """What a Bearer credential may contain (RFC 6750). This also rules out header injection."""
 _MAY_BE_A_KEY = re.compile(r"[\w-]{24,}")
+_KEY_WITHOUT_URLS = (
+    "an API key is set but no node URL is, and a key is never sent to the default "
+    f"addresses; set {URLS_VARIABLE}, or pass urls or --url"
+)
 
 FilePath = str | os.PathLike[str]
 
@@ -74,8 +78,13 @@ def resolve(
     ca_file: FilePath | None = None,
     *,
     use_environment: bool = True,
+    urls_later: bool = False,
 ) -> ConnectionSettings:
-    """Combine arguments with the environment. Raises ValueError, naming the setting."""
+    """Combine arguments with the environment. Raises ValueError, naming the setting.
+
+    With `urls_later`, an application that is not imported yet may name the cluster. A key without
+    URLs then gives settings without any, which must go through `completed`.
+    """
     if isinstance(urls, ConnectionSettings):
         return urls
     environ: Mapping[str, str] = os.environ if use_environment else {}
@@ -88,11 +97,11 @@ def resolve(
             bases = parse_urls(",".join(listed))
         except ValueError as error:
             raise ValueError(f"{URLS_VARIABLE}: {error}") from None
+    elif urls_later and key is not None:
+        argument = key if api_key or api_key_file else None
+        return ConnectionSettings((), argument, _trust_store(ca_file, environ), is_default=True)
     elif key is not None:  # any local user could be listening on the default ports
-        raise ValueError(
-            "an API key is set but no node URL is, and a key is never sent to the default "
-            f"addresses; set {URLS_VARIABLE}, or pass urls or --url"
-        )
+        raise ValueError(_KEY_WITHOUT_URLS)
     else:
         bases = list(DEFAULT_URLS)
     trust = _trust_store(ca_file, environ)
@@ -101,6 +110,17 @@ def resolve(
     return ConnectionSettings(
         tuple(bases), key, trust, urls is None and not listed, urls is not None
     )
+
+
+def completed(given: ConnectionSettings, chosen: ConnectionSettings) -> ConnectionSettings:
+    """Return `chosen`, with the key that was `given` without URLs, if any. Raises ValueError."""
+    if given.urls:
+        return chosen
+    if chosen.is_default:
+        raise ValueError(_KEY_WITHOUT_URLS)
+    if given.api_key is None:
+        return chosen
+    return resolve(chosen.urls, given.api_key, None, chosen.trust.ca_file or given.trust.ca_file)
 
 
 def parse_urls(urls: Sequence[str] | str) -> list[str]:

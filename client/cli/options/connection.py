@@ -59,6 +59,7 @@ def _settings(options: dict[str, Any]) -> ConnectionSettings:
                 options.get("api_key"),
                 options.get("api_key_file"),
                 options.get("ca_file"),
+                urls_later=bool(context.params.get("modules")),  # they may call `configure`
             )
         except ValueError as error:
             raise click.UsageError(str(error)) from None

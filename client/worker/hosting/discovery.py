@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any, TypeAlias
 
-from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.connection import ConnectionSettings, completed
 from timeball.client.current.selection import configured_connection
 from timeball.client.logs import printable
 from timeball.client.middleware import HandlerMiddleware
@@ -54,11 +54,15 @@ class Application:
     def choose_cluster(self, given: ConnectionSettings) -> ConnectionSettings:
         """Return `given` if it names a cluster, or else the application's or the project's."""
         try:
-            if (configured := configured_connection(given)) is not None:
-                return configured
+            chosen = configured_connection(given)
         except (TypeError, ValueError) as error:
             raise WorkerStartError(f"configure(): {error}") from error
-        return self.connection() if given.is_default and self.connection else given
+        if chosen is None:
+            chosen = self.connection() if given.is_default and self.connection else given
+        try:
+            return completed(given, chosen)
+        except ValueError as error:
+            raise WorkerStartError(str(error)) from None
 
     def with_django(self, middleware: list[HandlerMiddleware]) -> list[HandlerMiddleware]:
         """Return a worker's middleware, so that it and the apps' may use Django's ORM."""

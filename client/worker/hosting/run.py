@@ -122,7 +122,7 @@ def run_worker(
     )
     if not isinstance(health, str | None):
         raise TypeError(f"health takes an address such as ':9400', got {health!r}")
-    connection = resolve(urls, api_key, api_key_file, ca_file)
+    connection = resolve(urls, api_key, api_key_file, ca_file, urls_later=True)
     configure_logging(log_format, log_level, tracebacks)
     recycles = max_jobs is not None or max_memory_bytes is not None
     reap_orphans()

@@ -104,6 +104,14 @@ RULES = (
         ["test_api_key_is_not_sent_to_the_default_addresses"],
     ),
     Mutant(
+        "worker-key-goes-to-default-urls",
+        "A worker's key is not sent to the default addresses if its modules name no cluster.",
+        "client/api/connection.py::completed",
+        "if chosen.is_default:",
+        "if False:",
+        ["test_worker_with_a_key_refuses_the_default_addresses"],
+    ),
+    Mutant(
         "key-injects-headers",
         "A key cannot add headers to a request.",
         "client/api/connection.py::_checked_key",

@@ -6,6 +6,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
+from timeball.client import configure
 from timeball.client.cli import main
 from timeball.client.worker.hosting import locations, run
 from timeball.client.worker.hosting.discovery import discover
@@ -110,3 +111,33 @@ def test_a_file_that_was_saved_while_the_worker_started_counts_as_changed(write,
     watcher.watch([str(tmp_path / "shop")], imported_ns=0)
     assert watcher.changed() == str(tmp_path / "shop" / "tasks.py")
     assert watcher.changed() is None
+
+
+@pytest.fixture
+def key_without_urls(monkeypatch):
+    monkeypatch.delenv("TIMEBALL_URLS", raising=False)
+    monkeypatch.setenv("TIMEBALL_API_KEY", "of-environment")
+    yield
+    configure()
+
+
+@pytest.mark.parametrize(
+    ("options", "key"), [((), "of-environment"), (("--api-key", "of-option"), "of-option")]
+)
+def test_worker_sends_its_key_to_the_urls_from_configure(write, key_without_urls, options, key):
+    hook = """@on_startup
+def up():
+    print(*current_client().connection_settings.as_environment().values())
+    raise OSError
+"""
+    write("tasks", SEND + "configure('http://127.0.0.1:1')\n" + hook)
+    result = CliRunner().invoke(main, ["worker", "shop.tasks", *options])
+    assert result.stdout.split() == ["http://127.0.0.1:1", key]
+
+
+@pytest.mark.parametrize("text", ["", "configure(api_key='')\n"])
+def test_worker_with_a_key_refuses_the_default_addresses(write, key_without_urls, text):
+    write("tasks", SEND + text + "@on_startup\ndef up(): raise OSError\n")
+    result = CliRunner().invoke(main, ["worker", "shop.tasks", "--api-key", "of-option"])
+    assert result.exit_code == 1
+    assert "an API key is set but no node URL is" in result.stderr
