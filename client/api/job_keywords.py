@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from timeball.client import celery_names
 from timeball.client.messages import Debounce, Duration, Idempotency, NewJob, Retry, Schedule, Time
 from timeball.client.messages.options import JobOptionKeywords
 from timeball.client.messages.validation import suggestion
@@ -58,6 +59,8 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
     fields = {}
     for name, value in given.items():
         if name not in allowed:
+            if hint := celery_names.OPTIONS.get(name):
+                raise TypeError(f"{caller}: unknown option {name!r}; {hint}")
             raise TypeError(
                 f"{caller}: unknown option {name!r}{suggestion(name, allowed)}; "
                 f"allowed: {', '.join(allowed)}"

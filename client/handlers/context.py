@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, overload
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
@@ -380,12 +380,20 @@ CURRENT: ContextVar[ExecutionContext] = EXECUTION
 """The execution that this task or thread handles (the worker sets this)."""
 
 
-def current_execution() -> ExecutionContext:
+@overload
+def current_execution(*, required: Literal[True] = True) -> ExecutionContext: ...
+@overload
+def current_execution(*, required: bool) -> ExecutionContext | None: ...
+def current_execution(*, required: bool = True) -> ExecutionContext | None:
     """Return the context of the running handler or task: async, in a thread or in a process.
 
     Raises RuntimeError outside a handler, including in a thread that the handler started itself.
+    With `required=False` it returns None there, for code that is also called directly.
     """
-    try:
-        return CURRENT.get()
-    except LookupError:
-        raise RuntimeError("current_execution() was called outside a handler or task") from None
+    context = CURRENT.get(None)
+    if context is None and required:
+        raise RuntimeError(
+            "current_execution() was called outside a handler or task; enqueue the task instead "
+            "of calling it, or use current_execution(required=False), which returns None here"
+        )
+    return context

@@ -102,6 +102,11 @@ class ExecutionView(Answer, frozen=True):
     summary: str = ""
     """In lists and searches: its arguments in at most 120 characters; sensitive ones masked."""
 
+    @property
+    def progress(self) -> Any:
+        """The progress of the latest attempt; None if it has reported none."""
+        return self.attempts[-1].progress if self.attempts else None
+
 
 class HistoryStatus(Answer, frozen=True, kw_only=True):
     """Whether a response is based on the node's whole history.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
@@ -23,7 +24,7 @@ from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
-from timeball.client.times import Duration
+from timeball.client.times import Duration, caller_level
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -179,6 +180,13 @@ class App(HookMethods):
             options=cast("Options", options),
             **settings,
         )
+        has_one_attempt = getattr(options.get("retry"), "max_attempts", None) == 1
+        if has_one_attempt and given.get("retry_on") and "retry" not in given:
+            warnings.warn(
+                f"task {task.name!r} has retry_on, but is never retried: its app allows one "
+                "attempt. Give the task retry=Retry(...), or make the app's default retry_on=()",
+                stacklevel=caller_level(),
+            )
         self._register(task)
         return task
 

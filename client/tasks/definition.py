@@ -6,11 +6,12 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.client import Client
-from timeball.client.api.job_keywords import CreateKeywords, job_fields
+from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
+from timeball.client.celery_names import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
@@ -25,7 +26,6 @@ from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
 from timeball.client.outbox.routing import refuse_other_use
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
-from timeball.client.tasks.debounce import check_debounce
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     declared_job,
@@ -36,6 +36,13 @@ from timeball.client.tasks.declared_job import (
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.names import checked_aliases
+from timeball.client.tasks.options import (
+    DECORATOR_ONLY,
+    check_debounce,
+    check_schedule,
+    checked_options,
+    with_debounced_defaults,
+)
 from timeball.client.tasks.result_type import ResultType
 from timeball.client.tasks.results import (
     JobsOf,
@@ -77,13 +84,6 @@ def recording_definitions() -> Iterator[list[Task[..., Any]]]:
         _recordings.pop()
 
 
-def _use_enqueue(task: Task[..., Any]) -> NoReturn:
-    raise AttributeError(
-        f"task {task.name!r} has no delay() or apply_async(): use enqueue(...), or "
-        "with_options(...).enqueue(...) to set job options"
-    )
-
-
 class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     """A function whose calls can be submitted as jobs. Create one with the `task` decorator.
 
@@ -119,7 +119,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self.app = app
         self.headers: Mapping[str, str] = {}
         self._hooks = Hooks(self, app and app._hooks)
-        self.options: Options = _checked(options or {}, self.name)
+        self.options = cast("Options", checked_options(options or {}, self.name, DECORATOR_ONLY))
+        check_schedule(self.options.get("schedule"), self.name)
         self._limits: TaskLimits | None = None
         if retry_on is not None or soft_timeout_ms is not None:
             self._limits = TaskLimits(self.name, retry_on, soft_timeout_ms)
@@ -140,6 +141,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         self.handling = handling(self._handler(run_in), run_in, f"the task {self.name!r}")
         self.__doc__ = function.__doc__
         self.__module__ = function.__module__
+        self.__name__ = str(getattr(function, "__name__", self.name))
         self.__qualname__ = getattr(function, "__qualname__", self.name)
         self.declared_options = self.options
         """The options of the decorator. A copy made by `with_options` keeps them."""
@@ -156,9 +158,6 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function directly, without creating a job."""
         return self.function(*args, **kwargs)
-
-    if not TYPE_CHECKING:  # so that type checkers still report these names
-        delay = apply_async = property(_use_enqueue)
 
     @property
     def queue(self) -> str:
@@ -177,7 +176,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             self._limits.hard_timeout(options.get("timeout_ms"))
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
-        vars(changed).update(vars(self), options={**self.options, **_checked(options, self.name)})
+        checked = checked_options(options, self.name, ["headers"])
+        vars(changed).update(vars(self), options={**self.options, **checked})
         if headers is not None:
             merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
             changed.headers = checked_headers(merged, self.name)
@@ -337,7 +337,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         """
         if self._connection is not None:
             refuse_other_use(self.name)
-        sent = self._parameters.bind(args, kwargs)
+        sent = self._bind(args, kwargs)
         if INPUTS in sent:
             raise TypeError(f"{self.name}: the keyword {INPUTS!r} is reserved")
         given = dict(sent)
@@ -372,10 +372,16 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
         for guard in guards.ACTIVE:
             guard.note_task(self)
-        if not self.sensitive and (simple := self._simple.encode(args, kwargs)) is not None:
+        is_plain = not self.sensitive and "debounce" not in self.options
+        if is_plain and (simple := self._simple.encode(args, kwargs)) is not None:
             return Envelope(self.name, simple, {**self.headers})
-        plain, types = self._parameters.encode(self._parameters.bind(args, kwargs))
+        plain, types = self._parameters.encode(self._bind(args, kwargs))
         return Envelope(self.name, plain, {**self.headers}, types, self._marks(plain))
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        sent = self._parameters.bind(args, kwargs)
+        debounce = self.options.get("debounce")
+        return with_debounced_defaults(sent, debounce, self._parameters) if debounce else sent
 
     def _marks(self, args: dict[str, Any]) -> tuple[str, ...]:
         """A payload without `args` is a task's call to older servers only if it has no mark."""
@@ -464,6 +470,9 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return self._result_type.encode(await function(**kwargs))
 
 
+explain_attributes(Task, "task", TASK_ATTRIBUTES)
+
+
 @overload
 def task(function: Callable[P, R], /) -> Task[P, R]: ...
 
@@ -529,9 +538,3 @@ def task(
         sensitive=sensitive,
     )
     return make if function is None else make(function)
-
-
-def _checked(options: Options, task: str) -> Options:
-    """Return options with their tags as tuples. Raises TypeError for an unknown option."""
-    allowed = [*Options.__annotations__, *(options.keys() & {"request_id"})]
-    return cast("Options", {**options, **job_fields(options, allowed, f"task {task!r}")})

@@ -9,6 +9,7 @@ from msgspec.structs import astuple
 
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.errors import from_problem
 from timeball.client.messages import ENDED, MAX_DELAY_MS, ExecutionView, JobCreated, ResultTypes
 from timeball.client.times import Duration
@@ -106,6 +107,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
         if "read" not in vars(self):
             raise ValueError("this copy has no client: use task.result(client, execution_id)")
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
+
+
+explain_attributes(_BoundJob, "job", JOB_ATTRIBUTES)
 
 
 class TaskJob(_BoundJob, Generic[T_co], frozen=True):

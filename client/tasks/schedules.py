@@ -30,6 +30,7 @@ from timeball.client.tasks.declared_job import (
     without_pile_up,
 )
 from timeball.client.tasks.envelope import Envelope
+from timeball.client.tasks.options import warn_if_seconds
 from timeball.client.times import normalized
 
 P = ParamSpec("P")
@@ -167,6 +168,7 @@ def _options(task: Any, schedule: Timetable) -> dict[str, Any]:
             f"{task.name}: a named schedule is an Every, a Cron or a Union, got {schedule!r}; to "
             "run the task once, use with_options(schedule=...).enqueue(...)"
         )
+    warn_if_seconds(schedule, task.name)
     if extra := undeclarable(task.options):
         raise TypeError(
             f"{task.name}: {extra} does not apply to a schedule; use with_options({extra}=None)"

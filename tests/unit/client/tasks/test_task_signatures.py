@@ -152,13 +152,3 @@ def test_tasks_work_without_importing_pydantic():
         "task(lambda a: a).envelope([(1,)]); assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
-
-
-@pytest.mark.parametrize("method", ["delay", "apply_async"])
-def test_celery_style_method_raises_an_error_that_points_to_enqueue(method):
-    @task
-    def send(to: str) -> None: ...
-
-    with pytest.raises(AttributeError, match=r"task 'send' has no delay.*use enqueue\("):
-        getattr(send, method)("ann")
-    assert not hasattr(send, method)

@@ -141,3 +141,21 @@ def test_task_refuses_a_debounce_that_does_not_fit_its_function():
         task(debounce=Debounce(delay_ms=5, per="prodcut"))(reindex.function)
     with pytest.raises(TypeError, match="key must be a string"):
         reindex.with_options(debounce=Debounce(5_000))
+
+
+async def test_omitted_argument_is_merged_with_its_explicit_default(client):
+    @task(debounce=Debounce(delay_ms=SECOND, per=("product", "full")))
+    def check(product: int, full: bool = False, note: str = "") -> None: ...
+
+    created = await check.submit_many(client, [(1,), (1, False), (1, True), (2,)])
+    assert [one.merged for one in created] == [False, True, False, False]
+    assert check.envelope(1).args == {"product": 1, "full": False}
+
+
+@pytest.mark.parametrize(("per", "default"), [("product", object()), ("product.id", None)])
+async def test_default_that_cannot_be_a_debounce_value_stays_omitted(client, per, default):
+    @task(debounce=Debounce(delay_ms=SECOND, per=per))
+    def check(product=default) -> None: ...
+
+    created = await check.submit_many(client, [(), (), ({"id": 1},)])
+    assert [one.merged for one in created] == [False, True, False]

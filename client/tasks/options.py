@@ -1,0 +1,122 @@
+"""Checks a task's job options where they are written, and against the task's function."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import date, timedelta
+from functools import reduce
+from operator import getitem
+from typing import Any
+
+from timeball.client.api.job_keywords import CreateKeywords, job_fields
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import After, Debounce, Every, Retry
+from timeball.client.messages.validation import suggestion
+from timeball.client.tasks.arguments import Parameters
+from timeball.client.times import ScheduleWarning, caller_level
+
+DECORATOR_ONLY = (
+    "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout_ms", "sensitive",
+)  # fmt: skip
+"""The arguments of `@task` that `with_options` cannot change."""
+
+_LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
+
+
+def checked_options(options: Mapping[str, Any], task: str, others: Sequence[str]) -> dict[str, Any]:
+    """Return options with their tags as tuples. Raises TypeError for a mistake.
+
+    `others` are the caller's own keywords, which the error for an unknown one lists too.
+    """
+    caller = f"task {task!r}"
+    for name in options.keys() & DECORATOR_ONLY:
+        raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
+    allowed = [*CreateKeywords.__annotations__, *others, *(options.keys() & {"request_id"})]
+    fields = job_fields(options, allowed, caller)
+    _check_retry(options.get("retry"), caller)
+    warn_if_seconds(options.get("schedule"), task)
+    return {**options, **fields}
+
+
+def _check_retry(retry: object, caller: str) -> None:
+    if isinstance(retry, int):
+        raise TypeError(f"{caller}: retry takes Retry(max_attempts=...), got {retry!r}")
+    attempts: object = retry.max_attempts if isinstance(retry, Retry) else 1
+    if attempts is None:
+        raise TypeError(f"{caller}: retries cannot be unlimited; max_attempts is at most 10,000")
+
+
+def check_schedule(schedule: object, task: str) -> None:
+    """Raise TypeError for a bare value in a decorator: workers would never run that task."""
+    if isinstance(schedule, int | float | str | date | timedelta):
+        raise TypeError(
+            f"task {task!r}: schedule takes Every(timedelta(...)), Cron(...), After(...) or "
+            f"At(...), got {schedule!r}"
+        )
+
+
+def warn_if_seconds(schedule: object, task: str) -> None:
+    """Warn of `Every(3600)` and `After(60)`, where nothing names the unit."""
+    if not isinstance(schedule, Every | After):
+        return
+    number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
+    if isinstance(number, int | float) and number in _LIKELY_SECONDS:
+        kind = type(schedule).__name__
+        warnings.warn(
+            f"task {task!r}: {kind}({number}) means {number / 1_000:g} s, because numbers are "
+            f"milliseconds; write {kind}(timedelta(seconds={number})), or "
+            f"timedelta(milliseconds={number}) if you mean that",
+            ScheduleWarning,
+            stacklevel=caller_level(),
+        )
+
+
+def check_debounce(debounce: object, signature: inspect.Signature, task: str) -> None:
+    """Raise TypeError for a mistake. A misspelled name in `per` would merge unrelated calls."""
+    if debounce is None:
+        return
+    if not isinstance(debounce, Debounce):
+        raise TypeError(f"task {task!r}: debounce takes Debounce(delay_ms=...), got {debounce!r}")
+    key: object = debounce.key
+    if not isinstance(key, str):
+        raise TypeError(
+            f"task {task!r}: the debounce key must be a string, got {key!r}; write "
+            'Debounce(delay_ms=...), with per="name" for one run per value of an argument'
+        )
+    if debounce.delay_ms is None:
+        raise TypeError(f"task {task!r}: Debounce needs delay_ms")
+    parameters = signature.parameters
+    if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+        return
+    for path in debounce.paths:
+        name = path.partition(".")[0]
+        if name not in parameters:
+            raise TypeError(
+                f"task {task!r}: debounce is per {name!r}, but the function has no such "
+                f"parameter{suggestion(name, parameters)}"
+            )
+
+
+def with_debounced_defaults(
+    sent: dict[str, Any], debounce: Debounce, parameters: Parameters
+) -> dict[str, Any]:
+    """Add the defaults of the omitted arguments in `per`, so that equal calls are merged.
+
+    A default that a caller could not pass, such as a sentinel, stays omitted.
+    """
+    known = parameters.signature.parameters
+    defaults = {}
+    for name in dict.fromkeys(path.partition(".")[0] for path in debounce.paths):
+        if name in sent or name not in known or known[name].default is known[name].empty:
+            continue
+        default = {name: known[name].default}
+        with suppress(InvalidRequest, KeyError, TypeError):
+            plain, _ = parameters.encode(default, later=frozenset(known.keys() - {name}))
+            for path in debounce.paths:
+                if (fields := path.split("."))[0] == name:
+                    reduce(getitem, fields, plain)  # the cluster refuses a missing field
+            defaults.update(default)
+    return {**sent, **defaults}

@@ -1,0 +1,114 @@
+"""What a user of Celery writes out of habit works, or gets a message with the form to use."""
+
+import asyncio
+import re
+from datetime import timedelta
+from unittest import mock
+
+import pytest
+
+from timeball.client import (
+    After,
+    App,
+    Every,
+    Retry,
+    ScheduleWarning,
+    Worker,
+    current_execution,
+    task,
+)
+
+
+def plain(to: str = "ann") -> None: ...
+
+
+send = task(plain)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"bind": True}, "unknown option 'bind'; remove it"),
+        ({"max_retries": 3}, "use retry=Retry(max_attempts="),
+        ({"autoretry_for": (OSError,)}, "use @task(retry_on="),
+        ({"soft_timeout": 5}, "did you mean 'soft_timeout_ms'"),
+        ({"retry": 3}, "retry takes Retry(max_attempts=...), got 3"),
+        ({"retry": Retry(max_attempts=None)}, "retries cannot be unlimited"),
+        ({"schedule": 3600}, "schedule takes Every("),
+        ({"schedule": timedelta(hours=1)}, "schedule takes Every("),
+        ({"schedule": "0 3 * * *"}, "schedule takes Every("),
+    ],
+)
+def test_wrong_option_is_refused_when_the_task_is_defined(options, message):
+    for decorator in (task, App("shop").task):
+        with pytest.raises(TypeError, match=re.escape(message)):
+            decorator(**options)(plain)
+
+
+@pytest.mark.parametrize(
+    ("option", "message"), [("countdown", "schedule=After"), ("retry_on", "in the decorator")]
+)
+def test_wrong_option_of_one_job_names_the_right_form(option, message):
+    with pytest.raises(TypeError, match=message):
+        send.with_options(**{option: 5})
+
+
+def test_celery_attributes_are_missing_and_name_the_right_form(timeball_recording):
+    job = send.enqueue()
+    for owner, name, form in [
+        (send, "delay", "enqueue("),
+        (send, "apply_async", "with_options("),
+        (send, "s", "step("),
+        (send, "retry", "RetryLater("),
+        (job, "get", "result("),
+        (job, "id", "execution_id"),
+        (job, "revoke", "cancel("),
+    ]:
+        with pytest.raises(AttributeError, match=f"has no '{name}': .*{re.escape(form)}"):
+            getattr(owner, name)
+    assert mock.create_autospec(send).enqueue() is not None
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda value: task(schedule=Every(value))(plain),
+        lambda value: send.with_options(schedule=After(value)),
+        lambda value: task(plain).declare_schedule("hourly", Every(value)),
+    ],
+)
+def test_schedule_that_looks_like_seconds_warns_at_the_caller(use):
+    with pytest.warns(ScheduleWarning, match=r"\(3600\) means 3.6 s") as caught:
+        use(3600)
+    assert [each.filename for each in caught] == [__file__]
+    use(timedelta(milliseconds=3600))  # a warning would fail the test
+
+
+def test_retry_on_warns_if_the_app_allows_one_attempt():
+    app = App("shop", retry=Retry(max_attempts=1))
+    with pytest.warns(UserWarning, match="has retry_on, but is never retried"):
+        app.task(retry_on=OSError)(plain)
+    app.task(name="other", retry_on=OSError, retry=Retry())(plain)
+
+
+def test_task_that_is_called_directly_can_ask_whether_it_runs_as_a_job(timeball_immediate):
+    @task
+    def attempt() -> int:
+        execution = current_execution(required=False)
+        return execution.attempt if execution else 0
+
+    assert (attempt(), attempt.enqueue().result()) == (0, 1)
+    assert attempt.__name__ == "attempt"
+
+
+def test_progress_of_the_latest_attempt_is_read_from_the_execution(timeball_sync_cluster):
+    @task
+    async def export() -> None:
+        current_execution().progress({"percent": 50})
+        await asyncio.sleep(60)
+
+    cluster, job = timeball_sync_cluster, export.enqueue()
+    assert cluster.client().execution(job.execution_id).progress is None
+    with cluster.working(lambda client: Worker(client, tasks=[export])):
+        cluster.advance(seconds=5)
+        assert cluster.client().execution(job.execution_id).progress == {"percent": 50}
