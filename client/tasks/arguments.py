@@ -17,6 +17,7 @@ from typing import Any, Unpack, get_origin
 import msgspec
 from msgspec import UNSET
 
+from timeball.client import celery_names
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.messages.validation import explain, suggestion
@@ -97,7 +98,9 @@ class Parameters:
         try:
             sent = self.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"{self._task}: {error}") from None
+            unknown = sorted(kwargs.keys() & {"countdown", "eta"} - self._named.keys())
+            hint = "".join(f"; for {name}, {celery_names.OPTIONS[name]}" for name in unknown)
+            raise TypeError(f"{self._task}: {error}{hint}") from None
         others = sent.pop(self._others_name, {})
         return {**sent, **others}
 

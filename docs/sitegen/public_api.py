@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from timeball.client.celery_names import JOB_ATTRIBUTES, TASK_ATTRIBUTES
+
 CLIENT = "timeball.client"
 MESSAGES = "timeball.client.messages"
 WORKER_MESSAGES = f"{MESSAGES}.worker"
@@ -136,9 +138,9 @@ INTERNAL = {
     "QueueDraining": "at",
     "Signal": "calling set",
     "SyncClient": "stepped",
-    "SyncTaskJob": "of",
-    "Task": "apply_async arguments declared_options delay handling",
-    "TaskJob": "of",
+    "SyncTaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
+    "Task": " ".join(["arguments declared_options handling", *TASK_ATTRIBUTES]),
+    "TaskJob": " ".join(["of", *JOB_ATTRIBUTES]),
     "VirtualCluster": "way",
 }
 """For each module or class, the released names that only Timeball itself should use."""

@@ -53,6 +53,11 @@ def test_wrong_option_of_one_job_names_the_right_form(option, message):
         send.with_options(**{option: 5})
 
 
+def test_countdown_among_the_arguments_names_the_right_form():
+    with pytest.raises(TypeError, match=r"for countdown, use with_options\(schedule=After"):
+        send.envelope("ann", countdown=5)
+
+
 def test_celery_attributes_are_missing_and_name_the_right_form(timeball_recording):
     job = send.enqueue()
     for owner, name, form in [
