@@ -176,7 +176,8 @@ class Client(
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
-        job = ignoring_headers(job)
+        if job.idempotency_key is not None:
+            job = ignoring_headers(job)
         if self._batchers is not None and request_id is None and self._route is self._own:
             return await self._batchers.get().create(job)
         return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)

@@ -13,7 +13,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ClientProxy, ProxyTarget, Request
 from timeball.client.api.sync_client import SyncClient, blocking, iterating, run_sync
 from timeball.client.messages import JobCreated, NewJob
-from timeball.client.transport.scopes import PerProcess
+from timeball.client.transport.scopes import PerProcess, current_loop
 
 _WAITS = ("wait", "wait_for_workflow")
 
@@ -44,7 +44,7 @@ class LoopPair(Pair):
 
     def __init__(self, client: Client, *, is_worker: bool = False) -> None:
         super().__init__(ClientProxy(self._perform), client)
-        self._loop = _running_loop()
+        self._loop = current_loop()
         self._own = None if self._loop is None else ProxyTarget(client)
         self._pid = os.getpid()
         self._background = PerProcess(lambda: _background_target(client))
@@ -52,7 +52,7 @@ class LoopPair(Pair):
 
     @property
     def client(self) -> Client:
-        if self._client.direct_urls or self._loop is None or _running_loop() in (self._loop, None):
+        if self._client.direct_urls or self._loop is None or current_loop() in (self._loop, None):
             return self._client
         return ThreadedClient(self.sync_client)
 
@@ -64,7 +64,7 @@ class LoopPair(Pair):
     def _perform(self, request: Request) -> Any:
         is_direct = bool(self._client.direct_urls)
         if self._own is not None and os.getpid() == self._pid:
-            if _running_loop() is self._loop:
+            if current_loop() is self._loop:
                 self._check_may_block(request, is_direct)
             elif not is_direct:
                 return self._own.perform(request)
@@ -148,13 +148,6 @@ for _name, _method in vars(SyncClient).items():
     if isinstance(_method, blocking | iterating) and _name != "close":
         _wrap = _in_thread if isinstance(_method, blocking) else _iterated_in_thread
         setattr(ThreadedClient, _name, _wrap(_name))
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 class _BackgroundLoop:

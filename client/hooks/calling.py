@@ -22,19 +22,12 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
 from timeball.client.hooks.registry import Hook
+from timeball.client.transport.scopes import current_loop
 
 EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
 """`handlers.context.CURRENT`, for the layers below handlers."""
 
 _MISSING = object()
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return this thread's running event loop, if it has one."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
 
 
 def uses_django() -> bool:
@@ -51,15 +44,15 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     loop = _worker_loop() if in_worker_loop else None
     if loop is not None and not loop.is_running():
         loop = None
-    if uses_django() and running_loop() is None:
+    if uses_django() and current_loop() is None:
         _await_with_asgiref(result, loop)
         return
     ended: list[Context] = []
     waiting = _await(result, ended)
     try:
-        if loop is not None and loop is not running_loop():
+        if loop is not None and loop is not current_loop():
             asyncio.run_coroutine_threadsafe(waiting, loop).result()
-        elif running_loop() is None:
+        elif current_loop() is None:
             _run_in_new_loop(waiting)
         else:
             with ThreadPoolExecutor(1) as thread:

@@ -82,7 +82,7 @@ def needs_preparing(*tasks: Any) -> bool:
         if task is not None and task._hooks.before_enqueue:
             return True
     running = EXECUTION.get(None)
-    payload = None if running is None else running.payload
+    payload = None if running is None else running.delivery.payload
     return bool(PROPAGATORS) or (type(payload) is dict and "headers" in payload)
 
 

@@ -226,7 +226,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if "schedule" in self.declared_options and (forms := self._declarations(payload)):
             create = partial(self._submit_declared, client, forms, payload)
             return self._bound(client, create, is_declared=True)
-        create = partial(creator(self.app, client).create, payload=payload, **self.options)
+        target = client if self.app is None else creator(self.app, client)
+        create = partial(target.create, payload=payload, **self.options)
         if needs_preparing(self):
             create = partial(create_prepared, client, self, create)
         return self._bound(client, create)

@@ -24,9 +24,9 @@ from typing import Any
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.outcomes import Prepared
-from timeball.client.hooks.calling import running_loop
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.testing.loops import in_new_thread
+from timeball.client.transport.scopes import current_loop
 from timeball.client.worker.hosting import django_project
 
 Call = Callable[[], object]
@@ -48,7 +48,7 @@ def call_blocking(
     else:
         call = partial(_beside_new_loop, partial(_run, handler, middleware, context))
     call = partial(contextvars.copy_context().run, call)
-    if running_loop() is not None and django_project.is_ready():
+    if current_loop() is not None and django_project.is_ready():
         return _in_database_thread(call)
     return call()
 
@@ -94,7 +94,7 @@ async def _directly(call: Call) -> object:
 
 
 def _in_new_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
-    if running_loop() is not None:
+    if current_loop() is not None:
         return in_new_thread(partial(_in_new_loop, run))
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         return runner.run(run())

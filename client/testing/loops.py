@@ -10,8 +10,8 @@ from concurrent import futures
 from functools import partial
 from typing import Any, TypeVar
 
-from timeball.client.hooks.calling import running_loop
 from timeball.client.testing.virtual_time import TimeStood
+from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ def in_new_thread(function: Callable[[], T]) -> T:
 
 async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` in `loop`, which may be the running one."""
-    if running_loop() is loop:
+    if current_loop() is loop:
         return await work
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
@@ -40,7 +40,7 @@ def wait_for_other_loop(
     loop: asyncio.AbstractEventLoop, patience_s: float, work: Coroutine[Any, Any, T]
 ) -> T:
     """Block until `work` has run in `loop`. Raises RuntimeError if that would be a deadlock."""
-    if running_loop() is not loop:
+    if current_loop() is not loop:
         responded = threading.Event()
         loop.call_soon_threadsafe(responded.set)
         if responded.wait(max(patience_s, _MIN_PATIENCE_S)):  # the test may be joining this thread
@@ -62,7 +62,7 @@ class SteppedLoop:
 
     def run(self, work: Coroutine[Any, Any, T], *, may_drive: bool = True) -> T:
         """Run a coroutine. Without `may_drive`, wait until another thread runs the loop."""
-        if (running := running_loop()) is not None:
+        if (running := current_loop()) is not None:
             if running is self.loop:
                 work.close()
                 raise RuntimeError(_WOULD_BLOCK)
@@ -77,7 +77,7 @@ class SteppedLoop:
 
     def close(self) -> None:
         """Cancel what is left, and close the loop."""
-        if running_loop() is None:
+        if current_loop() is None:
             self._runner.close()
         else:
             in_new_thread(self._runner.close)

@@ -18,13 +18,13 @@ from typing import Any, Self, TypeVar
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.handlers.context import CURRENT
-from timeball.client.hooks.calling import running_loop
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import RemoteTransport, SteppedTransport
 from timeball.client.times import Duration
+from timeball.client.transport.scopes import current_loop
 from timeball.client.worker import Worker
 from timeball.cluster.dev.embedded import URL
 
@@ -55,7 +55,7 @@ class SyncVirtualCluster:
         self._workers = ExitStack()
 
     def __enter__(self) -> Self:
-        if running_loop() is not None:
+        if current_loop() is not None:
             raise RuntimeError(
                 "SyncVirtualCluster cannot be called from a running event loop; use VirtualCluster"
             )
@@ -187,7 +187,7 @@ class SyncVirtualCluster:
         return self._run(self._cluster.run_until_idle(within=within))
 
     async def _await(self, work: Coroutine[Any, Any, T]) -> T:
-        if running_loop() is self._loop.loop:
+        if current_loop() is self._loop.loop:
             return await work
         return await asyncio.to_thread(self._run, work)
 

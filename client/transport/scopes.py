@@ -21,6 +21,14 @@ def running_loop() -> asyncio.AbstractEventLoop:
         ) from None
 
 
+def current_loop() -> asyncio.AbstractEventLoop | None:
+    """Return this thread's running event loop, if it has one."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 class PerProcess(Generic[T]):
     """One value per process: a forked child makes its own on first use.
 

@@ -6,20 +6,23 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextvars import Context, copy_context
+from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from timeball.client.api.workflows import encode_steps
 from timeball.client.headers import ignoring_headers
-from timeball.client.hooks.calling import running_loop
 from timeball.client.hooks.enqueue import Call, aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
 from timeball.client.transport.flow import encode_request
+from timeball.client.transport.scopes import current_loop
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
 _MAX_BYTES = MAX_BODY_BYTES - 128 * 1024
 """Leaves room in the request for the result."""
+
+_TASK, _JOB = attrgetter("task"), attrgetter("job")
 
 FollowUp = Step[Any] | NewJob
 
@@ -67,9 +70,9 @@ class FollowUps:
 
     def _add(self, calls: list[Call], names: list[str] | None) -> None:
         """Add steps with these names, or else jobs."""
-        if not (self._waiting or needs_preparing(*[call.task for call in calls])):
-            self._store([call.job for call in calls], names)
-        elif running_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
+        if not (self._waiting or needs_preparing(*map(_TASK, calls))):
+            self._store(list(map(_JOB, calls)), names)
+        elif current_loop() is not None and (self._waiting or any(call.hooks for call in calls)):
             self._waiting.append((copy_context(), calls, names))
         else:
             self._store(prepare(calls), names)
@@ -81,7 +84,7 @@ class FollowUps:
             self._store_steps(dict(zip(names, jobs, strict=True)))
 
     def _store_jobs(self, jobs: list[NewJob]) -> None:
-        encoded = [encode_request(ignoring_headers(job)) for job in jobs]
+        encoded = [encode_request(ignoring_headers(j) if j.idempotency_key else j) for j in jobs]
         count = len(self._encoded.jobs) + len(encoded)
         if count > MAX_BATCH:
             raise ValueError(
