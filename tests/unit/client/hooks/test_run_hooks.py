@@ -266,14 +266,17 @@ async def test_each_run_that_middleware_repeats_gets_after_run(cluster, caplog):
 
 
 async def test_a_hook_of_a_follow_up_from_a_plain_tasks_own_loop_fails_only_the_attempt(cluster):
-    child, hook = make(int, False, name="child"), Mock(side_effect=NonRetryable("no tenant"))
-    child.before_enqueue(hook)
+    child, threads = make(int, False, name="child"), set()
+    child.before_enqueue(lambda _: threads.add(threading.current_thread()))
+    hook = child.before_enqueue(Mock(side_effect=NonRetryable("no tenant")))
 
     async def add():
+        threads.add(threading.current_thread())
         current_execution().follow_up(child.step())
 
     view = await run_once(cluster, make(lambda: asyncio.run(add()), False))
     assert (view.state, view.attempts[-1].message, hook.call_count) == ("dead", "no tenant", 1)
+    assert len(threads) == 1
 
 
 async def test_an_error_in_middleware_reaches_the_hooks(cluster):
