@@ -178,6 +178,15 @@ class ReadySets(Generic[T]):
                 oldest = due_ms
         return oldest
 
+    def oldest_due_by_tags(self) -> dict[_Tags, int]:
+        """Return the earliest due time for each set of required tags that has items."""
+        oldest: dict[_Tags, int] = {}
+        for requires, queue in self._sets.items():
+            due_ms = queue.oldest_due_ms()
+            if due_ms is not None:
+                oldest[requires] = due_ms
+        return oldest
+
     def _discard_from(self, requires: _Tags, task: str, item: T) -> bool:
         queue = self._sets.get(requires) if requires else self._plain
         if queue is None or not queue.discard(item, task):

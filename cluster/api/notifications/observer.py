@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from timeball.client.messages import NotificationExample
+from timeball.client.messages import NotificationExample, QueueDetails
 from timeball.cluster.api.endpoints.cluster import memory_warning
 from timeball.cluster.api.endpoints.queues import queue_details
 from timeball.cluster.api.notifications.content import has_sensitive
@@ -32,6 +32,10 @@ CONFIRM_MS = 60_000
 """How long a schedule must be unhealthy, so that a run that succeeds on a retry raises nothing."""
 NEAR_PCT = 75
 """Of `max_pending` or a quota. One queue alone is refused from 90 % of `max_pending`."""
+DISK_MARGIN = 3
+"""A multiple of `min_free_mib`. At 2, the archive begins to delete history to free space."""
+STALLED_MS = 60_000
+"""Workers that have started a job within this time are only busy, whatever a rule's `for_ms` is."""
 _HYSTERESIS_PCT = 5
 _CHECKS_PER_TURN = 500
 
@@ -44,6 +48,8 @@ class Observer:
         self._services = services
         self._started_ms = started_ms
         self._unhealthy_since: dict[int, int] = {}
+        self._last_start_ms: dict[str, dict[tuple[str, ...], int]] = {}
+        """When a job was last seen to start, by queue and required tags."""
         self.checks = 0
         """The work of the latest `observe`."""
 
@@ -54,6 +60,7 @@ class Observer:
         for rule in rules:
             by_kind[rule.definition.condition.kind].append(rule)
         found: dict[str, Found] = {}
+        await self._note_starts(by_kind[notifications.QUEUE_STUCK])
         if self._services.now_ms() - self._started_ms >= WORKERS_KNOWN_MS:
             found |= await self._schedules(by_kind[notifications.SCHEDULE_OVERDUE])
             found |= await self._queues(by_kind[notifications.QUEUE_STUCK])
@@ -116,30 +123,65 @@ class Observer:
             after = names[-1]
             for name in names:
                 oldest_ms = services.dispatcher.oldest_due_ms(name)
-                cause = "" if oldest_ms is None else self._why_stuck(name, own[name])
-                waited_ms = services.now_ms() - (oldest_ms or 0)
-                for definition in [rule.definition for rule in rules if cause]:
+                waited_ms = 0 if oldest_ms is None else services.now_ms() - oldest_ms
+                for definition in [rule.definition for rule in rules if oldest_ms is not None]:
                     condition = definition.condition
                     is_watched = matches(condition.queues, (name,)) and definition.sees((name,))
-                    if is_watched and waited_ms >= condition.for_ms:
+                    if not is_watched or waited_ms < condition.for_ms:
+                        continue
+                    if cause := self._why_stuck(name, own[name], condition.for_ms):
                         text = f"{cause}, the oldest for {format_duration(waited_ms)}"
                         example = NotificationExample(name=name, queue=name, message=text)
                         found[definition.name][name] = example
-                await self._count(1 if oldest_ms is None else 20 + len(rules))
+                await self._count(1 if oldest_ms is None else 20 * len(rules))
         return found
 
-    def _why_stuck(self, name: str, own: Counter[str]) -> str:
+    def _why_stuck(self, name: str, own: Counter[str], for_ms: int) -> str:
         """Judge a queue without its `own` notifications; "" if it is not stuck."""
         services, queue = self._services, queue_details(self._services, name)
         unserved = dict(Counter(queue.waiting_for_worker or {}) - own)
         ready = max((queue.ready or 0) - own.total(), 0)
         queue = replace(queue, ready=ready, waiting_for_worker=unserved)
         reason = wait_reason(queue, services.now_ms())
-        if reason is None or not reason.stuck:
+        if reason is None:
             return ""
-        if not unserved and services.dispatcher.workers().has_worker(name):
-            return ""  # it is between two claims
-        return f"{reason.text}. {ready:,} due"
+        # A worker that is not claiming may be between two claims.
+        if reason.stuck and (unserved or not services.dispatcher.workers().has_worker(name)):
+            return f"{reason.text}. {ready:,} due"
+        cause = self._why_stalled(queue, reason.text, max(for_ms, STALLED_MS))
+        return cause and f"{cause}. {ready:,} due"
+
+    def _why_stalled(self, queue: QueueDetails, reason: str, for_ms: int) -> str:
+        """Explain that a queue has workers, but that they do not start its jobs; "" if they do."""
+        since_ms, limits = self._services.now_ms() - for_ms, queue.held_back_by or []
+        if set(limits) - {"max_concurrency"} or (queue.oldest_due_ms or 0) > since_ms:
+            return ""
+        starts = self._last_start_ms.get(queue.name, {})
+        started = {requires for requires, start_ms in starts.items() if start_ms > since_ms}
+        stalled = f"has started for {format_duration(for_ms)}"
+        if not started and queue.leased and (limits or not queue.waiting_claims):
+            return f"{reason}, and no job {stalled}"
+        for requires, due_ms in self._services.dispatcher.oldest_due_by_tags(queue.name).items():
+            if due_ms <= since_ms and requires not in started:
+                return f"No job that requires the worker tags {', '.join(requires)} {stalled}"
+        return ""
+
+    async def _note_starts(self, rules: Sequence[NotificationRule]) -> None:
+        """Remember the leases, because a working queue may have no new one at a given moment."""
+        kept_ms = max([STALLED_MS, *(rule.definition.condition.for_ms for rule in rules)])
+        since_ms = self._services.now_ms() - kept_ms
+        starts = {
+            name: recent
+            for name, of_queue in self._last_start_ms.items()
+            if (recent := {tags: ms for tags, ms in of_queue.items() if ms > since_ms})
+        }
+        leased = self._services.state.leased.values() if rules else ()
+        for execution in leased:
+            of_queue = starts.setdefault(execution.job.queue, {})
+            requires = execution.job.options.requires
+            of_queue[requires] = max(of_queue.get(requires, 0), execution.latest.claimed_ms)
+        await self._count(len(leased) // 10)
+        self._last_start_ms = starts
 
     def _waiting_notifications(self) -> defaultdict[str, Counter[str]]:
         """Count the due notifications by queue and task."""
@@ -160,6 +202,7 @@ class Observer:
         usages = [
             ("memory", used_pct - WARNING_PCT, text),
             _usage("max_pending", state.backlog, state.settings.max_pending),
+            *self._disk(),
         ]
         for name, configured in list(state.configured.items()):
             used, quota = memory.of_queue(name, state.queues.get(name)), configured.settings
@@ -177,6 +220,14 @@ class Observer:
             }
             for rule in rules
         }
+
+    def _disk(self) -> Iterator[tuple[str, int, str]]:
+        """Warn early: at `min_free_mib` this node stops leading, and so cannot notify."""
+        services, min_mib = self._services, self._services.settings.process.min_free_mib
+        if services.replica.free_bytes:  # 0 if it has not been measured
+            name, free_mib = services.me.name, services.replica.free_bytes >> 20
+            text = f"node {name} has {free_mib:,} MiB free; below {min_mib:,} it stops leading"
+            yield "the leader's disk", 100 - free_mib * 100 // (DISK_MARGIN * min_mib), text
 
 
 def _usage(name: str, used: int, limit: int) -> tuple[str, int, str]:

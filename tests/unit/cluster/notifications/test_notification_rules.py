@@ -323,6 +323,46 @@ async def test_new_leader_neither_raises_nor_clears_a_stuck_queue_falsely(histor
 
 
 @virtual
+async def test_queue_is_stuck_if_its_workers_hang_or_lack_a_tag(history_nodes, monkeypatch):
+    monkeypatch.setattr(observer, "STALLED_MS", 3_000)
+    client = await history_nodes().ready()
+    await put(client, When("queue_stuck", for_ms=1_000))
+    await client.create_many([NewJob(queue=name) for name in ("hung", "busy", "mixed")] * 12)
+    await client.create(queue="mixed", requires=["gpu"])
+    await client.create_many([NewJob(queue="paused")] * 2)
+
+    async def start_one(queue):
+        await client.claim(worker="w", queue=queue, max_executions=1, lease_ms=60_000)
+
+    await start_one("hung")
+    await start_one("paused")
+    await client.pause_queue("paused")
+    for _ in range(7):
+        await start_one("busy")
+        await start_one("mixed")
+        await asyncio.sleep(1)
+    (firing,) = await receive(client, 0)
+    assert {one.name: one.message.partition(" has started")[0] for one in firing.examples} == {
+        "hung": "All workers are busy, and no job",
+        "mixed": "No job that requires the worker tags gpu",
+    }
+
+
+@virtual
+async def test_low_disk_is_reported_while_the_node_still_leads(history_nodes, monkeypatch):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await put(client, "cluster_near_limit")
+    assert await receive(client) == []
+    replica = type((await nodes.serving()).group.services.replica)
+    monkeypatch.setattr(replica, "free_bytes", 700 << 20)
+    (firing,) = await receive(client)
+    assert "has 700 MiB free; below 256 it stops leading" in firing.examples[0].message
+    monkeypatch.setattr(replica, "free_bytes", 900 << 20)
+    assert [one.status for one in await receive(client)] == ["cleared"]
+
+
+@virtual
 async def test_full_cluster_still_notifies(history_nodes):
     client = await history_nodes(limits="max_pending = 20\nqueue_share_pct = 100\n").ready()
     await put(client, "cluster_near_limit")
