@@ -121,7 +121,7 @@ class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):
     finished_at: str | None = None
     result: Any = None
     error: str = ""
-    """The type and the beginning of the message of a dead step's last error."""
+    """The last error's type and the start of its message, if it is dead or waits for a retry."""
     result_types: ResultTypes | None = None
 
 

@@ -15,6 +15,8 @@ MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40
 MASK: Final = "***"
 """Shown in place of a sensitive value."""
+_INPUTS: Final = "$inputs"
+"""Names the arguments of a workflow step that its parents' results fill."""
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
@@ -35,6 +37,7 @@ class _PlainCall(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 _HIDDEN: Final = Hidden()
+_FROM_PARENT: Final = object()
 _decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | None]).decode
 
 
@@ -120,6 +123,9 @@ def summarize(packed: bytes) -> str:
     arguments = arguments_of(packed)
     if arguments is None:
         return ""
+    if type(arguments) is dict and type(inputs := arguments.get(_INPUTS)) is dict:
+        given = {name: value for name, value in arguments.items() if name != _INPUTS}
+        arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
     text = ""
     for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
         text += piece
@@ -151,6 +157,8 @@ def _pieces(value: Any) -> Iterator[str]:
         yield f"<{len(value)} bytes>"
     elif value is _HIDDEN:
         yield MASK
+    elif value is _FROM_PARENT:
+        yield "<from an earlier step>"
     else:
         yield msgspec.json.encode(value, enc_hook=repr).decode()
 

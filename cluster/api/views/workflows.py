@@ -30,6 +30,7 @@ WORKFLOW_STATES: Final[dict[str, WorkflowState]] = {
 _STATES: Final = messages.STEP_STATES
 _WHENS: Final[tuple[messages.When, ...]] = ("success", "failure", "always")
 _WAITING_SHOWN: Final = 100
+_ERROR_CHARS: Final = 200
 _PAGE_BYTES: Final = 1024 * 1024
 _NAME_BYTES: Final = 32
 """What a page is charged for each name in `after`, besides its prefix."""
@@ -155,6 +156,11 @@ def step_view(
         if current == RUNNING:
             attempt = execution.latest
             fields["started_at"] = render_timestamp(attempt.started_ms or attempt.claimed_ms)
+        elif execution.attempts:
+            error = execution.latest.error
+            if error is not None:
+                text = ": ".join([part for part in (error.error_type, error.message) if part])
+                fields["error"] = text[:_ERROR_CHARS]
     if job_id:
         fields["job_id"] = str(job_id)
         fields["execution_id"] = encode_execution_id(str(job_id), nominal_ms)

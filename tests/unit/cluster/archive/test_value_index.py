@@ -174,6 +174,11 @@ def test_sensitive_argument_is_masked_and_not_indexed(payload, summary):
     assert secret not in hashing.entries_of([packed], [], []).packed
 
 
+def test_summary_names_the_arguments_that_earlier_steps_fill():
+    packed = pack({"task": "t", "args": {"order": 7, "$inputs": {"invoice": 0}}})
+    assert summarize(packed) == "order=7, invoice=<from an earlier step>"
+
+
 def test_summary_is_one_short_printable_line():
     assert summarize(pack({"a": '\x1b[2J\n"', "b": b"xy"})) == r'a="\x1b[2J\n\"", b=<2 bytes>'
     assert summarize(pack("x" * 999)) == f'"{"x" * 39}…"'
