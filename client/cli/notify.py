@@ -11,6 +11,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, format_error, with_client
+from timeball.client.cli.hints import warn_of_short_tasks
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_json
 from timeball.client.cli.options.duration import DURATION
@@ -125,6 +126,7 @@ def put(
             f"Try it with: timeball notify test {name}"
         ),
     )
+    warn_of_short_tasks(cli, fields["tasks"])
 
 
 def _job(
@@ -137,7 +139,9 @@ def _job(
     via: str,
 ) -> messages.NotificationJob:
     if sum(map(bool, (mail, slack or slack_to, call, runner))) != 1:
-        raise click.UsageError("give exactly one of --mail, --slack, --call and --runner")
+        raise click.UsageError(
+            "give exactly one of --mail, --slack, --call and --runner; each needs its own rule"
+        )
     if args and not (call or runner):
         raise click.UsageError("--args requires --call or --runner")
     if mail:

@@ -10,6 +10,7 @@ from timeball.client.api.bulk.filters import BulkFilterKeywords
 from timeball.client.cli import output
 from timeball.client.cli.commands.history import parse_arguments
 from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
+from timeball.client.cli.hints import warn_of_short_tasks
 from timeball.client.cli.options.groups import combined, option_group
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.logs import printable
@@ -98,6 +99,8 @@ def run_bulk(
         raise click.UsageError("select the executions with a filter, such as --queue or --task")
     require_utf8(filters)
     preview = cli.call(lambda client: client.preview_bulk(action, to_queue=to_queue, **filters))
+    if not preview.matched:
+        warn_of_short_tasks(cli, [filters.get("task")])
     verb, done = _VERBS[action]
     report = _report(preview, f"would be {done}")
     if flags["dry_run"] or not (preview.changed or flags["yes"]):

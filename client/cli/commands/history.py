@@ -15,6 +15,7 @@ from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.hints import warn_of_short_tasks
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.groups import combined
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
@@ -143,6 +144,8 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
 
     last = cli.call(read_pages)
     cli.show(found, lambda: _found_table(found))
+    if not found:
+        warn_of_short_tasks(cli, [filters["task"]])
     if last.cursor is not None and (len(found) < limit or not cli.as_json):
         so_far = f": it {last.progress.detail}" if last.progress else ""
         click.echo(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import click
@@ -251,8 +252,9 @@ def rerun(
     """Submit a copy of a finished or recurring job, optionally with other arguments.
 
     The copy runs once, now. It keeps the job's options and headers, but not its idempotency key,
-    debounce or --expires-at.
+    debounce or --expires-at. JOB_ID may also be the id of one of the job's executions.
     """
+    job_id = re.sub(r"\A(\d+)-\d+\Z", r"\1", job_id)
     args = dict(read_assignment(change, "--arg") for change in changes) or None
     whole = {} if payload is None else {"payload": read_json(payload, "--payload")}
     cli.run(lambda client: client.rerun(job_id, args, remove=remove, **whole), _created)

@@ -1,0 +1,35 @@
+"""The command line, given the names and ids that a person on call has at hand."""
+
+import asyncio
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client import Client
+from timeball.client.cli import main
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.slow
+
+
+async def test_commands_point_out_a_short_task_name_and_take_an_execution_id(tmp_path):
+    async with (
+        LocalCluster.in_directory(tmp_path, names=["a"]) as node,
+        Client(node.urls) as client,
+    ):
+
+        async def run(line):
+            env = {"TIMEBALL_URLS": ",".join(node.urls)}
+            result = await asyncio.to_thread(CliRunner().invoke, main, line.split(), env=env)
+            assert result.exit_code == 0, result.output
+            return result
+
+        job = await client.create(payload={"task": "shop.charge", "args": {"order": 1}})
+        for line in ("execution search", "job cancel", "notify put r --on job-died --slack"):
+            assert "Use shop.charge" in (await run(f"{line} --task charge")).stderr
+        assert (await run("execution search --task shop.charge --state dead")).stderr == ""
+
+        await client.cancel(job.job_id)
+        await run(f"job rerun {job.execution_id} --arg order=2")
+        (copy,) = [one async for one in client.jobs(state="active")]
+        assert copy.payload["args"] == {"order": 2}
