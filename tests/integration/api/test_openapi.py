@@ -73,7 +73,7 @@ OWN_RULES = (
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
-    *("workflow", "debounce", "filter", "to_queue", "args", "remove"),
+    *("workflow", "debounce", "filter", "to_queue", "args", "remove", "q", "arg", "text"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
