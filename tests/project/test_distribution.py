@@ -62,7 +62,8 @@ def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     python = clean_environment(
         tmp_path_factory.mktemp("clean"), f"{built}[django,otel,pydantic,sentry,server]"
     )
-    install(python, "pytest")  # for the plugin
+    for library in ("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"):  # plugin and adapters
+        install(python, library)
     return python
 
 
@@ -92,6 +93,13 @@ def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: 
     names = sorted(modules_in_the_tree())
     assert len(names) > 30
     program = "import importlib, sys\nfor name in sys.argv[1:]: importlib.import_module(name)"
+    models = "timeball.client.django.outbox.models"  # Django imports it once it has settings
+    names.remove(models)
+    program += (
+        "\nimport django.conf"
+        "\ndjango.conf.settings.configure(INSTALLED_APPS=['timeball.client.django.outbox'])"
+        f"\ndjango.setup()\nassert {models!r} in sys.modules"
+    )
     done = run(installed, "-W", "error", "-c", program, *names, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert run(installed, "-c", "import wheel, cluster", cwd=tmp_path).returncode != 0
