@@ -367,7 +367,8 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         A payload has none of the task's options. For a recurring job, `put_schedule` keeps them.
         """
         call = self._envelope(args, kwargs)
-        vars(call)["task_options"] = self.options  # for the warning of `put_job`
+        if self.options:
+            vars(call)["task_options"] = self.options  # for the warning of `put_job`
         return call
 
     def _envelope(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Envelope:
