@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 6
+SUPPORTED_LEVEL: Final = 7
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -46,3 +46,6 @@ SCHEDULE_HEALTH: Final = 6  # the last success, and the failures since
 OUTBOX: Final = 6
 BULK_ACTIONS: Final = 6
 NOTIFICATIONS: Final = 6
+
+DURABLE_TASKS: Final = 7
+MEMBERSHIP_CHANGES: Final = 7
