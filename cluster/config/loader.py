@@ -95,6 +95,8 @@ def _build(file: ConfigFile, path: Path) -> Settings:
     return Settings(
         path=path.absolute(),
         name=file.name,
+        cluster_id=file.cluster_id,
+        join=file.join,
         secret=_read_secret(file, path),
         nodes=tuple(_node(path, index, node, https) for index, node in enumerate(file.nodes)),
         queues=None if file.queues is None else frozenset(file.queues),

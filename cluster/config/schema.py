@@ -127,6 +127,8 @@ class ConfigFile(Table, frozen=True):
 
     name: Name
     nodes: list[NodeTable]
+    cluster_id: str | None = None
+    join: bool = False
     secret: str | None = None
     secret_file: FilePath | None = None
     queues: list[QueueName] | None = None

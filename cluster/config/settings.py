@@ -54,6 +54,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     secret: bytes
     nodes: tuple[NodeSettings, ...]
+    """The members according to the file. After the first change, the stored members win."""
+    cluster_id: str | None = None
+    """None if the file does not say. A new cluster then derives it from the names."""
+    join: bool = False
+    """Whether a node with an empty data directory waits to be added, and never starts a cluster."""
     queues: frozenset[str] | None
     """The only queues that the cluster serves, or None for any."""
     limits: Limits

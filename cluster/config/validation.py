@@ -10,12 +10,12 @@ from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.settings import Settings
 
 MIN_SECRET_CHARACTERS = 16
-CLUSTER_SIZES = (1, 3, 5)
 
 
 def validate(settings: Settings) -> None:
     """Raise ConfigError for the first rule that the settings break."""
     _validate_nodes(settings)
+    _validate_cluster_id(settings)
     _validate_secret(settings)
     _validate_data_dir(settings)
     _validate_auth(settings)
@@ -30,8 +30,13 @@ def validate(settings: Settings) -> None:
 
 def find_warnings(settings: Settings) -> Iterator[str]:
     """Yield probable mistakes. They are not errors, because earlier releases accepted them."""
-    if len(settings.nodes) == 1:
+    if (size := len(settings.nodes)) == 1:
         return
+    if size % 2 == 0:
+        yield (
+            f"nodes: {size} nodes survive no more failures than {size - 1}; "
+            "use an even number only on the way to an odd one"
+        )
     for index, node in enumerate(settings.nodes):
         for key, address in (("raft", node.raft), ("http", node.http)):
             if address.is_wildcard:
@@ -48,9 +53,8 @@ def find_warnings(settings: Settings) -> Iterator[str]:
 
 def _validate_nodes(settings: Settings) -> None:
     nodes = settings.nodes
-    if len(nodes) not in CLUSTER_SIZES:
-        detail = f"a cluster has 1, 3 or 5 nodes, not {len(nodes)}"
-        raise ConfigError(settings.path, "nodes", detail)
+    if not nodes:
+        raise ConfigError(settings.path, "nodes", "add a [[nodes]] table for each node")
     _reject_duplicates(settings, "name", [node.name for node in nodes])
     advertised = [str(address) for node in nodes for address in (node.raft, node.http)]
     _reject_duplicates(settings, "address", advertised)
@@ -59,6 +63,17 @@ def _validate_nodes(settings: Settings) -> None:
             key = "http_listen" if node.http_listen else "raft_listen"
             detail = f"HTTP and Raft would both listen on {node.http_bind}; use two ports"
             raise ConfigError(settings.path, f"nodes[{index}].{key}", detail)
+
+
+def _validate_cluster_id(settings: Settings) -> None:
+    if settings.cluster_id is None and not settings.join:
+        return
+    if not re.fullmatch("[0-9a-f]{32}", settings.cluster_id or ""):
+        problem = (
+            "join = true needs it" if settings.cluster_id is None else "expected 32 hex digits"
+        )
+        detail = f"{problem}; copy the id that `timeball cluster status` shows"
+        raise ConfigError(settings.path, "cluster_id", detail)
 
 
 def _validate_secret(settings: Settings) -> None:

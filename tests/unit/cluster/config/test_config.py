@@ -42,6 +42,18 @@ def test_complete_config_file_is_parsed() -> None:
     assert settings.data_dir("a") == Path("/etc/data/a")
 
 
+def test_even_number_of_nodes_is_allowed_with_a_warning() -> None:
+    settings = parse_settings(HEAD + NODES.partition('[[nodes]]\nname = "c"')[0], PATH)
+    assert [warning.partition(";")[0] for warning in settings.warnings] == [
+        "nodes: 2 nodes survive no more failures than 1"
+    ]
+
+
+def test_file_of_a_joining_node_names_the_cluster_id() -> None:
+    settings = parse_settings(f'{HEAD}join = true\ncluster_id = "{"0f" * 16}"{NODES}', PATH)
+    assert (settings.join, settings.cluster_id) == (True, "0f" * 16)
+
+
 def test_default_config_limits_equal_the_replicated_state_defaults() -> None:
     assert Limits().for_state() == ClusterSettings()
 
@@ -103,7 +115,9 @@ def test_a_secret_file_is_stripped_and_never_expanded(tmp_path: Path) -> None:
         ),
         (NODES.join(['name = "x"\nsecret_file = "\\u0000"', ""]), "secret_file", "expected a path"),
         (HEAD + NODES.replace(":7102", ":65536"), "nodes[1].raft", "not host:port"),
-        (HEAD + NODES.partition('[[nodes]]\nname = "c"')[0], "nodes", "1, 3 or 5 nodes, not 2"),
+        (HEAD + "nodes = []", "nodes", "for each node"),
+        (HEAD + "join = true" + NODES, "cluster_id", "join = true needs it"),
+        (HEAD + 'cluster_id = "harbour"' + NODES, "cluster_id", "32 hex digits"),
         (HEAD.replace("0123456789abcdef", "short") + NODES, "secret", "at least 16"),
         (NODES.replace("127.0.0.1:7101", "10.0.0.1:7101"), "name", "missing"),
     ],

@@ -49,7 +49,6 @@ def test_init_accepts_dns_names_and_ipv4_and_ipv6_addresses(tmp_path):
         ("--node a=h:7001", "without a scheme, port"),
         ("--node a=10.0.0.256", "not a DNS name or an IP"),
         ("--node a=0.0.0.0", "all interfaces"),
-        ("--node a=h --node b=i", "1, 3 or 5 nodes"),
         ("--node a=h --node a=i --node c=j", "used twice"),
         ("--node ../a=h", "--node"),
         ("--local --name a/b", "--name"),
