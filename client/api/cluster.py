@@ -1,4 +1,4 @@
-"""Client methods for the cluster's events, state, backups and snapshots."""
+"""Client methods for the cluster's events, state, members, backups and snapshots."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from timeball.client import messages
 from timeball.client.api.backup import download_backup
 from timeball.client.api.base import BaseClient, segment
 from timeball.client.messages import Consistency
-from timeball.client.transport.flow import Call, Repeat
+from timeball.client.transport.flow import Call, Repeat, encode_request
 from timeball.client.transport.sse import EventFollower, stream_query
 
 
@@ -76,6 +76,69 @@ class ClusterCalls(BaseClient):
     async def replacement(self, node: str) -> messages.Replacement:
         """Return the catch-up progress of a node with a new disk. Raises `NotFound`."""
         return await self._get(f"/v1/cluster/nodes/{segment(node)}", messages.Replacement)
+
+    async def members(self) -> messages.Membership:
+        """Return the members as the leader has them, with the progress of those that catch up."""
+        return await self._get("/v1/cluster/members", messages.Membership)
+
+    async def add_member(self, name: str, *, raft: str, http: str) -> messages.Membership:
+        """Add a node. It has no vote until it has been started and has caught up.
+
+        Safe to repeat. `remove_member` undoes it. Like the other changes of members, it needs an
+        admin key if authentication is on.
+
+        Args:
+            name: The new node's name.
+            raft: The `host:port` at which other nodes reach it for replication.
+            http: The `host:port` at which other nodes reach its API.
+
+        Raises:
+            Conflict: The name or an address is in use, or a node is not upgraded.
+        """
+        body = messages.NewMember(name=name, raft=raft, http=http)
+        return await self._change_members("POST", "members", body)
+
+    async def move_member(
+        self, name: str, *, raft: str | None = None, http: str | None = None
+    ) -> messages.Membership:
+        """Change one or both addresses of a node. Safe to repeat.
+
+        Raises:
+            NotFound: No member has that name.
+            Conflict: An address is in use, or the other nodes would have no quorum.
+        """
+        body = messages.MemberMove(raft=raft, http=http)
+        return await self._change_members("PATCH", f"members/{segment(name)}", body)
+
+    async def remove_member(self, name: str, *, lose_history: bool = False) -> messages.Membership:
+        """Remove a node, whether it is running, dead or the leader. Safe to repeat.
+
+        Args:
+            name: The node's name.
+            lose_history: Remove it even if the other nodes lack part of the history.
+
+        Raises:
+            NotFound: No member has ever had that name.
+            Conflict: The other nodes would have no quorum, or history would be lost.
+        """
+        path = f"members/{segment(name)}{'?lose_history=true' if lose_history else ''}"
+        return await self._change_members("DELETE", path, None)
+
+    async def transfer_leadership(self, name: str) -> messages.Membership:
+        """Make a node the leader. Safe to repeat.
+
+        Raises:
+            NotFound: No member has that name.
+            Conflict: The node has no vote, cannot be reached, or did not take over in time.
+        """
+        return await self._change_members("POST", "transfer", messages.LeadershipTransfer(name))
+
+    async def _change_members(
+        self, method: str, path: str, body: messages.Request | None
+    ) -> messages.Membership:
+        encoded = None if body is None else encode_request(body)
+        path, repeat = f"/v1/cluster/{path}", Repeat.ALWAYS_SAFE
+        return await self._call(Call(method, path, messages.Membership, encoded, repeat=repeat))
 
     async def repair_time(self) -> messages.TimeRepaired:
         """Move the cluster's log time back to the present after wrong clocks pushed it ahead.

@@ -2,14 +2,73 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import Answer
+from timeball.client.messages.base import QUEUE_NAME, Answer, Request
 
 Standing = Literal["blank", "joining", "voter"]
 """The member status of a node: empty disk, catching up, or allowed to vote."""
+NodeName = Annotated[str, Meta(pattern=QUEUE_NAME)]
+NodeAddress = Annotated[str, Meta(max_length=300, examples=["10.0.0.4:7101"])]
+"""`host:port`, as other nodes reach it."""
+
+
+class NewMember(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """A node to add to the cluster. It gets its vote once it has caught up."""
+
+    name: NodeName
+    raft: NodeAddress
+    http: NodeAddress
+
+
+class MemberMove(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """New addresses for a member. One that is left out stays as it is."""
+
+    raft: NodeAddress | None = None
+    http: NodeAddress | None = None
+
+
+class LeadershipTransfer(Request, frozen=True):
+    """Names the member that is to become the leader."""
+
+    name: NodeName
+
+
+class JoinProgress(Answer, frozen=True, kw_only=True):
+    """How far a member without a vote has caught up, as seen by the leader."""
+
+    stage: Literal["connecting", "snapshot", "log", "history"]
+    """What it waits for: its first contact, the state, recent entries, or the archive."""
+    percent: int | None = None
+    """The progress of that stage, if it can be measured."""
+
+
+class MemberView(Answer, frozen=True, kw_only=True):
+    """One member of the cluster."""
+
+    name: str
+    raft: str
+    http: str
+    votes: bool
+    progress: JoinProgress | None = None
+    """None for a member that votes."""
+
+
+class Membership(Answer, frozen=True, kw_only=True):
+    """The members of the cluster, as the leader has them."""
+
+    cluster: str
+    cluster_id: str
+    """Stays the same when the members change. A new node's configuration names it."""
+    index: int
+    """The log index of the latest change; 0 while the members are those of the configuration."""
+    leader: str
+    members: list[MemberView]
+    removed: tuple[str, ...] = ()
+    """The names of former members."""
+    warnings: tuple[str, ...] = ()
 
 
 class NodeView(Answer, frozen=True):
@@ -27,6 +86,12 @@ class NodeView(Answer, frozen=True):
     """The highest feature level that it supports. A follower knows only its own."""
     clock_skew_ms: int | None = None
     """How far its wall clock is ahead of the responding node's time; None if not measured."""
+    raft: str | None = None
+    """The address at which other nodes reach it for replication."""
+    votes: bool = True
+    """False from when it is added until it has caught up."""
+    progress: JoinProgress | None = None
+    """How far it has caught up, if it does not vote. Only the leader knows this."""
 
 
 class Replacement(Answer, frozen=True, kw_only=True):
@@ -115,6 +180,14 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Its budget, if it has one."""
     memory_warning: str | None = None
     """Says that the state is close to its budget."""
+    cluster_id: str | None = None
+    """Stays the same when the members change."""
+    members_index: int = 0
+    """The log index of the latest change of members; 0 if there was none."""
+    membership_warnings: tuple[str, ...] = ()
+    """An even number of voters, or a member that has no vote yet."""
+    config_warning: str | None = None
+    """Says how the responding node's configuration file differs from the stored members."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):
