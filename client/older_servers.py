@@ -17,6 +17,7 @@ the current request, and reacts to the response.
 | 0.5.0 | `queues` in a declaration | omits them | `declare_without_queues` |
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
 | 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
+| 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """
@@ -25,15 +26,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Generic, TypeVar
 
 from msgspec import UNSET, msgpack
 from msgspec.structs import asdict, replace
 
 from timeball.client import messages, schedule_rules
-from timeball.client.errors import InvalidRequest, NotFound, TimeballError
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    MethodNotAllowed,
+    NotFound,
+    TimeballError,
+)
 from timeball.client.headers import TRACE_HEADERS, is_call
 from timeball.client.messages import DeclarationResult, Failure, Report, Success
 
@@ -44,6 +51,17 @@ Outcome = TypeVar("Outcome", Success, Failure)
 def lacks_route(error: TimeballError) -> bool:
     """Whether a request that names no object in its path may have failed for an unknown route."""
     return error.http_status in (404, 405)
+
+
+@contextmanager
+def needing_durable_tasks() -> Iterator[None]:
+    """Replace the error for an unknown route, which would look like an unknown execution."""
+    try:
+        yield
+    except (NotFound, MethodNotAllowed) as error:
+        if isinstance(error, NotFound) and not error.detail.startswith("no route"):
+            raise
+        raise Conflict("this cluster is too old for durable tasks; upgrade its nodes") from error
 
 
 class NewerField:

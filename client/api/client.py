@@ -18,9 +18,9 @@ from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
 from timeball.client.api.dead_letters import DeadLetterCalls
+from timeball.client.api.durable import DurableCalls
 from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
-from timeball.client.api.leases import LeaseCalls
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.outbox import OutboxCalls
 from timeball.client.api.queues import QueueCalls
@@ -41,7 +41,7 @@ class Client(
     BulkCalls,
     ClusterCalls,
     DeadLetterCalls,
-    LeaseCalls,
+    DurableCalls,
     NotificationCalls,
     OutboxCalls,
     QueueCalls,

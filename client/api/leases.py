@@ -82,7 +82,7 @@ class LeaseCalls(BaseClient):
             preferences.append("delivery=ahead")
         if share:
             preferences.append(f"share={share:d}")
-        call = _lease_call(
+        call = lease_call(
             "/v1/claims", messages.Claimed, body, ", ".join(preferences), claim.wait_ms
         )
         return await self._call(call, timeout_ms)
@@ -94,7 +94,7 @@ class LeaseCalls(BaseClient):
         results: list[messages.Report] = []
         for batch in in_batches(request_ids):
             body = encode_request({"request_ids": batch})
-            call = _lease_call("/v1/claims/withdraw", messages.Reports, body)
+            call = lease_call("/v1/claims/withdraw", messages.Reports, body)
             results += (await self._call(call, timeout_ms)).results
         return results
 
@@ -149,17 +149,17 @@ class LeaseCalls(BaseClient):
         results: list[messages.Report] = []
         for batch, count in encode_batches(items):
             body = encode_request({"items": batch})
-            call = _lease_call(f"/v1/executions/{verb}", messages.Reports, body, "return=minimal")
+            call = lease_call(f"/v1/executions/{verb}", messages.Reports, body, "return=minimal")
             reported = (await self._call(call, timeout_ms)).results
             results += _expand_minimal(reported, items[len(results) : len(results) + count])
         return results
 
 
-_Held = messages.Hold | messages.Success | messages.Failure
+_Held = messages.Hold | messages.Success | messages.Failure | messages.Suspension
 """One item of a report request."""
 
 
-def _lease_call(
+def lease_call(
     path: str, kind: type[T], body: bytes, prefer: str = "", wait_ms: int = 0
 ) -> Call[T]:
     """Build a write that a node recognises by its request id or its fencing tokens."""

@@ -259,6 +259,13 @@ class SyncClient:
     complete = blocking(Client.complete)
     fail = blocking(Client.fail)
     release = blocking(Client.release)
+    write_checkpoints = blocking(Client.write_checkpoints)
+    suspend = blocking(Client.suspend)
+
+    send_message = blocking(Client.send_message)
+    end_sleep = blocking(Client.end_sleep)
+    checkpoints = iterating(Client.checkpoints)
+    unread_messages = iterating(Client.unread_messages)
 
     events = iterating(Client.events)
 

@@ -72,6 +72,19 @@ def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:
     return reported, None
 
 
+class Wait(Answer, frozen=True, kw_only=True):
+    """Something that a suspended execution waits for. All but a snooze are pending checkpoints."""
+
+    kind: Literal["sleep", "receive", "call", "snooze"]
+    name: str = ""
+    until_at: str | None = None
+    """When it ends or times out; None if it has no deadline."""
+    message: str = ""
+    """The name of the message that a receive takes."""
+    child_id: str = ""
+    """The execution id of a call's child."""
+
+
 class ExecutionView(Answer, frozen=True):
     """One run of a job, with its attempts. The state `retry` means waiting for another attempt."""
 
@@ -101,6 +114,13 @@ class ExecutionView(Answer, frozen=True):
     result_types: ResultTypes | None = None
     summary: str = ""
     """In lists and searches: its arguments in at most 120 characters; sensitive ones masked."""
+    waiting_for: list[Wait] | None = None
+    """Set while it is suspended, in the state `scheduled`: up to 20 waits, the earliest first."""
+    checkpoints: int = 0
+    """How many checkpoints it has."""
+    unread_messages: int = 0
+    parent_id: str | None = None
+    """The execution that called this one."""
 
     @property
     def progress(self) -> Any:

@@ -19,6 +19,7 @@ from timeball.client.messages.base import (
     Token,
     WorkerName,
 )
+from timeball.client.messages.durable.checkpoints import Durable
 from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.options import MAX_OFFERED, Tag, TaskNames
 from timeball.client.messages.workflows import NewStep, StepContext
@@ -72,6 +73,8 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     """Set if the execution is a step of a workflow."""
     non_retryable_errors: tuple[str, ...] = ()
     """Those of the retry policy, so that a worker can apply them to subclasses."""
+    durable: Durable | None = None
+    """Set if the execution has stored checkpoints."""
 
 
 Instruction = Literal["quiet", "terminate"]

@@ -7,7 +7,6 @@ as `ResultTypes`, from which a reader restores the value or raises.
 
 from __future__ import annotations
 
-import copy
 import functools
 import itertools
 import weakref
@@ -22,8 +21,8 @@ from timeball.client.handlers.outcomes import Prepared
 from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, ResultTypes, split_result
 from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.decoders import has_other_keys
-from timeball.client.tasks.value_types import ANY, ValueType
-from timeball.client.tasks.values import Altered, apply_hints, find_hints, pack, with_native_types
+from timeball.client.tasks.value_types import ANY, ValueType, compare_result, decode_result, type_of
+from timeball.client.tasks.values import pack, with_native_types
 from timeball.client.transport.flow import encode_request
 
 _defined: weakref.WeakValueDictionary[int, ResultType] = weakref.WeakValueDictionary()
@@ -111,15 +110,6 @@ class ResultType:
         return kind, has_other_keys(kind.kind)
 
 
-def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
-    """Convert a stored result and apply its hints. Raises ValueError."""
-    if types is None or not types.hints:
-        return kind.decode(stored)
-    values = {"result": kind.decode(copy.deepcopy(stored))}
-    apply_hints(values, types.hints, {"result": kind.choices})
-    return values["result"]
-
-
 def _pack(result: Any, other_keys: bool) -> tuple[Any, bytes]:
     """Return a result in a form that can be encoded, and its encoding."""
     if not other_keys:
@@ -131,42 +121,9 @@ def _pack(result: Any, other_keys: bool) -> tuple[Any, bytes]:
 
 def _describe(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
     """Return what a reader needs besides `plain` to get `result`, or why it cannot."""
-    types = _compare(result, plain, kind)
-    if types.altered and (actual := _type_of(result)) is not None:
-        other = _compare(result, plain, actual)
+    types = compare_result(result, plain, kind)
+    if types.altered and (actual := type_of(result)) is not None:
+        other = compare_result(result, plain, actual)
         if not other.altered:
             return ResultTypes(other.hints, types.altered, actual.key)
     return types
-
-
-def _compare(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
-    mismatch = ""
-    try:
-        try:
-            decoded = kind.decode(plain)
-        except ValueError as error:  # a later step may accept what its own annotation does not
-            decoded, mismatch = plain, f"result: {error}"
-        return ResultTypes(find_hints("result", result, decoded, kind.choices) or ())
-    except Altered as altered:
-        return ResultTypes(altered=mismatch or f"{altered.field}: {altered.detail}")
-    except Exception as error:  # noqa: BLE001 (validators and comparisons are the user's code)
-        return ResultTypes(altered=f"result: checking it raised {type(error).__qualname__}")
-
-
-def _type_of(value: Any) -> ValueType | None:
-    """Guess the annotation that a value would have, from its first items."""
-    try:
-        return _value_type(_annotation_of(value))
-    except (TypeError, NameError):
-        return None
-
-
-def _annotation_of(value: Any) -> Any:
-    if type(value) is list and value:
-        return list[_annotation_of(value[0])]  # type: ignore[misc]
-    if type(value) is dict and value:
-        return dict[str, _annotation_of(next(iter(value.values())))]  # type: ignore[misc]
-    return type(value)
-
-
-_value_type = functools.lru_cache(maxsize=256)(ValueType)

@@ -23,8 +23,14 @@ from timeball.client.handlers.context import ExecutionContext, NonRetryable
 from timeball.client.messages import ParentResult, ResultTypes, split_result
 from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
-from timeball.client.tasks.result_type import ResultType, decode_result
-from timeball.client.tasks.value_types import ANY, ValueType, decodes_alike, item_type
+from timeball.client.tasks.result_type import ResultType
+from timeball.client.tasks.value_types import (
+    ANY,
+    ValueType,
+    decode_result,
+    decodes_alike,
+    item_type,
+)
 from timeball.client.workflows.inputs import INPUTS, select
 from timeball.client.workflows.steps import Output
 

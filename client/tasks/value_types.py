@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import hashlib
 import re
@@ -11,6 +12,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
+from timeball.client.messages import ResultTypes
 from timeball.client.tasks.annotations import expand, members, parts, resolve
 from timeball.client.tasks.decoders import (
     LISTS,
@@ -20,6 +22,7 @@ from timeball.client.tasks.decoders import (
     has_other_keys,
     needs_only_msgspec,
 )
+from timeball.client.tasks.values import Altered, apply_hints, find_hints
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
@@ -110,3 +113,46 @@ def _script_name() -> str:
     main = sys.modules["__main__"]
     spec = getattr(main, "__spec__", None)
     return str(spec.name) if spec else Path(getattr(main, "__file__", "")).stem
+
+
+def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
+    """Convert a stored result and apply its hints. Raises ValueError."""
+    if types is None or not types.hints:
+        return kind.decode(stored)
+    values = {"result": kind.decode(copy.deepcopy(stored))}
+    apply_hints(values, types.hints, {"result": kind.choices})
+    return values["result"]
+
+
+def compare_result(result: Any, plain: Any, kind: ValueType) -> ResultTypes:
+    """Return the hints with which `kind` restores `result` from `plain`, or what differs."""
+    mismatch = ""
+    try:
+        try:
+            decoded = kind.decode(plain)
+        except ValueError as error:  # a later step may accept what its own annotation does not
+            decoded, mismatch = plain, f"result: {error}"
+        return ResultTypes(find_hints("result", result, decoded, kind.choices) or ())
+    except Altered as altered:
+        return ResultTypes(altered=mismatch or f"{altered.field}: {altered.detail}")
+    except Exception as error:  # noqa: BLE001 (validators and comparisons are the user's code)
+        return ResultTypes(altered=f"result: checking it raised {type(error).__qualname__}")
+
+
+def type_of(value: Any) -> ValueType | None:
+    """Guess the annotation that a value would have, from its first items."""
+    try:
+        return _value_type(_annotation_of(value))
+    except (TypeError, NameError):
+        return None
+
+
+def _annotation_of(value: Any) -> Any:
+    if type(value) is list and value:
+        return list[_annotation_of(value[0])]  # type: ignore[misc]
+    if type(value) is dict and value:
+        return dict[str, _annotation_of(next(iter(value.values())))]  # type: ignore[misc]
+    return type(value)
+
+
+_value_type = functools.lru_cache(maxsize=256)(ValueType)

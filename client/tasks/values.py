@@ -20,7 +20,6 @@ from timeball.client import pydantic_models
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.times import encode_time
-from timeball.client.workflows.steps import Output, Step
 
 TypeHint = list[str | int]
 _Path = tuple[str | int, ...]
@@ -71,7 +70,7 @@ def _encode_other(value: Any) -> Any:
         return int.__int__(value) if isinstance(value, int) else float.__float__(value)
     if isinstance(value, datetime):
         return encode_time(value)
-    if isinstance(value, Step | Output):
+    if type(value).__module__ == "timeball.client.workflows.steps":  # which imports `Client`
         raise Altered(
             f"{value!r} cannot be sent here; give task.step(...) a step's `output` as a whole "
             "argument, or a list that holds only outputs"

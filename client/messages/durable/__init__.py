@@ -1,0 +1,1 @@
+"""Messages of durable tasks: checkpoints, suspensions, and messages to executions."""

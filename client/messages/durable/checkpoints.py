@@ -1,0 +1,150 @@
+"""The worker's side of durable tasks: writing checkpoints and suspending an execution."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    MAX_DELAY_MS,
+    MAX_INSTANT_MS,
+    Answer,
+    ExecutionStateName,
+    Problem,
+    Request,
+    Token,
+)
+from timeball.client.messages.jobs import NewJob
+
+MAX_CHECKPOINTS = 10_000
+"""Maximum number of checkpoints of one execution."""
+MAX_CHECKPOINT_BYTES = 4 * 1024 * 1024
+"""Maximum size of all checkpoints and unread messages of one execution."""
+MAX_CHECKPOINT_NAME = 255
+"""Maximum length of the name of a checkpoint or a message."""
+RESTART_CHECKPOINT = "$restart"
+"""The name of the checkpoint that holds the value of a restart."""
+
+CheckpointName = Annotated[str, Meta(min_length=1, max_length=MAX_CHECKPOINT_NAME)]
+CheckpointKind = Literal["value", "sleep", "receive", "call"]
+"""A stored value, or a wait for a time, a message or a child job."""
+CheckpointStatus = Literal["pending", "done", "timed_out", "failed"]
+"""Only a receive times out, and only a call fails. Only "pending" ever changes."""
+_DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
+_TimeMs = Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)]
+
+
+class CheckpointWrite(Request, frozen=True, omit_defaults=True):
+    """Creates a checkpoint, or returns the one that has this name. A repeat serves as a poll.
+
+    - `value` stores `value`
+    - `sleep` is done after `delay_ms`, or at `until_ms`
+    - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
+    - `call` creates `job`, and ends with it
+    """
+
+    execution_id: str
+    token: Token
+    name: CheckpointName
+    kind: CheckpointKind = "value"
+    value: Any = None
+    delay_ms: _DelayMs | None = None
+    until_ms: _TimeMs | None = None
+    message: CheckpointName | None = None
+    timeout_ms: _DelayMs | None = None
+    job: NewJob | None = None
+
+
+class CheckpointWrites(Request, frozen=True):
+    """A batch of checkpoints to write, in order."""
+
+    items: Annotated[list[CheckpointWrite], Meta(min_length=1, max_length=MAX_BATCH)]
+
+
+class ChildError(Answer, frozen=True, omit_defaults=True):
+    """How the child of a failed call ended, and the error of its last attempt."""
+
+    state: ExecutionStateName
+    reason: str = ""
+    error_type: str = ""
+    message: str = ""
+
+
+class Checkpoint(Answer, frozen=True, omit_defaults=True):
+    """A stored checkpoint, as a worker gets it.
+
+    `value` is the stored value, the message's value or the child's result, exactly as it was sent;
+    see `split_result`. `remaining_ms` is the time until a pending checkpoint's deadline, if it has
+    one. Measure it from the arrival of the response.
+    """
+
+    name: str
+    kind: CheckpointKind
+    status: CheckpointStatus
+    value: Any = None
+    remaining_ms: int | None = None
+    message: str = ""
+    """The name of the message that a receive takes."""
+    child_id: str = ""
+    """The execution id of a call's child."""
+    error: ChildError | None = None
+
+
+class Durable(Answer, frozen=True):
+    """The checkpoints of a delivered execution, in the order in which they were created.
+
+    `generation` increases with each restart, and with each replay from a checkpoint.
+    """
+
+    generation: int
+    checkpoints: list[Checkpoint]
+
+
+class CheckpointResult(Answer, frozen=True, omit_defaults=True):
+    """The result of one write. `status` is the HTTP status that it would have had on its own.
+
+    - `accepted` (200): `checkpoint` was created; one of the kind `value` omits its value
+    - `duplicate` (200): `checkpoint` existed already; use it, whatever was sent
+    - `refused`: nothing was stored, and `problem` says why; the lease continues
+    - `stale`, `finished`, `unknown`: as in `Report`
+    """
+
+    execution_id: str
+    verdict: Literal["accepted", "duplicate", "refused", "stale", "finished", "unknown"]
+    status: int
+    checkpoint: Checkpoint | None = None
+    problem: Problem | None = None
+
+
+class CheckpointResults(Answer, frozen=True):
+    """The results of a batch of writes, in request order.
+
+    If their values are too large for one response, the last results are missing. Send those items
+    again.
+    """
+
+    results: list[CheckpointResult]
+
+
+class Suspension(Request, frozen=True, omit_defaults=True):
+    """Ends a lease without using an attempt. Exactly one of three fields says when to resume.
+
+    - `waiting_for`: when any of these checkpoints is no longer pending
+    - `delay_ms`: after this long
+    - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
+    """
+
+    execution_id: str
+    token: Token
+    waiting_for: Annotated[list[CheckpointName], Meta(max_length=MAX_CHECKPOINTS)] | None = None
+    delay_ms: _DelayMs | None = None
+    restart: bool = False
+    value: Any = None
+
+
+class Suspensions(Request, frozen=True):
+    """A batch of suspensions."""
+
+    items: Annotated[list[Suspension], Meta(min_length=1, max_length=MAX_BATCH)]

@@ -1,0 +1,1 @@
+"""The typed values of durable tasks."""
