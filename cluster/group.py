@@ -41,6 +41,7 @@ from timeball.cluster.raft.errors import ConsensusError, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
+from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
@@ -99,9 +100,13 @@ class RaftGroup(Observer):
         if member is not None:
             self.consensus = member(self.state)
         else:
+            own = settings.node(name).raft_bind
             self.consensus = Consensus(
                 name,
-                settings.raft_addresses(name),
+                Members.first(
+                    ClusterMember(node.name, (node.raft.host, node.raft.port), str(node.http))
+                    for node in settings.nodes
+                ),
                 settings.data_dir(name),
                 settings.secret,
                 self.state,
@@ -112,6 +117,10 @@ class RaftGroup(Observer):
                 ),
                 clock=clock,
                 rng=rng,
+                listen=(own.host, own.port),
+                cluster_id=settings.cluster_id,
+                join=settings.join,
+                cluster_level=lambda: self.state.level,
                 level=self.state.supported_level,
                 state_capacity=memory.state,
                 network=network,

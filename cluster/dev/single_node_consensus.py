@@ -11,8 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Literal
 
-from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.raft.errors import ChangeRefused, NotLeader
 from timeball.cluster.raft.interface import PeerStatus, StateMachine
+from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 
@@ -32,9 +33,11 @@ class SingleNodeConsensus:
     waiting_reads = 0
     room: Literal["plenty"] = "plenty"
     free_bytes = 0
+    cluster_id = "in-memory"
 
     def __init__(self, name: str, machine: StateMachine) -> None:
         self.leader = name
+        self.members = self.committed_members = Members.first([ClusterMember(name, ("", 0))])
         self.leading_term: int | None = None
         self.applied_index = 0
         self.last_index = 0
@@ -55,6 +58,29 @@ class SingleNodeConsensus:
 
     def peers(self) -> list[PeerStatus]:
         return []
+
+    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def remove_member(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def move_member(
+        self,
+        name: str,  # noqa: ARG002
+        raft: tuple[str, int] | None,  # noqa: ARG002
+        http: str | None,  # noqa: ARG002
+    ) -> asyncio.Future[Members]:
+        return self._refuse_change()
+
+    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def _refuse_change(self) -> asyncio.Future[Members]:
+        refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
+        reason = "an in-memory cluster has exactly one node; create a real one with `timeball init`"
+        refused.set_exception(ChangeRefused(reason))
+        return refused
 
     def add_observer(self, observer: Observer) -> None:
         self._observers.append(observer)

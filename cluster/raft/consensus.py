@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
-from timeball.cluster.raft.errors import Corrupted, Halted, NotLeader
+from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import DiskState, MemberStatus, PeerStatus, Role, StateMachine
+from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
-from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id, founding_id
+from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, founding_id
+from timeball.cluster.raft.storage.metadata import cluster_id as derive_cluster_id
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.messages import Aside
@@ -30,9 +32,17 @@ class Consensus:
     """One member of a Raft cluster; see `interface.Member` for its methods.
 
     Args:
-        members: The Raft host and port of every member by name, including this node.
+        members: The members in the configuration file, including this node. Stored members win.
         secret: The shared secret that peers authenticate with.
         clock: Returns monotonic time in seconds.
+        listen: The address to listen on. Default: this node's address in `members`.
+        cluster_id: The id in the configuration file. Without it, an empty data directory derives
+            the id from the names of the cluster and of `members`.
+        join: Never start a new cluster from an empty data directory; wait to be added.
+        history_caught_up: Returns whether this node has copied the history. A new member is not
+            promoted before.
+        cluster_level: Returns the cluster's feature level. A member that supports less is not
+            promoted.
         level: The highest feature level that this node supports.
         state_capacity: The bytes of state that this node can hold; 0 if unknown.
         network: Replaces TCP, for simulation.
@@ -44,7 +54,7 @@ class Consensus:
     def __init__(
         self,
         node_name: str,
-        members: Mapping[str, tuple[str, int]],
+        members: Members,
         data_dir: Path,
         secret: bytes,
         machine: StateMachine,
@@ -52,6 +62,11 @@ class Consensus:
         *,
         clock: Callable[[], float],
         rng: random.Random,
+        listen: tuple[str, int] | None = None,
+        cluster_id: str | None = None,
+        join: bool = False,
+        history_caught_up: Callable[[], bool] = lambda: True,
+        cluster_level: Callable[[], int] = lambda: 1,
         level: int = 1,
         state_capacity: int = 0,
         network: Network | None = None,
@@ -63,7 +78,12 @@ class Consensus:
         if node_name not in members:
             raise ValueError(f"this node, {node_name!r}, is not among the members")
         self._name = node_name
-        self._members = dict(members)
+        self._members = members
+        self._join = join
+        self._history_caught_up = history_caught_up
+        self._cluster_level = cluster_level
+        addresses = {node.name: node.raft for node in members.nodes}
+        addresses[node_name] = listen or addresses[node_name]
         self._machine = machine
         self._settings = settings
         self._clock = clock
@@ -71,10 +91,10 @@ class Consensus:
         self._level = level
         self._state_capacity = state_capacity
         self._clocks = clocks
-        self._cluster_id = cluster_id(settings.cluster, members)
+        self._cluster_id = cluster_id or derive_cluster_id(settings.cluster, members.names)
         self._network = network or TcpNetwork(
             node_name,
-            self._members,
+            addresses,
             self._cluster_id,
             secret,
             settings,
@@ -121,7 +141,7 @@ class Consensus:
             raise
         self._engine = Engine(
             self._name,
-            list(self._members),
+            self._members.names,
             self._storage,
             self._machine,
             self._settings,
@@ -197,6 +217,40 @@ class Consensus:
         if not self._started:
             raise NotLeader(None)
         return self._running.append(entry)
+
+    @property
+    def cluster_id(self) -> str:
+        return self._cluster_id
+
+    @property
+    def members(self) -> Members:
+        return self._members
+
+    @property
+    def committed_members(self) -> Members:
+        return self._members
+
+    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def remove_member(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def move_member(
+        self,
+        name: str,  # noqa: ARG002
+        raft: tuple[str, int] | None,  # noqa: ARG002
+        http: str | None,  # noqa: ARG002
+    ) -> asyncio.Future[Members]:
+        return self._refuse_change()
+
+    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
+        return self._refuse_change()
+
+    def _refuse_change(self) -> asyncio.Future[Members]:
+        refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
+        refused.set_exception(ChangeRefused("the members of this cluster are fixed"))
+        return refused
 
     def aside_peers(self) -> dict[str, bool | None]:
         """Return whether each peer accepts `send_aside`; None for one that is not connected."""

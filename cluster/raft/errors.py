@@ -11,10 +11,13 @@ ConsensusError
 ├── NotConfirmed        nothing was read; no leader confirmed the commit index
 ├── NotCaughtUp         nothing was read; this node has not applied that far
 ├── TooManyReads        nothing was read; too many reads are waiting
+├── ChangeRefused       nothing was changed; the change of members or of the leader is not possible
+│   └── UnknownMember   no member has that name
 ├── OutcomeUnknown      the operation may or may not be applied; retry with its request id
 ├── Corrupted           a file is unreadable or invalid; the node must not start
 ├── Misconfigured       the data directory belongs to another node or member list
 └── Halted              the node has stopped itself (fail-stop)
+    └── Removed         the node was removed from its cluster; it must not start
 """
 
 from __future__ import annotations
@@ -105,6 +108,18 @@ class TooManyReads(ConsensusError):
         super().__init__(f"{waiting} reads are already waiting; retry later")
 
 
+class ChangeRefused(ConsensusError):
+    """A change of the members or of the leader was not made. The message gives the reason."""
+
+
+class UnknownMember(ChangeRefused):
+    """No member has the name."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"node {name!r} is not a member of this cluster")
+        self.name = name
+
+
 class OutcomeUnknown(ConsensusError):
     """The proposal was written to the log, and whether it will be applied is not known."""
 
@@ -128,3 +143,13 @@ class Misconfigured(ConsensusError):
 
 class Halted(ConsensusError):
     """The node has stopped itself, because continuing could violate a guarantee."""
+
+
+class Removed(Halted):
+    """The node was removed from its cluster, and its data directory must not be used again."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"node {name!r} was removed from the cluster; to use this machine again, empty its "
+            "data directory and add it with `timeball cluster add`"
+        )

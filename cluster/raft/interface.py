@@ -1,7 +1,8 @@
 """The interfaces between consensus and the rest of a node.
 
-Consensus handles only bytes. Empty entries are internal, such as the barrier that a new leader
-writes. They never reach the state machine, so the indexes passed to `apply` increase but have gaps.
+Consensus handles only bytes. Changes of the members and empty entries, such as the barrier that a
+new leader writes, are internal. They never reach the state machine, so the indexes passed to
+`apply` increase but have gaps.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
+from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.stats import Stats
 
@@ -104,6 +106,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """How far its wall clock is ahead of this node's time; None if that is not measured."""
     state_capacity: int = 0
     """The bytes of state that its memory can hold; 0 if unknown."""
+    waiting_for: Literal["connection", "log", "history", "upgrade"] | None = None
+    """Why the leader has not promoted this non-voter yet. Only the leader knows it."""
 
 
 class Replica(Protocol):
@@ -144,7 +148,49 @@ class Replica(Protocol):
     def quorum_seen(self) -> bool:
         """Whether this node is a leader with a live majority, or is in contact with a leader."""
 
-    def peers(self) -> list[PeerStatus]: ...
+    def peers(self) -> list[PeerStatus]:
+        """Return the status of every other member, voting or not."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster's id. After the start, it is the one in the data directory."""
+
+    @property
+    def members(self) -> Members:
+        """The members in effect: the latest change in the log, committed or not, else the file's.
+
+        While a new node catches up, it passes through earlier values that do not list it.
+        """
+
+    @property
+    def committed_members(self) -> Members:
+        """The latest members that this node knows to be committed."""
+
+    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
+        """Add a non-voter. The leader promotes it once it has caught up.
+
+        This change and the next two wait for an earlier one to commit. Their futures complete
+        with the members once the change is committed, also if it had been made before. They and
+        `transfer_leadership` may raise:
+
+        - NotLeader: nothing was changed; repeat the call on the leader.
+        - ChangeRefused, UnknownMember: nothing was changed.
+        - OutcomeUnknown: the change may or may not take effect; repeat the call.
+        """
+
+    def remove_member(self, name: str) -> asyncio.Future[Members]:
+        """Remove a member.
+
+        A leader that is asked to remove itself transfers leadership, and then raises NotLeader.
+        """
+
+    def move_member(
+        self, name: str, raft: tuple[str, int] | None, http: str | None
+    ) -> asyncio.Future[Members]:
+        """Change a member's addresses. None keeps an address."""
+
+    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:
+        """Make the voter `name` the leader. The future completes once this node follows it."""
 
     @property
     def standing(self) -> MemberStatus:

@@ -9,6 +9,8 @@ from typing import Protocol
 
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.raft.members import Members
+
 
 class Applied(Protocol):
     """The outcome of applying one entry."""
@@ -40,6 +42,15 @@ class Observer:
 
     def on_installed(self, index: int) -> None:
         """The state was replaced by a snapshot at `index`; `on_applied` skipped what it covers."""
+
+    def on_members(self, members: Members) -> None:
+        """`Replica.members` is now `members`, or `Replica.committed_members` has changed.
+
+        It is also called at the start, if the stored members replace those of the file.
+        """
+
+    def on_removed(self, reason: str) -> None:
+        """This node has learned that it was removed from the cluster. `on_halt` follows."""
 
     def on_halt(self, reason: str) -> None:
         """The node has halted. Nothing more will be applied or accepted."""

@@ -17,6 +17,7 @@ from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.group_commit import GroupCommit
+from timeball.cluster.raft.members import ClusterMember, Members
 
 
 class Node:
@@ -25,7 +26,7 @@ class Node:
         self.machine = ListMachine()
         self.consensus = Consensus(
             name,
-            members,
+            Members.first(ClusterMember(*member) for member in members.items()),
             folder / name,
             b"the secret of the cluster",
             self.machine,

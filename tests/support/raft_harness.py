@@ -21,6 +21,7 @@ import msgspec
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Misconfigured
+from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.transport.messages import (
     Append,
@@ -577,7 +578,7 @@ class Cluster:
             member.recorder = Recorder()
             member.consensus = Consensus(
                 name,
-                dict.fromkeys(self.members, ("127.0.0.1", 1)),
+                Members.first(ClusterMember(one, (one, 1)) for one in self.members),
                 Path("/data"),
                 b"s" * 32,
                 member.machine,
