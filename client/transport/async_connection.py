@@ -21,7 +21,7 @@ class Connection(asyncio.Protocol):
     _transport: asyncio.Transport
 
     def __init__(self, sock: socket.socket, registry: set[Connection]) -> None:
-        """The connection is in `registry` while it is open."""
+        """The connection is in `registry` while it is open. Raises OSError."""
         self._sock = sock
         self._registry = registry
         self._loop = asyncio.get_running_loop()
@@ -32,6 +32,7 @@ class Connection(asyncio.Protocol):
         self._unread = 0
         self.is_open = True
         self.idle_since_s = 0.0
+        self.address: str = sock.getpeername()[0]
 
     def request(self, data: bytes, *, streaming: bool = False) -> Response:
         """Write a request; `wait` then returns when the returned response is complete.

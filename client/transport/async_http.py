@@ -9,7 +9,7 @@ from typing import TypeVar
 from timeball.client.transport.async_connection import Connection, OpenedStream
 from timeball.client.transport.async_pool import Pool
 from timeball.client.transport.failover import FailureKind
-from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
 from timeball.client.transport.http1 import Endpoints, closed_error, interrupted, unreachable
 from timeball.client.transport.scopes import PerLoop
 from timeball.client.transport.tls import TrustStore
@@ -87,11 +87,11 @@ class AsyncTransport:
             while not (response.complete or 200 <= response.status < 300):
                 await connection.wait(until_s)
             if response.status >= 300:
-                return response.reply()
+                return _noted(response.reply(), send, pool, connection)
             stream = OpenedStream(connection, response)
             return stream
         except OSError as error:
-            return interrupted(error, send.timeout_ms)
+            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
         finally:
             if stream is None:
                 connection.close()
@@ -116,13 +116,13 @@ class AsyncTransport:
         except OSError as error:
             if self._closed:
                 raise closed_error() from None
-            return interrupted(error, send.timeout_ms)
+            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
         except asyncio.CancelledError:
             connection.discard_response()
             raise
         finally:
             pool.put(send.url, connection)
-        return response.reply()
+        return _noted(response.reply(), send, pool, connection)
 
     async def _connect(self, pool: Pool, url: str, until_s: float) -> Connection | NoReply:
         if not self._closed:
@@ -134,3 +134,12 @@ class AsyncTransport:
                 return connection
             connection.close()
         raise closed_error()
+
+
+def _noted(
+    reply: Reply | NoReply, send: Send, pool: Pool, connection: Connection
+) -> Reply | NoReply:
+    """Return the reply. If its node has failed, the retry gets a connection to another."""
+    if needs_another_node(send, reply):
+        pool.avoid(send.url, connection)
+    return reply

@@ -55,30 +55,53 @@ class Pool:
         else:
             connection.close()
 
+    def avoid(self, url: str, failed: Connection) -> None:
+        """Close a connection and the idle ones to its address, and prefer other addresses."""
+        self._endpoints.avoid(url, failed.address)
+        self._forget_lookup(url)
+        for connection in (failed, *self._idle[url]):
+            if connection.address == failed.address:
+                connection.close()
+
+    def _forget_lookup(self, url: str) -> None:
+        """Look the host up again for the next connection: its machines may have been replaced."""
+        _, lookup = self._lookups.get(self._endpoints[url], (0.0, None))
+        if lookup is not None and lookup.done():
+            del self._lookups[self._endpoints[url]]
+
     async def connect(self, url: str, until_s: float) -> Connection:
         """Open a connection, by this loop time. Raises OSError."""
+        try:
+            return await self._connect(url, until_s)
+        except OSError:
+            self._forget_lookup(url)
+            raise
+
+    async def _connect(self, url: str, until_s: float) -> Connection:
         if self._lifetime is None:
             self._lifetime = _close_with_loop(self._open, self._pid)
             await anext(self._lifetime)
         endpoint = self._endpoints[url]
         tls = self._endpoints.tls() if endpoint.tls else None
         async with asyncio.timeout_at(until_s) as limit:
-            addresses = await self._resolve(endpoint)
+            addresses = self._endpoints.in_order(url, await self._resolve(endpoint))
             limit.reschedule(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000))
             sock = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
             try:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                connection = Connection(sock, self._open)
             except OSError:
                 sock.close()
                 raise
             try:
-                _, connection = await self.loop.create_connection(
-                    lambda: Connection(sock, self._open),
+                await self.loop.create_connection(
+                    lambda: connection,
                     sock=sock,
                     ssl=tls,
                     server_hostname=endpoint.host.rstrip(".") if tls else None,
                 )
             except BaseException:
+                self._endpoints.avoid(url, connection.address)
                 # The transport closes the socket, but over TLS only later. Closing it here would
                 # let the next socket reuse a descriptor that the loop is still watching.
                 with contextlib.suppress(OSError):

@@ -109,6 +109,8 @@ class Send(NamedTuple):
     lane: Lane = Lane.POLLS
     left_ms: int = 0
     """The time that the whole call has left, which bounds the wait for a free connection."""
+    only_url: bool = False
+    """Whether the client has no other URL. Failing over then takes another connection."""
 
 
 class Pause(NamedTuple):
@@ -174,6 +176,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
     attempt_limit_ms = call.wait_ms + min(attempt_timeout_ms, max(1, timeout_ms // 2))
     lane = Lane.POLLS if call.wait_ms else call.lane
     nodes = policy.nodes
+    only_url = len(nodes.urls) == 1
     of_worker = call.lane is Lane.LEASES and call.wait_ms <= DIRECT_WAIT_MS
     direct = of_worker or (call.writes and lane is Lane.CALLS)
     attempts = Attempts(
@@ -190,7 +193,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         if attempts.impatient:
             attempt_ms = min(attempt_ms, call.wait_ms + nodes.silence_ms)
         reply = yield Send(
-            attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms
+            attempts.url, call.method, path, headers, call.body, attempt_ms, lane, left_ms, only_url
         )
         assert reply is not None, "a Send is answered with a Reply or NoReply"
         strong = path == call.strong_path
@@ -296,6 +299,13 @@ def classify(reply: Reply | NoReply, url: str) -> tuple[FailureKind | None, erro
         return reply.failure, errors.Unavailable(f"{url} {reply.failure.value}: {reply.cause}")
     error = _error(reply, url)
     return _FAILURE_KINDS.get(type(error)), error
+
+
+def needs_another_node(send: Send, reply: Reply | NoReply) -> bool:
+    """Whether the retry must reach another node through the same DNS name or load balancer."""
+    if not send.only_url or (isinstance(reply, Reply) and reply.status < 500):
+        return False
+    return classify(reply, send.url)[0] is not FailureKind.OVERLOADED
 
 
 _FAILURE_KINDS: dict[type[errors.TimeballError], FailureKind] = {

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import ssl
 import time
+from collections.abc import Sequence
 from email.utils import mktime_tz, parsedate_tz
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import httptools
 from yarl import URL
@@ -21,6 +22,10 @@ MAX_HEAD_BYTES = 256 * 1024
 CONNECT_TIMEOUT_MS = 1_000
 MAX_IDLE_S = 15.0
 """A connection that was idle for longer is not reused: a firewall may have dropped it silently."""
+_AVOIDED_ADDRESSES = 16
+
+AddressInfo = tuple[Any, Any, int, str, Any]
+"""One result of `getaddrinfo`."""
 
 
 class Endpoint(NamedTuple):
@@ -62,6 +67,8 @@ class Endpoints(dict[str, Endpoint]):
 
     def __init__(self, trust: TrustStore) -> None:
         self.trust = trust
+        self._avoided: dict[str, list[str]] = {}
+        """By base URL: the IP addresses that have failed, the latest last."""
 
     def __missing__(self, base: str) -> Endpoint:
         endpoint = self[base] = Endpoint.parse(base)
@@ -70,6 +77,16 @@ class Endpoints(dict[str, Endpoint]):
     def tls(self) -> ssl.SSLContext:
         """Return the context that verifies the nodes' certificates."""
         return self.trust.context()
+
+    def avoid(self, base: str, address: str) -> None:
+        """Try this IP address of a URL's host last from now on."""
+        others = [one for one in self._avoided.get(base, ()) if one != address]
+        self._avoided[base] = [*others, address][-_AVOIDED_ADDRESSES:]
+
+    def in_order(self, base: str, found: Sequence[AddressInfo]) -> list[AddressInfo]:
+        """Return a host's addresses in the resolver's order, but those that have failed last."""
+        ranks = {address: rank for rank, address in enumerate(self._avoided.get(base, ()))}
+        return sorted(found, key=lambda info: ranks.get(info[4][0], -1))
 
 
 class BadResponse(OSError):

@@ -142,9 +142,8 @@ class EventFollower:
             headers = {"Accept": f"{EVENT_STREAM}, application/problem+json"}
             if self._policy.authorization is not None:
                 headers["Authorization"] = self._policy.authorization
-            found = await self._transport.open(
-                Send(attempts.url, "GET", path, headers, None, attempt_limit_ms)
-            )
+            send = Send(attempts.url, "GET", path, headers, None, attempt_limit_ms)
+            found = await self._transport.open(send._replace(only_url=len(nodes.urls) == 1))
             if not isinstance(found, Reply | NoReply):
                 attempts.succeeded()
                 return found

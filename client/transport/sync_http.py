@@ -14,10 +14,11 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
 from timeball.client.transport.http1 import (
     CONNECT_TIMEOUT_MS,
     MAX_IDLE_S,
+    AddressInfo,
     Endpoints,
     Response,
     closed_error,
@@ -35,6 +36,7 @@ READ_BYTES = 64 * 1024
 
 class _Idle(NamedTuple):
     url: str
+    address: str
     sock: socket.socket
     since_s: float
 
@@ -56,6 +58,12 @@ class _Pool:
                 if self.idle[place].url == url:
                     return self.idle.pop(place)
         return None
+
+    def take_all(self, address: str) -> list[_Idle]:
+        with self.lock:
+            taken = [idle for idle in self.idle if idle.address == address]
+            self.idle = [idle for idle in self.idle if idle.address != address]
+        return taken
 
 
 class SyncTransport:
@@ -99,30 +107,40 @@ class SyncTransport:
         until_ms = self._now_ms() + send.timeout_ms
         pool = self._pools.get()
         try:
-            sock = self._take(pool, send.url) or self._connect(send)
+            sock, address = self._take(pool, send.url) or self._connect(send)
         except OSError as error:
             return unreachable(error, self._endpoints.trust)
         response = Response()
         reusable = False
+        reply: Reply | NoReply
         try:
             sent = self._write(sock, send, until_ms)
             while not response.complete:
                 response.feed(self._timed(sock, until_ms).recv(READ_BYTES))
+            reply = response.reply()
             reusable = sent and response.reusable
         except OSError as error:
-            return interrupted(error, send.timeout_ms)
+            reply = interrupted(error, send.timeout_ms)
         finally:
             if reusable:
-                self._put(pool, send.url, sock)
+                self._put(pool, _Idle(send.url, address, sock, time.monotonic()))
             else:
                 _abort(sock)
-        return response.reply()
+        return self._noted(reply, send, address)
+
+    def _noted(self, reply: Reply | NoReply, send: Send, address: str) -> Reply | NoReply:
+        """Return the reply. If its node has failed, the retry gets a connection to another."""
+        if needs_another_node(send, reply):
+            self._endpoints.avoid(send.url, address)
+            for idle in self._pools.get().take_all(address):
+                _abort(idle.sock)
+        return reply
 
     async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
         until_ms = self._now_ms() + send.timeout_ms
         try:
-            sock = self._connect(send)
+            sock, address = self._connect(send)
         except OSError as error:
             return unreachable(error, self._endpoints.trust)
         response = Response()
@@ -132,11 +150,11 @@ class SyncTransport:
             while not (response.complete or 200 <= response.status < 300):
                 response.feed(self._timed(sock, until_ms).recv(READ_BYTES))
             if response.status >= 300:
-                return response.reply()
+                return self._noted(response.reply(), send, address)
             stream = OpenedStream(sock, response)
             return stream
         except OSError as error:
-            return interrupted(error, send.timeout_ms)
+            return self._noted(interrupted(error, send.timeout_ms), send, address)
         finally:
             if stream is None:
                 _abort(sock)
@@ -150,21 +168,22 @@ class SyncTransport:
         for each in idle:
             _abort(each.sock)
 
-    def _connect(self, send: Send) -> socket.socket:
+    def _connect(self, send: Send) -> tuple[socket.socket, str]:
+        """Return a connection to the first address of the host that works, and that address."""
         if self._closed:
             raise closed_error()
         endpoint = self._endpoints[send.url]
         tls = self._endpoints.tls() if endpoint.tls else None
-        timeout_s = min(CONNECT_TIMEOUT_MS, send.timeout_ms) / 1_000
-        sock = socket.create_connection((endpoint.host, endpoint.port), timeout_s)
-        try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if tls is None:
-                return sock
-            return tls.wrap_socket(sock, server_hostname=endpoint.host.rstrip("."))
-        except BaseException:
-            sock.close()
-            raise
+        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        ordered = self._endpoints.in_order(send.url, found)
+        for info in ordered:
+            try:
+                return _open_socket(info, endpoint.host, tls, send.timeout_ms), info[4][0]
+            except OSError as error:
+                self._endpoints.avoid(send.url, info[4][0])
+                if info is ordered[-1] or isinstance(error, ssl.SSLError):
+                    raise
+        raise OSError(f"{endpoint.host} has no address")
 
     def _write(self, sock: socket.socket, send: Send, until_ms: int) -> bool:
         """Write a request; return False if the peer stopped reading it.
@@ -186,21 +205,35 @@ class SyncTransport:
         sock.settimeout(left_ms / 1_000)
         return sock
 
-    def _take(self, pool: _Pool, url: str) -> socket.socket | None:
+    def _take(self, pool: _Pool, url: str) -> tuple[socket.socket, str] | None:
         while (idle := pool.take(url)) is not None:
             if time.monotonic() - idle.since_s < MAX_IDLE_S and _is_quiet(idle.sock):
-                return idle.sock
+                return idle.sock, idle.address
             _abort(idle.sock)
         return None
 
-    def _put(self, pool: _Pool, url: str, sock: socket.socket) -> None:
+    def _put(self, pool: _Pool, idle: _Idle) -> None:
         with pool.lock:
             if not self._closed:
-                pool.idle.append(_Idle(url, sock, time.monotonic()))
+                pool.idle.append(idle)
                 if len(pool.idle) <= self._connections:
                     return
-                sock = pool.idle.pop(0).sock
-        _abort(sock)
+                idle = pool.idle.pop(0)
+        _abort(idle.sock)
+
+
+def _open_socket(
+    info: AddressInfo, host: str, tls: ssl.SSLContext | None, timeout_ms: int
+) -> socket.socket:
+    sock = socket.socket(*info[:3])
+    try:
+        sock.settimeout(min(CONNECT_TIMEOUT_MS, timeout_ms) / 1_000)
+        sock.connect(info[4])
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock if tls is None else tls.wrap_socket(sock, server_hostname=host.rstrip("."))
+    except BaseException:
+        sock.close()
+        raise
 
 
 class OpenedStream:
