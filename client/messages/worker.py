@@ -74,7 +74,7 @@ class Delivery(Answer, frozen=True, omit_defaults=True):
     non_retryable_errors: tuple[str, ...] = ()
     """Those of the retry policy, so that a worker can apply them to subclasses."""
     durable: Durable | None = None
-    """Set if the execution has stored checkpoints."""
+    """Set if the execution has ever had a checkpoint, a message, a suspension or a parent."""
 
 
 Instruction = Literal["quiet", "terminate"]
@@ -236,7 +236,7 @@ class SingleFailure(Request, frozen=True, omit_defaults=True):
     timeout: TimeoutState | None = None
 
 
-ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
+ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
 
 
 class Report(Answer, frozen=True, omit_defaults=True):
@@ -247,6 +247,7 @@ class Report(Answer, frozen=True, omit_defaults=True):
     - `stale` (409): the lease was lost and the execution was leased again
     - `finished` (409): the execution ended with another outcome
     - `unknown` (404): it never existed, or was deleted after its retention period
+    - `refused`: only for a suspension; nothing changed, and the lease continues
     """
 
     execution_id: str
@@ -255,7 +256,7 @@ class Report(Answer, frozen=True, omit_defaults=True):
     place: int | None = None
     """The report's zero-based position in the batch. Set only in a minimal response."""
     refusal: str = ""
-    """Set with `stale` if a completion's follow-ups or result were refused, failing its attempt."""
+    """Why a suspension was `refused`; or, with `stale`, a completion's follow-ups or result."""
 
 
 class Reports(Answer, frozen=True):

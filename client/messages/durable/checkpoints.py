@@ -21,7 +21,7 @@ from timeball.client.messages.jobs import NewJob
 MAX_CHECKPOINTS = 10_000
 """Maximum number of checkpoints of one execution."""
 MAX_CHECKPOINT_BYTES = 4 * 1024 * 1024
-"""Maximum size of all checkpoints and unread messages of one execution."""
+"""Maximum size of the checkpoints of one execution, and also of its unread messages."""
 MAX_CHECKPOINT_NAME = 255
 """Maximum length of the name of a checkpoint or a message."""
 RESTART_CHECKPOINT = "$restart"
@@ -70,6 +70,7 @@ class ChildError(Answer, frozen=True, omit_defaults=True):
     reason: str = ""
     error_type: str = ""
     message: str = ""
+    backtrace: str = ""
 
 
 class Checkpoint(Answer, frozen=True, omit_defaults=True):
@@ -134,6 +135,8 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     - `waiting_for`: when any of these checkpoints is no longer pending
     - `delay_ms`: after this long
     - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
+
+    `started_ms` and `output` are as in `Success`.
     """
 
     execution_id: str
@@ -142,6 +145,8 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     delay_ms: _DelayMs | None = None
     restart: bool = False
     value: Any = None
+    started_ms: _TimeMs | None = None
+    output: str = ""
 
 
 class Suspensions(Request, frozen=True):
