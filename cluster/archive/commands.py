@@ -100,6 +100,8 @@ class Write(Message, frozen=True):
     """None if unchanged."""
     backlog: list[tuple[int, str, int, int]] = []
     """Samples: time, queue ("" for all), scheduled and leased executions."""
+    behind: bool = False
+    """Whether the next write is due already, so that indexing should wait."""
 
 
 class Piece(Message, frozen=True):
@@ -256,7 +258,7 @@ class Summary(Message, frozen=True):
     oldest_ms: int = 0
     disk_low: bool = False
     busy: bool = False
-    """Whether retention or indexing has more to do."""
+    """Whether retention or indexing has more to do at once."""
     evicted: Evicted | None = None
     lacks: Literal["nothing", "successes", "dead letters"] = "nothing"
     """What was evicted, or may be by the next change. So no read can miss a record unnoticed."""

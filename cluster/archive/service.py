@@ -194,7 +194,8 @@ class ArchiveService(Archive):
         if write.chunks or self._waiting or len(self._backlog) >= _IDLE_SAMPLES:
             backlog, self._backlog = [one for sample in self._backlog for one in sample], []
         queues = self.feed.take_queue_limits()
-        return replace(write, now_ms=self._expiry_time(), queues=queues, backlog=backlog)
+        now_ms, behind = self._expiry_time(), self.feed.bytes >= WRITE_BYTES
+        return replace(write, now_ms=now_ms, queues=queues, backlog=backlog, behind=behind)
 
     def _is_current(self) -> bool:
         """Whether the state is up to date, rather than being replayed from an old log."""

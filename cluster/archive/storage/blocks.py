@@ -23,6 +23,7 @@ import zstandard
 from timeball.cluster.archive.rows import DEAD, SKIPPED, STEPS, WORKFLOW, Row, decode_rows, encode
 from timeball.cluster.archive.storage import contents, outlines, workflows
 from timeball.cluster.archive.storage.database import scalar
+from timeball.cluster.archive.storage.spare_time import SpareTime
 from timeball.cluster.archive.storage.terms import job_range_term, terms_of
 from timeball.cluster.archive.storage.value_index import ValueIndex
 
@@ -61,8 +62,9 @@ class DamagedBlock(Exception):
 class Blocks:
     """The blocks of one connection."""
 
-    def __init__(self, db: sqlite3.Connection) -> None:
+    def __init__(self, db: sqlite3.Connection, spare: SpareTime | None = None) -> None:
         self.db = db
+        self._spare = spare or SpareTime()
         self.values = ValueIndex(db)
         self.compress = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
         self.decompress = zstandard.ZstdDecompressor().decompress
@@ -134,15 +136,14 @@ class Blocks:
     # Writing.
 
     def add(self, rows: list[Row], segment: int, lane: str, kind: int, check_ms: int) -> None:
-        """Store rows, which are sorted by position, as one block."""
+        """Store rows, which are sorted by position, as one block. It may wait to be indexed."""
         db, first, last = self.db, rows[0], rows[-1]
         block_id = first.position
         jobs = [row.job for row in rows if not row.recurring]
         recurring = [row for row in rows if row.recurring] if len(jobs) < len(rows) else []
         terms = terms_of(rows, jobs, recurring)
-        entries = contents.entries_of(rows)
         stored = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
-        size = sum(map(len, stored)) + len(entries.packed) + _BLOCK_BYTES
+        size = sum(map(len, stored)) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
         others = [row for row in rows if row.state > SKIPPED]
         executions = len(rows) - len(others)
@@ -157,7 +158,9 @@ class Blocks:
             ),
         )
         db.execute("INSERT INTO contents VALUES (?, ?, ?, ?)", (block_id, *stored))
-        self.values.add(block_id, entries)
+        if self._spare.remains():
+            with self._spare.spending():
+                self.values.add(block_id, contents.entries_of(rows))
         era = self._era_for_new(block_id, len(terms))
         db.executemany("INSERT INTO postings VALUES (?, ?, ?)", [(era, t, block_id) for t in terms])
         db.executemany(
@@ -172,14 +175,19 @@ class Blocks:
         )
 
     def index_more(self, limit: int) -> bool:
-        """Index up to `limit` waiting blocks, and fill a shard. Return whether more may remain."""
+        """Index up to `limit` waiting blocks, and fill a shard. Return whether to go on at once."""
         waiting = self.values.waiting(limit)
         for block_id in waiting:
-            try:
-                self.values.add(block_id, contents.entries_of(self.rows(self.get(block_id))))
-            except DamagedBlock:  # raising it would undo every write, including the repair
-                self.values.give_up(block_id)
-        return self.values.seal() or len(waiting) == limit
+            if not self._spare.remains():
+                break
+            with self._spare.spending():
+                try:
+                    self.values.add(block_id, contents.entries_of(self.rows(self.get(block_id))))
+                except DamagedBlock:  # raising it would undo every write, including the repair
+                    self.values.give_up(block_id)
+        with self._spare.spending():  # even on credit, or new blocks could use up every allowance
+            sealed = self.values.seal()
+        return sealed or (len(waiting) == limit and self._spare.remains())
 
     def take(self, block: Block) -> list[Row]:
         """Delete a block and return its rows."""

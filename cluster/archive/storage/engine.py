@@ -20,6 +20,7 @@ from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.disk import Disk
 from timeball.cluster.archive.storage.reader import Reader
 from timeball.cluster.archive.storage.replayed import Replayed
+from timeball.cluster.archive.storage.spare_time import SpareTime
 from timeball.cluster.archive.storage.writer import Writer
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
@@ -36,7 +37,8 @@ class Engine:
     A failed change closes the archive; the next command must be `Open`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, spare: SpareTime | None = None) -> None:
+        self._spare = spare or SpareTime()
         self._resources = ExitStack()
         self._reading = [threading.Lock() for _ in READERS]
         self._disk: Disk | None = None
@@ -98,7 +100,7 @@ class Engine:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
         replayed = Replayed()
-        writer = Writer(db, self._disk, command.limits, replayed)
+        writer = Writer(db, self._disk, command.limits, replayed, self._spare)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))

@@ -5,7 +5,8 @@ as one string, which a search reads whole. When enough of these *fresh* blocks h
 entries move into a *shard*, sorted into buckets. A search reads one bucket of each shard.
 
 A shard never changes. When most of its blocks are deleted, it is deleted too, and the rest wait to
-be indexed again, like those of an earlier release. A search checks each block that waits.
+be indexed again, like those of an earlier release and those that were stored without `spare_time`.
+A search checks each block that waits.
 """
 
 from __future__ import annotations
@@ -64,8 +65,16 @@ class ValueIndex:
     # Writing.
 
     def add(self, block: int, entries: Entries) -> None:
-        """Index a waiting block. Every new block is one."""
+        """Index a waiting block, and add its entries to its size. Every new block is one."""
         count = len(entries.packed) // ENTRY_BYTES
+        counted = scalar(self._db, "SELECT count FROM indexed WHERE block = ?", block)
+        growth = (ENTRY_BYTES * (count - counted), block)
+        self._db.execute("UPDATE blocks SET bytes = bytes + ? WHERE id = ?", growth)
+        self._db.execute(
+            "UPDATE usage SET bytes = bytes + ?"
+            " WHERE (lane, kind) = (SELECT lane, kind FROM blocks WHERE id = ?)",
+            growth,
+        )
         sql = "UPDATE indexed SET shard = ?, count = ?, skipped = ? WHERE block = ?"
         self._db.execute(sql, (_FRESH, count, entries.skipped or None, block))
         self._db.execute("INSERT INTO fresh VALUES (?, ?)", (block, entries.packed))

@@ -48,6 +48,7 @@ from timeball.cluster.archive.storage.database import (
 from timeball.cluster.archive.storage.disk import MIN_BYTES, Disk, Plan
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
+from timeball.cluster.archive.storage.spare_time import SpareTime
 
 SEGMENT_ROWS = 512
 SEGMENT_BYTES = 512 * 1024
@@ -67,13 +68,19 @@ class Writer:
     """The writing connection. After an exception it must be closed."""
 
     def __init__(
-        self, db: sqlite3.Connection, disk: Disk, limits: Limits, replayed: Replayed
+        self,
+        db: sqlite3.Connection,
+        disk: Disk,
+        limits: Limits,
+        replayed: Replayed,
+        spare: SpareTime,
     ) -> None:
         self._db = db
         self._disk = disk
         self._limits = limits
         self._replayed = replayed
-        self._blocks = Blocks(db)
+        self._spare = spare
+        self._blocks = Blocks(db, spare)
         self._counting = statistics.Counting(db)
         self.progress = load_progress(db)
         self._retention = Retention(self._blocks, limits, self.progress)
@@ -108,6 +115,7 @@ class Writer:
     def apply(self, command: Update) -> Summary:
         """Apply a command, and then the retention rules."""
         disk, announced = self._disk, self._disk.plan
+        self._spare.renew(behind=isinstance(command, Write) and command.behind)
         free = disk.free_bytes()
         disk.update_plan(self._db, free)
         busy = disk.plan is not None

@@ -20,6 +20,14 @@ RULES = (
         ["test_archive_without_an_index_is_searchable_at_once_and_indexed_in_steps"],
     ),
     Mutant(
+        "indexing-ignores-a-busy-machine",
+        "Blocks wait to be indexed while the machine has no CPU time to spare.",
+        "cluster/archive/storage/blocks.py::Blocks.add",
+        "if self._spare.remains():",
+        "if True:",
+        ["test_indexing_waits_for_spare_time_and_searches_miss_nothing"],
+    ),
+    Mutant(
         "search-forgets-skipped-values",
         "A search checks the executions that have too many values to index.",
         "cluster/search/hashing.py::entries_of",
