@@ -10,7 +10,8 @@ from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from timeball.client.outbox.adapters.django import APP, SETTING, is_in_atomic
+from timeball.client.outbox.adapters.django import APP, SETTING, alias_in_transaction, is_in_atomic
+from timeball.client.times import caller_level
 
 
 def open_transactions() -> list[BaseDatabaseWrapper]:
@@ -32,6 +33,19 @@ def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], o
 
     for connection in transactions:
         connection.on_commit(committed)
+
+
+def warn_of_schedule_change(task: str) -> None:
+    """Warn that a change may be lost, unless the project has chosen to have no outbox here."""
+    if alias_in_transaction() is not None or not hasattr(settings, SETTING):
+        warnings.warn(
+            f"{task}: a schedule is changed inside a transaction, but schedules do not go through "
+            "the outbox, so the change is lost if this process or the cluster fails just after "
+            "the commit; enqueue a task that changes the schedule, or change it in "
+            "transaction.on_commit to accept this",
+            RuntimeWarning,
+            stacklevel=caller_level(),
+        )
 
 
 def warn_without_outbox() -> None:

@@ -90,7 +90,8 @@ class ScheduleMethods(Generic[P]):
 
         It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
         Inside Django's `atomic()`, it only has the cluster check the name and the schedule, and
-        returns None. The change is made after the commit, and not after a rollback.
+        returns None. The change is made after the commit, and not after a rollback. A crash just
+        after the commit loses it, so the call issues a `RuntimeWarning`.
 
         Raises:
             TypeError: The arguments do not match, or the schedule does not recur.
@@ -101,7 +102,7 @@ class ScheduleMethods(Generic[P]):
         if not _open_transactions():
             return run_sync(_put(client, self, name, job))
         run_sync(_find(client, self, name, job["schedule"]))
-        _after_commit(lambda: run_sync(_put(client, self, name, job)))
+        _after_commit(self, lambda: run_sync(_put(client, self, name, job)))
         return None
 
     async def aput_schedule(
@@ -115,14 +116,14 @@ class ScheduleMethods(Generic[P]):
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
 
-        Inside Django's `atomic()`, it is cancelled after the commit, and not after a rollback.
+        Inside Django's `atomic()`, it is cancelled after the commit, with a warning as for a put.
         Raises `Conflict` if another task, or a declaration, uses this name in the queue.
         """
         client = current_sync_client().stepped
         if not _open_transactions():
             return run_sync(_delete(client, self, name))
         job_id = run_sync(_find(client, self, name))
-        _after_commit(lambda: run_sync(_delete(client, self, name)))
+        _after_commit(self, lambda: run_sync(_delete(client, self, name)))
         return bool(job_id)
 
     async def adelete_schedule(self, name: str) -> bool:
@@ -140,9 +141,10 @@ def _open_transactions() -> list[Any]:
     return open_transactions()
 
 
-def _after_commit(action: Callable[[], object]) -> None:
-    from timeball.client.outbox.django_transactions import after_commit
+def _after_commit(task: Any, action: Callable[[], object]) -> None:
+    from timeball.client.outbox.django_transactions import after_commit, warn_of_schedule_change
 
+    warn_of_schedule_change(task.name)
     after_commit(_open_transactions(), action)
 
 

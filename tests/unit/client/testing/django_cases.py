@@ -4,6 +4,7 @@ import contextlib
 import os
 import sys
 import unittest
+import warnings
 from functools import partial
 
 import django
@@ -185,7 +186,7 @@ class InTransaction(TestCase):
         blocking = count.put_schedule, count.delete_schedule
         awaited = async_to_sync(count.aput_schedule), async_to_sync(count.adelete_schedule)
         for put, delete in (blocking, awaited):
-            with RecordingCluster():
+            with RecordingCluster(), self.assertWarnsRegex(RuntimeWarning, "change is lost"):
                 view(partial(put, "ann", Cron("0 7 * * *")), commit=False)
                 assert names() == []
                 view(partial(put, "ann", Cron("0 7 * * *")), commit=True)
@@ -195,6 +196,18 @@ class InTransaction(TestCase):
                     put("ann", Cron("0 7 * * *", "Europe/Nowhere"))
                 view(partial(delete, "ann"), commit=True)
                 assert names() == []
+
+    def test_schedule_change_that_a_crash_could_lose_warns_unless_that_is_accepted(self):
+        put = partial(count.put_schedule, "ann", Cron("0 7 * * *"))
+        with RecordingCluster(), warnings.catch_warnings(action="error"):
+            for change in (put, partial(count.delete_schedule, "ann")):
+                with self.assertWarnsRegex(RuntimeWarning, "enqueue a task") as caught:
+                    view(change, commit=True)
+                assert caught.filename == __file__
+                change()
+                view(partial(transaction.on_commit, change), commit=True)
+                with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
+                    view(change, commit=True)
 
     def test_async_hook_sees_the_transaction_of_its_enqueue(self):
         seen = []
