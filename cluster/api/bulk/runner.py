@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED, replay_of
 from timeball.cluster.api.archive.dead_pages import Letter
+from timeball.cluster.api.bulk.debounced import DebouncedLetters, is_debounced
 from timeball.cluster.api.bulk.selection import Matches, Selection
 from timeball.cluster.api.services import Services
 from timeball.cluster.archive.service import ArchiveService
@@ -52,6 +53,8 @@ class BulkRunner:
         self._services = services
         self._archive = archive
         self._task: asyncio.Task[None] | None = None
+        self._debounced: dict[int, DebouncedLetters] = {}
+        """For each running retry that has met a debounced letter in this term."""
 
     def check(self) -> None:
         """Begin to work if an action is running. Call it only on the active leader."""
@@ -64,6 +67,7 @@ class BulkRunner:
         if self._task is not None:
             self._task.cancel()
             self._task = None
+        self._debounced = {}
 
     async def _run(self) -> None:
         actions, clock = self._services.state.bulk_actions, asyncio.get_running_loop().time
@@ -83,6 +87,7 @@ class BulkRunner:
                 if ended is not None and ended.state != bulk.RUNNING:
                     who = ended.request.key_name or "a client"
                     _log.info("bulk action %d of %s: %s", action_id, who, steps.summary(ended))
+                self._debounced = {k: v for k, v in self._debounced.items() if k in actions.running}
                 took_s = clock() - began_s
                 await asyncio.sleep(min(max(took_s, STEP_INTERVAL_S - took_s), RETRY_S))
 
@@ -122,16 +127,39 @@ class BulkRunner:
 
     async def _retry(self, action: BulkAction, selection: Selection, *, again: bool) -> object:
         moved = letters_moved(self._services.state.counters)
+        debounced = self._debounced.get(action.id)
+        if debounced is not None and not debounced.is_done:
+            return await self._retry_debounced(action, selection, debounced, again=again)
         matches = await _read(selection, action, MAX_ARCHIVED)
+        if debounced is not None:
+            matches = matches._replace(found=debounced.untried(matches.found))
         step, chosen = self._sort(action, selection, matches)
+        if debounced is None and any(map(is_debounced, chosen)):
+            self._debounced[action.id] = DebouncedLetters(action.position)
+            return None
         read = await replay_of(selection.call, moved, chosen, again=again)
         if len(read) < len(chosen):
             count = matches.found.index(chosen[len(read) - 1]) + 1
             step, _ = self._sort(action, selection, _first(matches, count))
-        letters = [
-            (*one, match.execution.job.queue) for one, match in zip(read, chosen, strict=False)
-        ]
-        return await self._propose(replace(step, moved=moved, letters=letters))
+        return await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
+
+    async def _retry_debounced(
+        self, action: BulkAction, selection: Selection, debounced: DebouncedLetters, *, again: bool
+    ) -> object:
+        """Retry the oldest debounced letters, in a step that leaves the position as it is."""
+        state, now_ms = self._services.state, self._services.now_ms()
+        moved = letters_moved(state.counters)
+        oldest = await debounced.oldest(selection, now_ms, STEP_PAGES)
+        if not oldest:
+            return None
+        chosen = oldest[: _count_fitting(oldest[:MAX_ARCHIVED])]
+        read = await replay_of(selection.call, moved, chosen, again=again)
+        step = StepBulk(action.id, action.steps, action.position)
+        result = await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
+        if result is not ChangeStatus.OUTDATED:
+            after = state.bulk_actions.get(action.id) or action
+            debounced.tried(chosen[: len(read)], after.changed - action.changed)
+        return result
 
     def _sort(
         self, action: BulkAction, selection: Selection, matches: Matches
@@ -164,6 +192,12 @@ async def _read(selection: Selection, action: BulkAction, limit: int) -> Matches
             break  # the next step waits
         matches = Matches(matches.found + page.found, page.next_after)
     return _first(matches, _count_fitting(matches.found[:limit]))
+
+
+def _with_queues(
+    read: Sequence[tuple[int, int, int, bytes]], chosen: Sequence[Letter]
+) -> list[tuple[int, int, int, bytes, str]]:
+    return [(*one, match.execution.job.queue) for one, match in zip(read, chosen, strict=False)]
 
 
 def _count_fitting(found: Sequence[Letter]) -> int:

@@ -113,4 +113,12 @@ RULES = (
         "",
         ["test_bulk_action_can_be_stopped_and_a_restore_stops_it"],
     ),
+    Mutant(
+        "bulk-retry-reverses-debounced-letters",
+        "A bulk retry runs the newest payload of a debounce key last.",
+        "cluster/api/bulk/runner.py::BulkRunner._retry",
+        "any(map(is_debounced, chosen))",
+        "False",
+        ["test_bulk_retry_runs_the_newest_debounced_payload_last"],
+    ),
 )

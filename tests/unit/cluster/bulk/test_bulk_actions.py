@@ -17,6 +17,7 @@ from timeball.client import (
     PermissionDenied,
     QueueDraining,
     Retry,
+    Success,
 )
 from timeball.client.messages import After, Debounce, Every, Idempotency, NewStep
 from timeball.cluster.api.bulk import endpoints, runner, selection
@@ -340,6 +341,53 @@ async def test_bulk_retry_reaches_the_archive_and_runs_each_dead_letter_once(his
     assert sorted(await nodes.finish(24, error="Timeout")) == sorted(letters)
     assert await retrying == (24, {})
     assert sorted(await nodes.listed(client.dead())) == sorted(others + letters)
+
+
+async def die_debounced(nodes, payloads):
+    for payload in payloads:
+        await submit(nodes.client(), 1, payload=payload, debounce=Debounce("k", 1), retry=Retry(1))
+        await nodes.finish(error="E")
+        await nodes.run(error="E", payload="plain")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interrupted", [False, True])
+@virtual
+async def test_bulk_retry_runs_the_newest_debounced_payload_last(
+    history_nodes, monkeypatch, interrupted
+):
+    monkeypatch.setattr(runner, "MAX_ARCHIVED", 1)
+    monkeypatch.setattr(runner, "STEP_PAGES", 2)
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await die_debounced(nodes, range(8))
+    if interrupted:  # like a new leader, the runner knows only what the log has
+        retry = runner.BulkRunner._retry_debounced
+
+        async def forgetful(self, action, *arguments, **keywords):
+            result = await retry(self, action, *arguments, **keywords)
+            if result is not None:
+                self._debounced.clear()
+            return result
+
+        monkeypatch.setattr(runner.BulkRunner, "_retry_debounced", forgetful)
+    retrying = asyncio.create_task(act(client, "retry", queue="mail"))
+    ran = []
+    while len(ran) < 16:
+        [lease] = (await client.claim(worker="w", queue="mail", wait_ms=9_000)).executions
+        await client.complete([Success(lease.execution_id, lease.token)])
+        ran.append(lease.payload)
+    assert [payload for payload in ran if payload != "plain"] == list(range(8))
+    assert await retrying == (16, {})
+
+
+@virtual
+async def test_bulk_retry_counts_a_debounced_letter_without_room_once(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await die_debounced(nodes, range(5))
+    await client.update_queue("mail", max_pending=2)
+    assert await act(client, "retry", queue="mail") == (2, {"no_room": 8})
 
 
 @virtual
