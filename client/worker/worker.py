@@ -304,14 +304,18 @@ class Worker:
         )
         offered = ExitStack()
         offered.enter_context(working_with(self.client))
-        if self._relays_outboxes and uses_network(self.client):
-            cluster = self.client.connection_settings
-            for outbox in outboxes_of(self._declarer.tasks, cluster.urls):
-                offered.callback(Relay(outbox.database, cluster, outbox.keep_sent_ms).stop)
+        if self._relays_outboxes:
+            self._start_relays(offered)
         session.task.add_done_callback(lambda _: offered.close())
         if self._early_stop_ms is not None:
             session.request_stop(self._early_stop_ms)
         return session
+
+    def _start_relays(self, running: ExitStack) -> None:
+        if uses_network(self.client):
+            cluster = self.client.connection_settings
+            for outbox in outboxes_of(self._declarer.tasks, cluster.urls):
+                running.callback(Relay(outbox.database, cluster, outbox.keep_sent_ms).stop)
 
 
 def _without_django_state() -> contextvars.Context:

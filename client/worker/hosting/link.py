@@ -1,7 +1,8 @@
 """The socket between a supervisor and one of its worker processes.
 
     process → supervisor   one `Status` per line, and an empty line as a sign of life
-    supervisor → process   any byte: end the grace period now
+    supervisor → process   `RELAY`: relay the outboxes from now on
+                           any other byte: end the grace period now
                            end of file: the supervisor has died, so drain and exit
 
 The supervisor asks for a graceful stop with SIGTERM. A service manager may signal every process,
@@ -26,6 +27,7 @@ from timeball.client.worker.hosting.health.probe import Report
 
 LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
 """Marks a supervised process: `descriptor,slot,generation`."""
+RELAY = b"r"
 EXIT_S = 20.0
 """How long a process may take for its last reports and its shutdown hooks before it is killed."""
 
@@ -53,7 +55,8 @@ class SupervisorLink:
     def __init__(self, description: str, drain_ms: int) -> None:
         descriptor, self.slot, self.generation = map(int, description.split(","))
         self.on_hurry: Callable[[], None] = lambda: None
-        """Called in another thread."""
+        self.on_relay: Callable[[], None] = lambda: None
+        """Both are called in another thread."""
         self._socket = socket.socket(fileno=descriptor)
         self._socket.set_inheritable(False)
         self._lock = threading.Lock()
@@ -72,8 +75,11 @@ class SupervisorLink:
 
     def _listen(self, drain_ms: int) -> None:
         with contextlib.suppress(OSError):
-            while self._socket.recv(1):
-                self.on_hurry()
+            while order := self._socket.recv(1):
+                if order == RELAY:
+                    self.on_relay()
+                else:
+                    self.on_hurry()
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(drain_ms / 1_000 + EXIT_S)
         os._exit(1)  # nobody is left to kill a process that hangs

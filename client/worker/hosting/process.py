@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, NamedTuple, NoReturn, cast
 
 from timeball.client.handlers import process_tree
@@ -72,6 +73,14 @@ class HostedWorker(Worker):
     def leave_outboxes(self) -> None:
         """Do not relay: another process of this worker does, and one connection is enough."""
         self._relays_outboxes = False
+
+    def take_outboxes(self) -> None:
+        """Undo `leave_outboxes`, because that process has ended for good."""
+        session, had_left, self._relays_outboxes = self._session, not self._relays_outboxes, True
+        if had_left and session is not None and not session.task.done():
+            running = ExitStack()
+            session.task.add_done_callback(lambda _: running.close())
+            self._start_relays(running)
 
     def begin(self, grace_ms: int) -> Session:
         """Start, with the grace period for a stop that the cluster requests."""
@@ -129,6 +138,7 @@ class WorkerProcess:
         worker.observe(self._probe)
         if self._link is not None:
             self._link.on_hurry = lambda: post(loop, self._stop, 0)
+            self._link.on_relay = lambda: post(loop, worker.take_outboxes)
         with on_stop_signal(self._on_signal, self._count_signal):
             try:
                 await self._start_up(startup)

@@ -11,6 +11,8 @@ connection or thread with another. The first one starts alone: broken code is re
     refused by the cluster                  the supervisor stops the others and fails
     instructed to terminate                 none; the supervisor exits after the last
 
+The process of the lowest remaining slot relays the outboxes.
+
 A process that retires is replaced while it finishes its jobs. When a process has ended, the
 supervisor reports the jobs that it abandoned. A worker that had no supervisor and must be replaced
 runs one itself, and then ends its stuck threads with `hand_over`.
@@ -43,7 +45,7 @@ from timeball.client.worker.hosting.health.probe import (
     Condition,
     Report,
 )
-from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, Status
+from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, RELAY, Status
 from timeball.client.worker.hosting.source_files import SourceWatcher, source_directories
 from timeball.client.worker.signals import on_stop_signal
 
@@ -98,6 +100,7 @@ class _Process:
         self.popen = popen
         self.link = link
         self.retiring = False
+        self._asked_to_relay = False
         self.abandoned: Abandoned | None = None
         self.report = Report()
         self.silent_polls = 0
@@ -122,6 +125,12 @@ class _Process:
             with contextlib.suppress(msgspec.DecodeError):  # its start was read before `exec`
                 statuses.append(msgspec.json.decode(line, type=Status))
         return statuses
+
+    def ask_to_relay(self) -> None:
+        if self.ready_s is not None and not self._asked_to_relay:
+            with contextlib.suppress(OSError):
+                self.link.send(RELAY)
+                self._asked_to_relay = True
 
     def stop(self, grace_s: float) -> None:
         if self.kill_s is None:
@@ -291,6 +300,8 @@ class Supervisor:
     def _tend(self, slot: _Slot) -> None:
         process, now_s = slot.process, time.monotonic()
         if process is not None:
+            if slot is self._slots[0] and slot.number > 1 and not self._stopping:
+                process.ask_to_relay()
             if (code := self._poll(process)) is not None:
                 slot.process = None
                 self._ended(slot, process, code)

@@ -150,6 +150,18 @@ async def test_only_one_of_a_workers_processes_connects_to_the_outbox(project):
     assert len(set(re.findall(r"connected (\d+)", worker.output))) == 1
 
 
+async def test_another_process_relays_the_outbox_when_the_first_is_terminated(project):
+    await asyncio.to_thread(Outbox(project.directory / "shop.db").create_tables)
+    project.write(TASKS + OUTBOX)
+    worker = await project.run(f"worker tasks --processes 2 --name {project.queue}")
+    await worker.ready(2)
+    [second] = await worker.expect(r"-2 is ready \(process (\d+)")
+    await project.client.terminate_worker(f"{project.queue}-1")
+    await worker.expect(f"connected {second}")
+    worker.process.terminate()
+    assert await worker.exit_code() == 0
+
+
 async def test_terminated_worker_process_is_not_replaced(project):
     worker = await project.run(f"worker tasks --max-jobs 9 --name {project.queue}")
     await worker.ready()
