@@ -8,9 +8,9 @@ import click
 
 from timeball.client.api.bulk.filters import BulkFilterKeywords
 from timeball.client.cli import output
-from timeball.client.cli.commands.history import parse_arguments
 from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
 from timeball.client.cli.hints import warn_of_short_tasks
+from timeball.client.cli.options import execution_filters
 from timeball.client.cli.options.groups import combined, option_group
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.logs import printable
@@ -24,31 +24,17 @@ _VERBS = {
     "move": ("Move", "moved"),
 }
 _FILTERS = (
-    click.option("--queue", help="Only executions in this queue."),
-    click.option("--task", help='Only executions of this task ("" for no task).'),
-    click.option(
-        "--arg",
-        "args",
-        multiple=True,
-        metavar="NAME=VALUE",
-        callback=parse_arguments,
-        help="Only executions with this argument, such as order=1042 or customer.id=7. Repeatable.",
-    ),
-    click.option("--text", help="Only executions with these ids, values or words of an error."),
+    execution_filters.QUEUE,
+    execution_filters.TASK,
+    *execution_filters.CONTENT,
     click.option("--query", help="Only executions that `execution search QUERY` finds."),
-    click.option("--job", help="Only executions of the job with this id."),
-    click.option("--workflow", help="Only the steps of the workflow with this id."),
+    *execution_filters.IDS,
     click.option(
         "--state",
         type=click.Choice(get_args(BulkFilterState)),
         help="Only executions in this state.",
     ),
-    click.option("--tag", help="Only executions of jobs with this tag."),
-    click.option("--worker", help="Only executions that this worker attempted."),
-    click.option("--error-type", help="Only executions whose last attempt had this error type."),
-    click.option("--idempotency-key", help="Only executions of jobs with this idempotency key."),
-    click.option("--partition-key", help="Only executions of jobs with this partition key."),
-    click.option("--concurrency-key", help="Only executions of jobs with this concurrency key."),
+    *execution_filters.DETAILS,
     click.option(
         "--created-after", type=PAST_TIME, help=f"Only jobs created at or after this time: {FORMS}."
     ),

@@ -16,6 +16,7 @@ from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.hints import warn_of_short_tasks
+from timeball.client.cli.options import execution_filters
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.groups import combined
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
@@ -31,22 +32,6 @@ from timeball.client.messages import (
     StatisticsGroup,
 )
 
-_QUEUE = click.option("--queue", help="Only executions in this queue.")
-_TASK = click.option("--task", help='Only executions of this task ("" for no task).')
-
-
-def parse_arguments(
-    _context: click.Context, _option: click.Parameter, given: Sequence[str]
-) -> dict[str, list[str]] | None:
-    """Group the values of --arg by name."""
-    arguments: dict[str, list[str]] = {}
-    for text in given:
-        name, equals, value = text.partition("=")
-        if not (name and equals):
-            raise click.BadParameter(f"expected NAME=VALUE, such as order=1042, got {text!r}")
-        arguments.setdefault(name, []).append(value)
-    return arguments or None
-
 
 def _join_query(
     _context: click.Context, _argument: click.Parameter, words: Sequence[str]
@@ -56,33 +41,16 @@ def _join_query(
 
 _search_options = combined(
     click.argument("query", nargs=-1, callback=_join_query),
-    click.option(
-        "--arg",
-        "args",
-        multiple=True,
-        metavar="NAME=VALUE",
-        callback=parse_arguments,
-        help="Only executions with this argument, such as order=1042 or customer.id=7. Repeatable.",
-    ),
-    click.option("--text", help="Only executions with these ids, values or words of an error."),
-    _QUEUE,
-    _TASK,
-    click.option("--job", help="Only executions of the job with this id."),
-    click.option("--workflow", help="Only the steps of the workflow with this id."),
+    *execution_filters.CONTENT,
+    execution_filters.QUEUE,
+    execution_filters.TASK,
+    *execution_filters.IDS,
     click.option(
         "--state",
         type=click.Choice(get_args(SearchState)),
         help="Only executions in this state. Default: any in a search by content, else finished.",
     ),
-    click.option("--tag", help="Only executions of jobs with this tag."),
-    click.option("--worker", help="Only executions that this worker attempted."),
-    click.option(
-        "--error-type",
-        help='Only executions whose last attempt had this error type ("" for no error type).',
-    ),
-    click.option("--idempotency-key", help="Only executions of jobs with this idempotency key."),
-    click.option("--partition-key", help="Only executions of jobs with this partition key."),
-    click.option("--concurrency-key", help="Only executions of jobs with this concurrency key."),
+    *execution_filters.DETAILS,
     click.option(
         "--since",
         "finished_after",
@@ -241,8 +209,8 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 
 
 @click.command()
-@_QUEUE
-@_TASK
+@execution_filters.QUEUE
+@execution_filters.TASK
 @click.option(
     "--since", "after", type=PAST_TIME, help=f"Start of the range: {FORMS}. Default: one hour."
 )
