@@ -204,7 +204,8 @@ def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base
         raise WrongConfiguration(f"{error.filename}: {error.strerror}") from error
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
-    if [node.http.port for node in cluster.settings.nodes] != http_ports:
+    changed = cluster.settings.join  # by `timeball cluster add` or the like
+    if not changed and [node.http.port for node in cluster.settings.nodes] != http_ports:
         detail = (
             f"{config} was created with other ports; pass the same --base-port, or another --data"
         )

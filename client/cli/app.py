@@ -13,6 +13,7 @@ from importlib.metadata import EntryPoint, entry_points
 import click
 
 COMMANDS = "timeball.commands"
+_INSTALL_HINT = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
 _BUILT_IN = {
     "apikey": "commands.api_keys",
     "bulk": "commands.bulk",
@@ -74,12 +75,19 @@ def _load(entry: EntryPoint) -> click.Command:
     return command
 
 
+def server_command(group: str, name: str) -> click.Command:
+    """Return a subcommand of an entry point, for a built-in command. Raises NotInstalled."""
+    for entry in entry_points(group=COMMANDS, name=group):
+        if isinstance(loaded := _load(entry), click.Group):
+            return loaded.commands[name]
+    raise NotInstalled(_INSTALL_HINT)
+
+
 def _missing(name: str, why: str) -> click.Command:
     """Build a placeholder command that reports what to install."""
-    hint = "requires the server extra: run pip install '.[server]' in a clone of Timeball"
 
     def fail() -> None:
-        raise NotInstalled(f"`timeball {name}` {hint} ({why})")
+        raise NotInstalled(f"`timeball {name}` {_INSTALL_HINT} ({why})")
 
     return click.Command(
         name,

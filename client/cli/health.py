@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
-from timeball.client.messages import ClusterView
+from timeball.client.messages import ClusterView, JoinProgress
 
 EXIT_DEGRADED = 3
 """Distinct from 1 (no node responded) and 2 (invalid usage)."""
+_STAGES = {
+    "connecting": "waiting for its first contact",
+    "snapshot": "receiving the state",
+    "log": "receiving the log",
+    "history": "receiving the history",
+}
+
+
+def progress_text(progress: JoinProgress | None) -> str | None:
+    """Describe how far a node without a vote has caught up."""
+    if progress is None:
+        return None
+    stage = _STAGES[progress.stage]
+    return stage if progress.percent is None else f"{stage}: {progress.percent} %"
 
 
 def problems(view: ClusterView) -> list[str]:
@@ -13,10 +27,11 @@ def problems(view: ClusterView) -> list[str]:
     found: list[str] = []
     if view.leader is None:
         found.append("there is no leader, so no jobs are accepted or delivered")
-    reachable, needed = sum(node.connected for node in view.nodes), len(view.nodes) // 2 + 1
+    voters = [node for node in view.nodes if node.votes]
+    reachable, needed = sum(node.connected for node in voters), len(voters) // 2 + 1
     if reachable < needed:
         found.append(
-            f"there is no quorum: node {view.node} reaches {reachable} of {len(view.nodes)} "
+            f"there is no quorum: node {view.node} reaches {reachable} of {len(voters)} "
             f"nodes, including itself, and {needed} are needed"
         )
     for node in view.nodes:
@@ -24,5 +39,7 @@ def problems(view: ClusterView) -> list[str]:
             found.append(f"node {node.name} is unreachable from node {view.node}")
         elif node.standing in ("blank", "joining"):
             found.append(f"node {node.name} is not a voter yet (status: {node.standing})")
+        elif not node.votes:
+            found.append(f"node {node.name} is not a voter yet (it is catching up)")
     found += filter(None, (view.obstacle, view.clock_warning))
     return found

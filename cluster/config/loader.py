@@ -98,6 +98,7 @@ def _build(file: ConfigFile, path: Path) -> Settings:
         cluster_id=file.cluster_id,
         join=file.join,
         secret=_read_secret(file, path),
+        secret_file=path.absolute().parent / file.secret_file if file.secret_file else None,
         nodes=tuple(_node(path, index, node, https) for index, node in enumerate(file.nodes)),
         queues=None if file.queues is None else frozenset(file.queues),
         limits=file.limits,

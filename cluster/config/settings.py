@@ -53,6 +53,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     path: Path
     name: str
     secret: bytes
+    secret_file: Path | None = None
     nodes: tuple[NodeSettings, ...]
     """The members according to the file. After the first change, the stored members win."""
     cluster_id: str | None = None

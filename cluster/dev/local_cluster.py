@@ -23,7 +23,7 @@ from typing import Any, Self
 import aiohttp
 import msgspec
 
-from timeball.client.messages import ClusterView
+from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -33,6 +33,8 @@ START_S = 20.0
 """How long a cluster may take to elect a serving leader."""
 STOP_S = 10.0
 """How long a node may take to shut down before it is killed."""
+JOIN_S = 120.0
+"""How long an added node may take to get its vote."""
 LEVEL_S = 10.0
 POLL_S = 0.02
 ADMIN_KEY_FILE = "admin.key"
@@ -49,6 +51,10 @@ class NodeFailed(Exception):
         self.name = name
         self.code = code
         self.log = log
+
+
+class ChangeRefused(Exception):
+    """The cluster refused a change of its members. The message is the response's body."""
 
 
 def free_ports(count: int) -> list[int]:
@@ -313,15 +319,78 @@ class LocalCluster:
             raise
 
     async def close(self) -> None:
-        """Stop every node."""
+        """Stop every node, including removed ones that still run."""
         try:
             await asyncio.gather(
-                *(self.stop_node(name) for name in self.names if self.running(name))
+                *(self.stop_node(name) for name in self._processes if self.running(name))
             )
         finally:
             if self._session is not None:
                 await self._session.close()
                 self._session = None
+
+    # --- changing the members -----------------------------------------------------------------
+
+    async def add_node(self, name: str, *, wait: bool = True, timeout_s: float = JOIN_S) -> None:
+        """Add a node on free ports, as `timeball cluster add` does, and start it.
+
+        With `wait`, return once it votes. Raises ChangeRefused, NodeFailed and TimeoutError.
+        """
+        from timeball.cluster.provisioning.member_files import prepare_files  # slow to import
+
+        taken = {one.port for node in self.settings.nodes for one in (node.raft, node.http)}
+        ports = [port for port in free_ports(len(taken) + 2) if port not in taken]
+        raft, http = (f"{LOOPBACK}:{port}" for port in ports[:2])
+        planned = MemberView(name=name, raft=raft, http=http, votes=False)
+        await asyncio.to_thread(prepare_files, self.config, await self.members(), planned)
+        body = {"name": name, "raft": raft, "http": http}
+        await self._update_config(await self._ask_leader("POST", "members", body))
+        await self.start_node(name)
+        if wait:
+            await self.wait_for_vote(name, timeout_s)
+
+    async def wait_for_vote(self, name: str, timeout_s: float = JOIN_S) -> None:
+        """Wait until an added node votes and is ready. Raises NodeFailed and TimeoutError."""
+        async with asyncio.timeout(timeout_s):
+            while not any(one.name == name and one.votes for one in (await self.members()).members):
+                if not self.running(name):
+                    raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
+                await asyncio.sleep(5 * POLL_S)
+            await self.wait_ready([name], timeout_s)
+
+    async def remove_node(self, name: str) -> None:
+        """Remove a node from the cluster, `names` and `urls`. Raises ChangeRefused.
+
+        Its process exits by itself; `wait` returns the exit code.
+        """
+        await self._update_config(await self._ask_leader("DELETE", f"members/{name}"))
+
+    async def transfer_leadership(self, name: str) -> None:
+        """Make a node the leader. Raises ChangeRefused."""
+        await self._ask_leader("POST", "transfer", {"name": name})
+
+    async def members(self) -> Membership:
+        """Return the members as the leader has them. Raises TimeoutError."""
+        return await self._ask_leader("GET", "members")
+
+    async def _update_config(self, membership: Membership) -> None:
+        from timeball.cluster.provisioning.member_files import update_config
+
+        await asyncio.to_thread(update_config, self.config, membership)
+        self.settings = load_settings(self.config)
+
+    async def _ask_leader(self, method: str, path: str, body: object = None) -> Membership:
+        """These requests are safe to repeat, so they are retried until a leader responds."""
+        async with asyncio.timeout(START_S), self.session() as session:
+            while True:
+                url = f"{self.url(await self.leader())}/v1/cluster/{path}"
+                with contextlib.suppress(aiohttp.ClientError):
+                    async with session.request(method, url, json=body) as response:
+                        if response.ok:
+                            return msgspec.json.decode(await response.read(), type=Membership)
+                        if response.status < 500:
+                            raise ChangeRefused(await response.text())
+                await asyncio.sleep(POLL_S)
 
     # --- inspecting --------------------------------------------------------------------------
 

@@ -12,17 +12,17 @@ from pathlib import Path
 import click
 
 from timeball.cluster.config import ConfigError, Settings, load_settings
-from timeball.cluster.provisioning.options import extra_hosts
+from timeball.cluster.provisioning.options import extra_hosts, reporting_file_errors
 from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import (
     CA_DAYS,
     NODE_DAYS,
     Authority,
     File,
+    current_hosts,
     default_ca_key,
     is_issued_by,
 )
-from timeball.cluster.tls.identity import hosts_of
 from timeball.cluster.tls.pem import CertificateError
 
 _config = click.option(
@@ -38,14 +38,10 @@ _ca_key = click.option(
 )
 
 
-class _Failed(click.ClickException):
-    exit_code = 2
-
-
 @contextlib.contextmanager
 def _cluster(config: Path, ca_key: Path | None) -> Iterator[tuple[Settings, Path, Path]]:
     """Yield the settings and the paths of the CA bundle and key. Report errors in one line."""
-    try:
+    with reporting_file_errors():
         settings = load_settings(config)
         if settings.tls is None:
             raise ConfigError(config, "tls", 'add a [tls] table; mode = "accept" keeps plain peers')
@@ -55,10 +51,6 @@ def _cluster(config: Path, ca_key: Path | None) -> Iterator[tuple[Settings, Path
             )
         ca_file = settings.tls_files(settings.nodes[0].name).ca_file
         yield settings, ca_file, ca_key or default_ca_key(ca_file)
-    except (ConfigError, CertificateError) as error:
-        raise _Failed(str(error)) from error
-    except OSError as error:
-        raise _Failed(f"cannot write {error.filename or 'a file'}: {error.strerror}") from error
 
 
 @click.group()
@@ -91,7 +83,7 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
         names = list(dict.fromkeys(names or [node.name for node in settings.nodes]))
         files: list[File] = []
         for name in names:
-            kept = _current_hosts(settings.tls_files(name).cert_file)
+            kept = current_hosts(settings.tls_files(name).cert_file)
             files += authority.node_files(settings, name, [*kept, *hosts], days)
         if len({path for path, _, _ in files}) < len(files):
             raise ConfigError(
@@ -103,13 +95,6 @@ def issue(config: Path, names: list[str], hosts: list[str], days: int, ca_key: P
             expiry = pem.read_certificates(paths.cert_file)[0].not_valid_after_utc
             click.echo(f"{name}: {paths.cert_file}, {paths.key_file} (expires {expiry:%Y-%m-%d})")
     click.echo("Copy each pair to its node. A running node loads it without a restart.")
-
-
-def _current_hosts(cert_file: Path) -> list[str]:
-    try:
-        return [str(host.value) for host in hosts_of(pem.read_certificates(cert_file)[0])]
-    except CertificateError:
-        return []  # a first certificate, or one that replaces a broken file
 
 
 @cert.command("add-ca")

@@ -12,20 +12,19 @@ from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.settings import Settings
+from timeball.cluster.provisioning.member_files import set_members
+from timeball.cluster.provisioning.options import InvalidConfig
 from timeball.cluster.tls import NodeTls
 from timeball.cluster.tls.credentials import load_credentials
 from timeball.cluster.tls.pem import CertificateError
 
 
-class InvalidConfig(click.ClickException):
-    """Ends the command with the exit code that `timeball server` uses for the same mistake."""
-
-    exit_code = 2
-
-
 @click.group()
 def config() -> None:
     """Work with a cluster's configuration file."""
+
+
+config.add_command(set_members)
 
 
 @config.command()
@@ -97,6 +96,9 @@ def _certificate_problems(settings: Settings) -> Iterator[str]:
 
 def _summary(settings: Settings) -> Iterator[tuple[str, str]]:
     yield "cluster", settings.name
+    if settings.cluster_id is not None:
+        joins = "; a node without data joins it" if settings.join else ""
+        yield "id", settings.cluster_id + joins
     yield "queues", "any" if settings.queues is None else ", ".join(sorted(settings.queues))
     yield "tls", "off" if settings.tls is None else settings.tls.mode
     yield "api keys", "not required" if settings.auth is None else "required"

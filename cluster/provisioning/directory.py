@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import json
 import os
 from collections import Counter
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ from pathlib import Path
 
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.config import Address, Settings, parse_settings
+from timeball.cluster.config.editing import node_table, quoted
 from timeball.cluster.tls.authority import File, certificate_files
 from timeball.cluster.tls.pem import PRIVATE_MODE, PUBLIC_MODE
 
@@ -60,23 +60,19 @@ def _config_text(
 ) -> str:
     lines = [
         "# Every node uses this file. It holds no secret. Paths are relative to it.",
-        f"name = {_quoted(name)}",
+        f"name = {quoted(name)}",
     ]
     on_host: Counter[str] = Counter()
     for node, host in nodes:
         http = Address(host, base_port + on_host[host.lower()])
         raft = Address(host, http.port + RAFT_PORT_OFFSET)
         on_host[host.lower()] += 1
-        lines += ["", "[[nodes]]", f"name = {_quoted(node)}"]
-        lines += [f"raft = {_quoted(str(raft))}", f"http = {_quoted(str(http))}"]
-        if not http.is_loopback:  # behind NAT, the host is not an address of the machine
-            everywhere = _quoted("[::]" if ":" in host else "0.0.0.0")
-            lines += [f"raft_listen = {everywhere}", f"http_listen = {everywhere}"]
+        lines += ["", node_table(node, raft, http).rstrip()]
     return "\n".join(lines) + (
         f"""
 
 [process]
-data_dir = {_quoted(data_dir)}
+data_dir = {quoted(data_dir)}
 
 [tls]
 ca_file = "ca.pem"
@@ -93,11 +89,6 @@ role = "admin"
 sha256 = "{key_digest(admin_key).hex()}"
 """
     )
-
-
-def _quoted(text: str) -> str:
-    """Return a TOML string. JSON's escapes are valid in TOML."""
-    return json.dumps(text, ensure_ascii=False)
 
 
 def _create_all(files: Sequence[File]) -> None:

@@ -35,7 +35,12 @@ def _parse_nodes(_context: object, _option: object, values: list[str]) -> list[t
 
 
 @click.command()
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
+@click.argument(
+    "directory",
+    metavar="[DIR]",
+    default="timeball-cluster",
+    type=click.Path(path_type=Path, file_okay=False),
+)
 @click.option(
     "--node",
     "nodes",
@@ -43,7 +48,7 @@ def _parse_nodes(_context: object, _option: object, values: list[str]) -> list[t
     metavar="NAME=HOST",
     callback=_parse_nodes,
     help="A node's name, and the DNS name or IP address that others reach it at. "
-    "Give 1, 3 or 5 nodes.",
+    "Give 1, 3 or 5 nodes. Default: one node, a, on 127.0.0.1.",
 )
 @click.option("--local", is_flag=True, help="Use three nodes a, b and c on 127.0.0.1.")
 @click.option(
@@ -72,18 +77,20 @@ def init(
     data_dir: str,
     hosts: list[str],
 ) -> None:
-    """Write the files of a new secure cluster to DIR.
+    """Write the files of a new secure cluster to DIR (default: timeball-cluster).
 
     These are timeball.toml, a certificate authority (ca.pem, ca.key), a certificate and key for
     each node (certs/), and the first API key (admin.key). No existing file is overwritten.
+
+    One node is enough to start with: `timeball cluster add` adds more while it runs.
     """
-    if local == bool(nodes):
+    if local and nodes:
         raise click.UsageError("give either --local, or --node NAME=HOST for each node")
     try:
         settings = create_cluster_directory(
             directory,
             name,
-            nodes or _LOCAL_NODES,
+            nodes or (_LOCAL_NODES if local else _LOCAL_NODES[:1]),
             base_port=base_port,
             data_dir=data_dir,
             hosts=hosts,
@@ -100,6 +107,8 @@ def init(
             f"cannot write {error.filename or directory}: {error.strerror}; nothing was written"
         ) from error
     click.echo(_next_steps(settings))
+    for warning in settings.warnings:
+        click.echo(f"Warning: {warning}", err=True)
 
 
 def _next_steps(settings: Settings) -> str:
@@ -111,6 +120,8 @@ def _next_steps(settings: Settings) -> str:
         else "Copy timeball.toml, ca.pem, certs/NAME.pem and certs/NAME.key to each node's\n"
         "machine. Keep ca.key and admin.key private; no node needs them. Then start each node:"
     )
+    if len(settings.nodes) == 1:
+        start = start.replace(" in a terminal of its own", "").replace("each node", "the node")
     config = quote(str(settings.path)) if local else settings.path.name
     return "\n".join(
         [
@@ -125,6 +136,7 @@ def _next_steps(settings: Settings) -> str:
             f"  export TIMEBALL_API_KEY_FILE={quote(str(directory / ADMIN_KEY_FILE))}",
             "  timeball cluster",
             "",
+            *_growth_steps(settings),
             f"The web UI is at {settings.nodes[0].http_url}/ui/. For a browser to trust it,",
             "import ca.pem as a certificate authority for websites:",
             "  Chrome, Edge: Settings > Privacy and security > Security > Manage certificates",
@@ -133,3 +145,22 @@ def _next_steps(settings: Settings) -> str:
             "The browser then trusts whatever ca.key signs, so keep that file private.",
         ]
     )
+
+
+def _growth_steps(settings: Settings) -> list[str]:
+    if len(settings.nodes) > 1:
+        return []
+    (node,) = settings.nodes
+    lines = [
+        "One node survives a crash or a restart, but not the loss of its disk. Take backups, and",
+        "when you need redundancy, add two nodes while it runs:",
+        "  timeball cluster add NAME --raft HOST:7101 --http HOST:7001",
+    ]
+    if node.http.is_loopback:
+        lines += [
+            "Only this machine can reach the node. Before other machines connect, give it a DNS",
+            f"name or IP address, with `timeball init --node {node.name}=HOST` or, with a restart:",
+            f"  timeball cluster move {node.name} --raft HOST:{node.raft.port} "
+            f"--http HOST:{node.http.port}",
+        ]
+    return [*lines, ""]

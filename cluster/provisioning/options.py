@@ -1,13 +1,37 @@
-"""Command line options that `timeball init` and `timeball cert` share."""
+"""Options and error handling that the commands of this package share."""
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
+from collections.abc import Iterator
 
 import click
 
+from timeball.cluster.config import ConfigError
+from timeball.cluster.tls.pem import CertificateError
+
 _DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)
+
+
+class InvalidConfig(click.ClickException):
+    """Ends the command with the exit code that `timeball server` uses for the same mistake."""
+
+    exit_code = 2
+
+
+@contextlib.contextmanager
+def reporting_file_errors() -> Iterator[None]:
+    """End the command with one line if the configuration or a certificate cannot be used."""
+    try:
+        yield
+    except (ConfigError, CertificateError) as error:
+        raise InvalidConfig(str(error)) from error
+    except OSError as error:
+        raise InvalidConfig(
+            f"cannot write {error.filename or 'a file'}: {error.strerror}"
+        ) from error
 
 
 def parse_host(text: str) -> str:

@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from timeball.cluster.config import NodeSettings, Settings
 from timeball.cluster.tls import pem
-from timeball.cluster.tls.identity import host_name, node_uri
+from timeball.cluster.tls.identity import host_name, hosts_of, node_uri
 from timeball.cluster.tls.pem import CertificateError
 
 CA_DAYS = 3_650
@@ -127,6 +127,14 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
+
+
+def current_hosts(cert_file: Path) -> list[str]:
+    """Return the hosts that a certificate covers; none if the file is missing or broken."""
+    try:
+        return [str(host.value) for host in hosts_of(pem.read_certificates(cert_file)[0])]
+    except CertificateError:
+        return []
 
 
 def default_ca_key(ca_file: Path) -> Path:

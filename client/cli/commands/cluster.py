@@ -1,4 +1,4 @@
-"""`timeball cluster`: cluster status, snapshots, disk replacement and log-time repair."""
+"""`timeball cluster`: cluster status, snapshots and log-time repair."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
-from timeball.client.cli.commands import replace_node
+from timeball.client.cli.commands import members
 from timeball.client.cli.commands.backup import backup
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.logs import printable
@@ -21,10 +22,13 @@ COUNTS_TIMEOUT_MS = 2_000
 MAX_QUEUES = 100_000
 
 
-@click.group(invoke_without_command=True)
-@click.option(
+_digest_option = click.option(
     "--digest", is_flag=True, help="Also show a hash of the node's state, to compare replicas."
 )
+
+
+@click.group(invoke_without_command=True)
+@_digest_option
 @consistency_options
 @with_client
 def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
@@ -42,12 +46,40 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
                     f"put options after the subcommand {context.invoked_subcommand!r}"
                 )
         return
+    _show_status(cli, digest, read_options)
+
+
+@cluster.command()
+@_digest_option
+@consistency_options
+@with_client
+def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
+    """Show the nodes, their votes and progress, and the queues; the same as `timeball cluster`."""
+    _show_status(cli, digest, read_options)
+
+
+def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
-    cli.show(view, lambda: _text(view, _leader_counts(cli, view, read_options)))
+    cli.show(
+        view, lambda: _text(_with_progress(cli, view), _leader_counts(cli, view, read_options))
+    )
     if problems := health.problems(view):
         for problem in problems:
             _report(f"Degraded: {printable(problem)}")
-        context.exit(health.EXIT_DEGRADED)
+        raise click.exceptions.Exit(health.EXIT_DEGRADED)
+
+
+def _with_progress(cli: CliContext, view: ClusterView) -> ClusterView:
+    """Add the progress of new nodes, which only the leader knows, if the leader responds."""
+    if not view.leader or all(node.votes or node.progress for node in view.nodes):
+        return view
+    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
+    try:
+        progress = {one.name: one.progress for one in brief.call(Client.members).members}
+    except click.ClickException:
+        return view
+    nodes = [replace(node, progress=progress.get(node.name)) for node in view.nodes]
+    return replace(view, nodes=nodes)
 
 
 def _leader_counts(
@@ -64,7 +96,8 @@ def _leader_counts(
     return {queue.name: queue for queue in queues}
 
 
-cluster.add_command(backup)
+for command in (backup, *members.COMMANDS):
+    cluster.add_command(command)
 
 
 @cluster.command()
@@ -91,37 +124,6 @@ def repair_time(cli: CliContext) -> None:
     cli.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
 
 
-@cluster.command()
-@click.argument("name")
-@click.option(
-    "--wait-s",
-    type=click.IntRange(1, 86_400),
-    default=900,
-    show_default=True,
-    help="Seconds to wait for the node to become a voter.",
-)
-@with_client
-def replace(cli: CliContext, name: str, wait_s: int) -> None:
-    """Guide the replacement of node NAME's disk, and wait until the node votes again.
-
-    Checks that the other nodes form a quorum, prints the steps to take, and reports progress. The
-    command itself changes nothing. Exits with 1 if the others do not form a quorum or the node does
-    not become a voter in time.
-    """
-    before = cli.call(lambda client: client.replacement(name))
-    blocker = replace_node.replacement_blocker(before)
-    if blocker is not None:
-        raise click.ClickException(blocker)
-    click.echo(replace_node.replacement_steps(before), err=True)
-    try:
-        after = cli.call(
-            lambda client: replace_node.wait_for_replacement(client, before, wait_s, _report)
-        )
-    except replace_node.ReplacementTimedOut as error:
-        raise click.ClickException(str(error)) from error
-    cli.show(after, lambda: f"node {name} is a voter")
-
-
 def _report(line: str) -> None:
     click.echo(line, err=True)
 
@@ -146,6 +148,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     head = output.key_values(
         [
             ("cluster", view.cluster),
+            ("cluster id", view.cluster_id),
             ("leader", view.leader or "none"),
             ("term", view.term),
             ("responding node", f"{view.node} ({view.role}), version {view.version}{core}"),
@@ -159,6 +162,8 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("attention", view.obstacle),
             ("clocks", view.clock_warning),
             ("warning", view.security_warning),
+            *(("members", warning) for warning in view.membership_warnings),
+            ("configuration", view.config_warning),
         ]
     )
     nodes = output.table(
@@ -167,11 +172,13 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             "url",
             "role",
             "status",
+            "votes",
             "connected",
             "log index",
             "last contact ms",
             "level",
             "skew ms",
+            "progress",
         ],
         [
             (
@@ -179,11 +186,13 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
                 node.http_url,
                 node.role,
                 node.standing,
+                node.votes and node.standing not in ("blank", "joining"),
                 node.connected,
                 node.match_index,
                 node.last_contact_ms,
                 node.supported_level,
                 node.clock_skew_ms,
+                health.progress_text(node.progress),
             )
             for node in view.nodes
         ],

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import app, main, output
-from timeball.client.cli.commands import replace_node
+from timeball.client.cli.commands import members
 from timeball.client.cli.options.duration import DURATION
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
@@ -275,7 +275,7 @@ def replacement(**differing):
 
 
 def replace(kit, monkeypatch, *views, wait="60", options=()):
-    monkeypatch.setattr(replace_node, "POLL_S", 0.001)
+    monkeypatch.setattr(members, "POLL_S", 0.001)
     with kit.serving() as peer:
         for view in views:
             peer.then("/v1/cluster/nodes/b", kit.Answer(200, view))

@@ -42,7 +42,6 @@ def test_init_accepts_dns_names_and_ipv4_and_ipv6_addresses(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("", "either --local"),
         ("--local --node a=h", "either --local"),
         ("--node a", "is not NAME=HOST"),
         ("--node a=h,b=i,c=j", "one per node"),

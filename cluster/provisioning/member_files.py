@@ -1,0 +1,206 @@
+"""The file side of `timeball cluster add`, `move` and `remove`: configuration and certificates.
+
+Those commands belong to the client, which must not import the server. They reach this module
+through the hidden command `timeball config set-members` (decision 0007).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from shlex import join, quote
+from typing import Any
+
+import click
+
+from timeball.client.messages import Membership, MemberView
+from timeball.client.messages.text import decode_text
+from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.config.address import parse_address
+from timeball.cluster.config.editing import Addresses, with_members
+from timeball.cluster.config.environment import REFERENCE
+from timeball.cluster.provisioning.options import parse_host, reporting_file_errors
+from timeball.cluster.tls import pem
+from timeball.cluster.tls.authority import Authority, current_hosts, default_ca_key
+from timeball.cluster.tls.credentials import load_credentials
+from timeball.cluster.tls.identity import host_name
+from timeball.cluster.tls.pem import CertificateError
+
+
+@click.command("set-members", hidden=True)
+def set_members(*, prepare: bool | None = None, **arguments: Any) -> str | None:
+    """Call `prepare_files` or `update_config` for a command of the client."""
+    if prepare is None:
+        raise click.UsageError("use `timeball cluster update-config`")
+    with reporting_file_errors():
+        return (prepare_files if prepare else update_config)(**arguments)
+
+
+def prepare_files(
+    path: Path,
+    membership: Membership,
+    planned: MemberView | None = None,
+    ca_key: Path | None = None,
+    hosts: Sequence[str] = (),
+) -> None:
+    """Check that `update_config` will work, and issue the certificate of a new or moved member.
+
+    Raises ConfigError, CertificateError, OSError, or click.UsageError for unusable addresses.
+    """
+    before, members = load_settings(path), _addresses(membership.members)
+    # After an interrupted move of the only node, the file has none of the cluster's addresses.
+    resumed = [planned] == membership.members and [one.name for one in before.nodes] == [*members]
+    _check_same_cluster(before, membership, by_address=not resumed)
+    if not os.access(path.resolve().parent, os.W_OK):
+        raise ConfigError(path, "", "this user cannot write to its directory")
+    if planned is not None:
+        is_new = planned.name not in members
+        members |= _addresses([planned])
+        _check_reachable(members, planned.name, is_new=is_new)
+    try:
+        _, after = with_members(_read(path), before, membership.cluster_id, members)
+    except ConfigError as error:
+        if error.field != "secret":
+            raise
+        detail = f"{error.detail}; then restart the running node, and repeat this command"
+        raise ConfigError(path, error.field, detail) from error
+    if planned is not None and after.tls is not None:
+        extra, renew = [parse_host(host) for host in hosts], planned.name in membership.removed
+        _provide_certificate(after, planned.name, ca_key, extra, renew=renew and is_new)
+
+
+def update_config(path: Path, membership: Membership, node: str | None = None) -> str:
+    """Write the members into the configuration file. Return how to start `node`, if given."""
+    old_text, members = _read(path), _addresses(membership.members)
+    text, after = with_members(old_text, load_settings(path), membership.cluster_id, members)
+    if text != old_text:
+        pem.replace_files([(path, text.encode(), pem.PRIVATE_MODE)])
+    if node is None:
+        return ""
+    if exposure := after.exposure_warning([after.node(node)]):
+        click.echo(f"Warning: {exposure}", err=True)
+    return _start_steps(after, node, text)
+
+
+def _read(path: Path) -> str:
+    return decode_text(path.read_bytes())
+
+
+def _addresses(members: Sequence[MemberView]) -> dict[str, Addresses]:
+    try:
+        return {one.name: (parse_address(one.raft), parse_address(one.http)) for one in members}
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _check_same_cluster(settings: Settings, membership: Membership, *, by_address: bool) -> None:
+    """Two clusters with the same names have the same id, so an address must match too."""
+    members = _addresses(membership.members)
+    if settings.name != membership.cluster:
+        reason = f"it is for the cluster {settings.name!r}, not {membership.cluster!r}"
+    elif settings.cluster_id not in (None, membership.cluster_id):
+        reason = f"its cluster_id is not {membership.cluster_id}"
+    elif by_address and not any(
+        {one.raft, one.http} & set(members.get(one.name, ())) for one in settings.nodes
+    ):
+        example = membership.members[0]
+        reason = f"it lists none of the members, such as {example.name} at {example.raft}"
+    else:
+        return
+    detail = f"this is not the file of the cluster at --url: {reason}; check --config and --url"
+    raise ConfigError(settings.path, "", detail)
+
+
+def _check_reachable(members: Mapping[str, Addresses], node: str, *, is_new: bool) -> None:
+    """Refuse addresses with which a node and the others could not connect to each other."""
+    for address in members[node]:
+        if address.is_wildcard:
+            raise click.UsageError(f"{address} means all interfaces; give an address to connect to")
+        parse_host(address.host)
+    if not is_new:
+        return  # nodes leave loopback one at a time
+    others = {name: addresses for name, addresses in members.items() if name != node}
+    local = [name for name, pair in others.items() if any(one.is_loopback for one in pair)]
+    if local and not any(address.is_loopback for address in members[node]):
+        raft, http = members[local[0]]
+        raise click.UsageError(
+            f"node {local[0]} listens only on loopback ({raft}, {http}), so a node on another "
+            "machine cannot reach it. First give it its machine's DNS name or IP address, with "
+            f"`timeball cluster move {local[0]} --raft HOST:{raft.port} --http HOST:{http.port}`"
+        )
+    machines = {raft.host for raft, _ in others.values() if not raft.is_loopback}
+    if len(machines) > 1 and any(address.is_loopback for address in members[node]):
+        raise click.UsageError(
+            "nodes on other machines cannot reach a loopback address; give the DNS name or IP "
+            f"address of node {node}'s machine"
+        )
+
+
+def _provide_certificate(
+    settings: Settings, node: str, ca_key: Path | None, hosts: Sequence[str], *, renew: bool
+) -> None:
+    """Issue the node's certificate, unless it has one that is valid for its addresses."""
+    files, own = settings.tls_files(node), settings.node(node)
+    key_file = ca_key or default_ca_key(files.ca_file)
+    kept = [] if renew else current_hosts(files.cert_file)
+    wanted = {host_name(host) for host in hosts}
+    try:
+        load_credentials(settings, node)
+        problem = None if wanted <= set(map(host_name, kept)) else "it lacks a --host"
+    except CertificateError as error:
+        problem = str(error)
+    if problem is None and not (renew and key_file.exists()):
+        return
+    if not key_file.exists():
+        raise CertificateError(
+            f"node {node} needs a certificate ({problem}), but the CA's key {key_file} does not "
+            "exist. Pass --ca-key, or have your own CA issue a certificate for "
+            f"{' and '.join(sorted({own.raft.host, own.http.host}))} and save it as "
+            f"{files.cert_file} and {files.key_file}"
+        )
+    for other in settings.nodes:
+        if other.name != node and {*settings.tls_files(other.name)[1:]} & {*files[1:]}:
+            detail = "the nodes would share a file; put {node} in cert_file and key_file"
+            raise ConfigError(settings.path, "tls", detail)
+    authority = Authority.load(files.ca_file, key_file)
+    hosts = [*(kept or _shared_hosts(settings, node)), *hosts]
+    pem.replace_files(authority.node_files(settings, node, hosts))
+
+
+def _shared_hosts(settings: Settings, node: str) -> list[str]:
+    """Return the names that all other certificates have, such as a load balancer's."""
+    others = [one for one in settings.nodes if one.name != node]
+    listed = [set(current_hosts(settings.tls_files(one.name).cert_file)) for one in others]
+    own = {str(host_name(address.host).value) for one in others for address in (one.raft, one.http)}
+    present = [hosts for hosts in listed if hosts]
+    return sorted(set.intersection(*present) - own) if present else []
+
+
+def _start_steps(settings: Settings, node: str, text: str) -> str:
+    own, directory = settings.node(node), settings.path.parent
+    if own.raft.is_loopback:
+        return f"  timeball server --config {quote(str(settings.path))} --node {node}"
+    files = list(dict.fromkeys(_needed_files(settings, node)))
+    inside = [file for file in files if file.is_relative_to(directory) and ".." not in file.parts]
+    names = [str(file.relative_to(directory)) for file in inside]
+    lines = [
+        f"  # Here: copy its files to {own.raft.host}. No node needs the CA's key or an API key.",
+        f"  tar -C {quote(str(directory))} -cf - {join(names)} |",
+        f"    ssh {own.raft.host} 'mkdir -p timeball-cluster && tar -C timeball-cluster -xf -'",
+        *(f"  # Also copy {file}, which the file names." for file in files if file not in inside),
+        f"  # On {own.raft.host}:",
+    ]
+    keys = "\n".join(line for line in text.splitlines() if not line.lstrip().startswith("#"))
+    if names := sorted({found["name"] for found in REFERENCE.finditer(keys)}):
+        lines.append(f"  # Set {', '.join(names)} as on the other nodes.")
+    config = quote(f"timeball-cluster/{settings.path.name}")
+    return "\n".join([*lines, f"  timeball server --config {config} --node {node}"])
+
+
+def _needed_files(settings: Settings, node: str) -> Iterator[Path]:
+    yield settings.path
+    if settings.secret_file is not None:
+        yield settings.secret_file
+    if settings.tls is not None:
+        yield from settings.tls_files(node)
