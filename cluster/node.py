@@ -131,7 +131,8 @@ class Node:
         )
         if group.archive is not None:
             self.metrics.registry.register(ArchiveMetrics(group.archive))
-        tls = self.tls
+        if (tls := self.tls) is not None:
+            tls.members = lambda: group.consensus.members
         self.forwarder = Forwarder(
             group.leader_url, self.me.http_url, None if tls is None else tls.client_context
         )

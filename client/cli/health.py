@@ -11,6 +11,7 @@ _STAGES = {
     "snapshot": "receiving the state",
     "log": "receiving the log",
     "history": "receiving the history",
+    "upgrade": "waiting for an upgrade to the cluster's release",
 }
 
 
@@ -18,7 +19,7 @@ def progress_text(progress: JoinProgress | None) -> str | None:
     """Describe how far a node without a vote has caught up."""
     if progress is None:
         return None
-    stage = _STAGES[progress.stage]
+    stage = _STAGES.get(progress.stage, progress.stage)
     return stage if progress.percent is None else f"{stage}: {progress.percent} %"
 
 

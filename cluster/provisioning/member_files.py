@@ -143,14 +143,21 @@ def _provide_certificate(
     """Issue the node's certificate, unless it has one that is valid for its addresses."""
     files, own = settings.tls_files(node), settings.node(node)
     key_file = ca_key or default_ca_key(files.ca_file)
-    kept = [] if renew else current_hosts(files.cert_file)
+    kept = current_hosts(files.cert_file)
     wanted = {host_name(host) for host in hosts}
     try:
         load_credentials(settings, node)
         problem = None if wanted <= set(map(host_name, kept)) else "it lacks a --host"
     except CertificateError as error:
         problem = str(error)
-    if problem is None and not (renew and key_file.exists()):
+    if problem is None and not renew:
+        return
+    if problem is None and not key_file.exists():
+        click.echo(
+            f"Warning: an earlier node {node} was removed, so the other nodes refuse "
+            f"{files.cert_file} unless its validity began after that.",
+            err=True,
+        )
         return
     if not key_file.exists():
         raise CertificateError(
@@ -164,7 +171,7 @@ def _provide_certificate(
             detail = "the nodes would share a file; put {node} in cert_file and key_file"
             raise ConfigError(settings.path, "tls", detail)
     authority = Authority.load(files.ca_file, key_file)
-    hosts = [*(kept or _shared_hosts(settings, node)), *hosts]
+    hosts = [*(kept if kept and not renew else _shared_hosts(settings, node)), *hosts]
     pem.replace_files(authority.node_files(settings, node, hosts))
 
 

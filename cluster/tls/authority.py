@@ -29,6 +29,7 @@ NODE_DAYS = 730
 
 _BACKDATED = timedelta(days=1)
 """So that a machine whose clock is behind accepts a new certificate."""
+_NODE_PREFIX = "Timeball node "
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 """In every node certificate, for health checks and commands on the node's own machine."""
 
@@ -86,7 +87,7 @@ class Authority(NamedTuple):
         expiry = min(datetime.now(UTC) + timedelta(days=days), self.certificate.not_valid_after_utc)
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         certificate = (
-            _builder(_name(f"Timeball node {node.name}"[:64]), key.public_key(), expiry)
+            _builder(_name(f"{_NODE_PREFIX}{node.name}"[:64]), key.public_key(), expiry)
             .issuer_name(self.certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_key_usage(ca=False), critical=True)
@@ -127,6 +128,12 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
+
+
+def issued_at(certificate: x509.Certificate) -> datetime:
+    """Return when a certificate was issued. For another CA's, that is when it became valid."""
+    own = certificate.subject.rfc4514_string().startswith(f"CN={_NODE_PREFIX}")
+    return certificate.not_valid_before_utc + (_BACKDATED if own else timedelta())
 
 
 def current_hosts(cert_file: Path) -> list[str]:

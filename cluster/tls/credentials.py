@@ -59,7 +59,7 @@ def load_credentials(settings: Settings, name: str) -> Credentials:
             f"{files.key_file} is not the key of the first certificate in {files.cert_file}"
         )
     _check_dates(chain[0], files)
-    if (mismatch := identity_mismatch(chain[0], settings.name, node)) is not None:
+    if mismatch := identity_mismatch(chain[0], settings.name, name, [node.raft.host]):
         raise CertificateError(f"{files.cert_file} does not belong to node {name}: {mismatch}")
     issuers = [ca for ca in cas if any(is_issued_by(one, ca) for one in chain)] or chain
     trusted = b"".join(ca.public_bytes(Encoding.DER) for ca in cas)

@@ -9,11 +9,10 @@ because they would let one node impersonate the others.
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Sequence
 from urllib.parse import quote
 
 from cryptography import x509
-
-from timeball.cluster.config import NodeSettings
 
 _URI_PREFIX = "urn:timeball:"
 
@@ -40,24 +39,29 @@ def hosts_of(certificate: x509.Certificate) -> list[HostName]:
 
 
 def identity_mismatch(
-    certificate: x509.Certificate, cluster: str, node: NodeSettings
+    certificate: x509.Certificate, cluster: str, node: str, raft_hosts: Sequence[str]
 ) -> str | None:
-    """Explain why a certificate does not belong to `node`. Return None if it does."""
+    """Explain why a certificate does not belong to `node`. Return None if it does.
+
+    `raft_hosts` are the hosts at which the node is known: none if this node has not heard of it.
+    """
     uris = [
         name.value
         for name in _alternative_names(certificate)
         if isinstance(name, x509.UniformResourceIdentifier) and name.value.startswith(_URI_PREFIX)
     ]
-    expected = node_uri(cluster, node.name)
+    expected = node_uri(cluster, node)
     if uris:
         return None if expected in uris else f"it was issued to {uris[0]!r}, not to {expected!r}"
     hosts = hosts_of(certificate)
-    if host_name(node.raft.host) in hosts:
+    if any(host_name(host) in hosts for host in raft_hosts):
         return None
+    if not raft_hosts:
+        return f"it lacks the URI {expected!r}, and this node does not know that node's address"
     listed = ", ".join(repr(str(host.value)) for host in hosts[:5]) or "none"
     return (
         f"its subject alternative names ({listed}) include neither the node's Raft host "
-        f"{node.raft.host!r} nor the URI {expected!r}"
+        f"{raft_hosts[0]!r} nor the URI {expected!r}"
     )
 
 

@@ -10,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 
 from cryptography import x509
 
 from timeball.cluster.config import ConfigError, Settings
+from timeball.cluster.raft.members import Members
+from timeball.cluster.tls.authority import issued_at
 from timeball.cluster.tls.credentials import load_credentials
 from timeball.cluster.tls.identity import identity_mismatch
 from timeball.cluster.tls.pem import CertificateError
@@ -34,6 +37,8 @@ class NodeTls:
         self._name = name
         self.accepts_plain = settings.tls.accepts_plain
         self.dials_tls = settings.tls.dials_tls
+        self.members: Callable[[], Members] = lambda: Members(())
+        """Returns the stored members. The node sets it once it has built its consensus module."""
         self._loaded = self._read_files()
         try:
             self._credentials = load_credentials(settings, name)
@@ -57,9 +62,20 @@ class NodeTls:
 
     def peer_mismatch(self, certificate: bytes, peer: str) -> str | None:
         """Explain why a verified DER certificate does not belong to `peer`; None if it does."""
+        members = self.members()
+        member, removal = members.get(peer), members.removal(peer)
+        # The file is ahead of the stored members while this node catches up.
+        hosts = [] if member is None else [member.raft[0]]
+        hosts += [node.raft.host for node in self._settings.nodes if node.name == peer]
         try:
             parsed = x509.load_der_x509_certificate(certificate)
-            return identity_mismatch(parsed, self._settings.name, self._settings.node(peer))
+            # Consensus refuses a name that is still removed, and tells that node to stop.
+            if member and removal and issued_at(parsed).timestamp() < removal.at_ms // 1000:
+                return (
+                    "it was issued before an earlier node of that name was removed; issue a new "
+                    f"one, for example with `timeball cert issue --node {peer}`"
+                )
+            return identity_mismatch(parsed, self._settings.name, peer, hosts)
         except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
             return f"it cannot be parsed: {error}"
 

@@ -60,9 +60,17 @@ RULES = (
         "any-host-identifies-a-node",
         "A certificate that names no node must list the node's Raft host.",
         IDENTITY,
-        "if host_name(node.raft.host) in hosts:",
+        "if any(host_name(host) in hosts for host in raft_hosts):",
         "if hosts:",
         [INVALID_FILES],
+    ),
+    Mutant(
+        "certificate-of-a-removed-node-admits-its-successor",
+        "When a removed name is added again, its earlier certificate stays refused.",
+        "cluster/tls/node_tls.py::NodeTls.peer_mismatch",
+        "if member and removal and ",
+        "if False and ",
+        ["test_certificate_from_before_a_removal_is_refused_when_the_name_returns"],
     ),
     Mutant(
         "files-that-peers-reject-are-loaded",

@@ -8,9 +8,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from msgspec.structs import replace
 
 from support.certificates import authority_of, hosts, install, presented, sign, tls_settings
 from timeball.cluster.config import ConfigError, parse_settings
+from timeball.cluster.raft.members import ClusterMember, Members, Removal
 from timeball.cluster.tls import NodeTls, pem
 from timeball.cluster.tls.authority import Authority
 
@@ -40,6 +42,31 @@ def test_forwarding_verifies_the_host_and_the_ca(settings, tmp_path):
         presented(client, NodeTls(settings, "a").http_server_context(), "c.test")
     with pytest.raises(ssl.SSLCertVerificationError):
         served(NodeTls(tls_settings(tmp_path / "foreign"), "a"), client)
+
+
+def der(certificate):
+    return certificate.public_bytes(serialization.Encoding.DER)
+
+
+def test_peer_that_the_file_lacks_is_identified_by_its_uri_or_its_stored_address(settings):
+    tls, authority = NodeTls(settings, "a"), authority_of(settings)
+    named, _ = authority.issue("test", replace(settings.node("b"), name="d"))
+    by_host, _ = sign(authority, hosts("d.test"))
+    assert tls.peer_mismatch(der(named), "d") is None
+    assert "does not know" in tls.peer_mismatch(der(by_host), "d")
+    tls.members = lambda: Members((ClusterMember("d", ("d.test", 7101)),))
+    assert tls.peer_mismatch(der(by_host), "d") is None
+
+
+def test_certificate_from_before_a_removal_is_refused_when_the_name_returns(settings):
+    tls, authority = NodeTls(settings, "a"), authority_of(settings)
+    nodes, now_ms = (ClusterMember("b", ("b.test", 7101)),), int(time.time() * 1000)
+    issued = der(authority.issue("test", settings.node("b"))[0])
+    tls.members = lambda: Members(nodes, (Removal("b", 9, now_ms),))
+    assert tls.peer_mismatch(issued, "b") is None, "its validity is backdated, but it is new"
+    assert "was removed" in tls.peer_mismatch(der(sign(authority, hosts("b.test"))[0]), "b")
+    tls.members = lambda: Members(nodes, (Removal("b", 9, now_ms + 3_600_000),))
+    assert "was removed" in tls.peer_mismatch(issued, "b")
 
 
 def own(*extensions, **options):
