@@ -70,7 +70,8 @@ class BudgetKeeper:
                 self._reported[peer.name] = peer.state_capacity
             elif peer.name == current.node:  # it is away, and has to fit when it returns
                 self._reported.setdefault(peer.name, current.max_bytes)
-        sizes = [(size, name) for name, size in self._reported.items()]
+        members = self._replica.members
+        sizes = [(size, name) for name, size in self._reported.items() if name in members]
         max_bytes, node = min(sizes, default=(0, ""))
         return Budget(max_bytes, self._configured.queue_share_pct, node)
 

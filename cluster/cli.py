@@ -25,9 +25,9 @@ from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.dev.companion import Companion
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
-from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, Node
+from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, EXIT_REMOVED, Node
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured, Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
@@ -66,10 +66,17 @@ class Stopped(CommandFailed):
     exit_code = EXIT_HALTED
 
 
+class NoLongerMember(CommandFailed):
+    """The node was removed from its cluster."""
+
+    exit_code = EXIT_REMOVED
+
+
 _FAILURES: dict[int | None, type[CommandFailed]] = {
     EXIT_CONFIG: WrongConfiguration,
     EXIT_DAMAGED: UnusableFiles,
     EXIT_HALTED: Stopped,
+    EXIT_REMOVED: NoLongerMember,
 }
 
 
@@ -137,6 +144,8 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         await node.start()
     except (Corrupted, DiskFull, Misconfigured) as error:
         raise UnusableFiles(str(error)) from error
+    except Removed as error:
+        raise NoLongerMember(str(error)) from error
     except Halted as error:
         raise Stopped(str(error)) from error
     except OSError as error:

@@ -46,6 +46,7 @@ from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
+from timeball.cluster.roster import Roster
 from timeball.cluster.runtime.memory_limits import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.search.pending import PendingIndex
@@ -90,6 +91,8 @@ class RaftGroup(Observer):
         self._name = name
         self._halted = halted
         self.halt_reason: str | None = None
+        self.removed = False
+        """Whether it has halted because it is no longer a member."""
         self.stopping = False
         """Set when the node begins to shut down. It then names no leader and is not ready."""
         self.serving = False
@@ -120,6 +123,7 @@ class RaftGroup(Observer):
                 listen=(own.host, own.port),
                 cluster_id=settings.cluster_id,
                 join=settings.join,
+                history_caught_up=self._has_history,
                 cluster_level=lambda: self.state.level,
                 level=self.state.supported_level,
                 state_capacity=memory.state,
@@ -128,6 +132,9 @@ class RaftGroup(Observer):
                 clocks=Clocks(guarded_clock, self._latest_log_time_ms),
                 tls=tls,
             )
+        on_disk = disk is None and member is None
+        self.roster = Roster(settings, name, self.consensus, reread=on_disk)
+        self.consensus.add_observer(self.roster)
         # Observes before the group commit does: a caller that gets a result may read its events.
         event_bytes = min(settings.process.event_history_bytes, memory.events)
         self.event_log = EventLog(self.state, settings.process.event_history, event_bytes)
@@ -186,6 +193,7 @@ class RaftGroup(Observer):
             me=settings.node(name),
             state=self.state,
             replica=self.consensus,
+            roster=self.roster,
             catch_up=catch_up,
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
@@ -225,6 +233,15 @@ class RaftGroup(Observer):
             raft.before_snapshot = archive.try_to_catch_up
         return archive
 
+    def _has_history(self) -> bool:
+        """Whether this new member has all the history that it can get, and may be promoted."""
+        members = self.consensus.members
+        own = members.get(self._name)
+        # Before that, its archive does not know which entries a snapshot will skip.
+        if own is None or not members.index or self.consensus.applied_index < own.added_index:
+            return False
+        return self.archive is None or self.archive.has_settled()
+
     async def start(self) -> None:
         """Load the data directory, join the cluster and open the archive."""
         await self.consensus.start()
@@ -236,6 +253,7 @@ class RaftGroup(Observer):
         self._bulk.stop()
         self._notifier.stop()
         await self.consensus.stop()
+        self.roster.stop()
         if self.archive is not None:
             await self.archive.stop()
 
@@ -245,6 +263,8 @@ class RaftGroup(Observer):
         if self.stopping or self.halt_reason is not None or not self.consensus.quorum_seen:
             return False
         if self.consensus.standing != "voter" or not self.has_space():
+            return False
+        if not self.roster.votes(self._name):
             return False
         if self.consensus.known_commit_index - self.consensus.applied_index > READY_LAG:
             return False
@@ -259,7 +279,7 @@ class RaftGroup(Observer):
     def leader_url(self) -> str | None:
         """Return the leader's base URL, or None if no leader is known."""
         leader = None if self.stopping else self.consensus.leader
-        return None if leader is None else self._settings.node(leader).http_url
+        return None if leader is None else self.roster.url(leader)
 
     def end_waits(self) -> None:
         """End the event streams and the requests that wait for a completion."""
@@ -290,9 +310,14 @@ class RaftGroup(Observer):
                 self._notifier.wake()
             self._bulk.check()
 
+    def on_removed(self, reason: str) -> None:  # noqa: ARG002
+        """Note that the halt which follows is no failure."""
+        self.removed = True
+
     def on_halt(self, reason: str) -> None:
         """Stop serving for good, because consensus has stopped itself."""
-        _log.critical("node %s is halting: %s", self._name, reason)
+        if not self.removed:
+            _log.critical("node %s is halting: %s", self._name, reason)
         self.halt_reason = reason
         self._stop_serving()
         self._halted()

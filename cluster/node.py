@@ -3,6 +3,8 @@
 start  bind both addresses, load the data directory, join the cluster
 stop   stop accepting connections, hand over leadership, finish open requests, exit
 halt   consensus has stopped itself: log the reason and exit
+
+A node that is removed from its cluster stops in the same way, with an exit code of its own.
 """
 
 from __future__ import annotations
@@ -12,8 +14,9 @@ import errno
 import logging
 import random
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 
 from prometheus_client import Gauge
 
@@ -24,7 +27,7 @@ from timeball.cluster.api.origins import OriginPolicy
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.links import Location, ProcessLink
-from timeball.cluster.config import Address, ConfigError, Settings
+from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.server import HttpServer
@@ -39,6 +42,7 @@ from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
+from timeball.cluster.roster import Roster
 from timeball.cluster.runtime.memory import configure_gc
 from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
 from timeball.cluster.runtime.timers import Timers
@@ -50,6 +54,7 @@ _log = logging.getLogger(__name__)
 EXIT_CONFIG = 2
 EXIT_DAMAGED = 3
 EXIT_HALTED = 4
+EXIT_REMOVED = 5
 EXECUTIONS_BOUND = 500
 """The most executions leased by one claim, and by one entry: half of a full entry. A third would do
 without a backlog, but a backlog must drain faster than new jobs arrive."""
@@ -136,10 +141,15 @@ class Node:
         self.forwarder = Forwarder(
             group.leader_url, self.me.http_url, None if tls is None else tls.client_context
         )
+        services = replace(
+            group.services,
+            ask_node=self.forwarder.ask,
+            forward=partial(self.forwarder.forward, write=True),
+        )
         auth = settings.auth
         self.application = ApiApplication(
             [
-                *all_routes(replace(group.services, ask_node=self.forwarder.ask)),
+                *all_routes(services),
                 *ui_routes(requires_key=auth is not None),
             ],
             GroupAccess(
@@ -148,7 +158,7 @@ class Node:
                 applied_index=lambda: group.consensus.applied_index,
                 forwarder=self.forwarder,
             ),
-            origins=_origin_policy(settings),
+            origins=_origin_policy(settings, group.roster, self.me),
             before_handler=None if auth is None else Authenticator(auth.keys, group.services).check,
         )
         self.http = HttpServer(
@@ -175,8 +185,8 @@ class Node:
         """Open files and ports and join the cluster.
 
         Raises ConfigError for an address that cannot be bound, Damaged or Misconfigured for
-        files that cannot be trusted, Halted for those of a newer release, and OSError for files
-        that cannot be read.
+        files that cannot be trusted, Halted for those of a newer release, Removed if the node is no
+        longer a member, and OSError for files that cannot be read.
         """
         try:
             self.http.bind()
@@ -214,10 +224,13 @@ class Node:
     async def run(self) -> int:
         """Serve until the node is stopped or halts. Returns the exit code."""
         await self._stop_requested.wait()
-        if self.group.halt_reason is None:
+        if self.group.halt_reason is None or self.group.removed:
             await self._leave()
         else:
             await self._close()
+        if self.group.removed:
+            _log.warning("node %s has stopped: %s", self.me.name, self.group.halt_reason)
+            return EXIT_REMOVED
         if self.group.halt_reason is not None:
             # Again, so that the log ends with the reason even if the node halted while starting.
             _log.critical("node %s has halted: %s", self.me.name, self.group.halt_reason)
@@ -263,8 +276,12 @@ class Node:
         return ConfigError(self.settings.path, f"node {self.me.name}, {kind}", f"{address} {text}")
 
 
-def _origin_policy(settings: Settings) -> OriginPolicy:
-    hosts = settings.process.allowed_hosts
-    if hosts is not None:  # followers forward to these names
-        hosts += tuple(node.http.host for node in settings.nodes)
-    return OriginPolicy(settings.process.allowed_origins, hosts)
+def _origin_policy(settings: Settings, roster: Roster, me: NodeSettings) -> OriginPolicy:
+    policy = OriginPolicy(settings.process.allowed_origins, settings.process.allowed_hosts)
+
+    def allow(nodes: Iterable[NodeSettings]) -> None:
+        policy.allow_nodes(node.http.host for node in (me, *nodes))
+
+    allow(roster.nodes)
+    roster.on_change.append(allow)
+    return policy

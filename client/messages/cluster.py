@@ -11,7 +11,7 @@ from timeball.client.messages.base import QUEUE_NAME, Answer, Request
 Standing = Literal["blank", "joining", "voter"]
 """The member status of a node: empty disk, catching up, or allowed to vote."""
 NodeName = Annotated[str, Meta(pattern=QUEUE_NAME)]
-NodeAddress = Annotated[str, Meta(max_length=300, examples=["10.0.0.4:7101"])]
+NodeAddress = Annotated[str, Meta(max_length=300)]
 """`host:port`, as other nodes reach it."""
 
 
@@ -39,8 +39,8 @@ class LeadershipTransfer(Request, frozen=True):
 class JoinProgress(Answer, frozen=True, kw_only=True):
     """How far a member without a vote has caught up, as seen by the leader."""
 
-    stage: Literal["connecting", "snapshot", "log", "history"]
-    """What it waits for: its first contact, the state, recent entries, or the archive."""
+    stage: Literal["connecting", "snapshot", "log", "history", "upgrade"]
+    """What it waits for: contact, the state, recent entries, the archive, or a newer release."""
     percent: int | None = None
     """The progress of that stage, if it can be measured."""
 
@@ -137,6 +137,8 @@ class ArchiveView(Answer, frozen=True, kw_only=True):
     executions: int = 0
     oldest_at: str | None = None
     """When the oldest archived execution finished."""
+    complete_since_at: str | None = None
+    """Some executions that finished before this time are missing for good."""
 
 
 class ClusterView(Answer, frozen=True, kw_only=True):
@@ -185,7 +187,7 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     members_index: int = 0
     """The log index of the latest change of members; 0 if there was none."""
     membership_warnings: tuple[str, ...] = ()
-    """An even number of voters, or a member that has no vote yet."""
+    """What is unwise about the members, such as an even number."""
     config_warning: str | None = None
     """Says how the responding node's configuration file differs from the stored members."""
 

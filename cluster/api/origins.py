@@ -33,7 +33,13 @@ class OriginPolicy:
         """`origins` are written as browsers send them. Without `hosts`, any Host is accepted."""
         self._origins = frozenset(origins)
         self._hosts = None if hosts is None else _LOCAL_NAMES | {_name(host) for host in hosts}
+        self._configured = self._hosts
         self.checks_host = hosts is not None
+
+    def allow_nodes(self, hosts: Iterable[str]) -> None:
+        """Also accept the hosts of the current members, to which followers forward requests."""
+        if self._configured is not None:
+            self._hosts = self._configured | {_name(host) for host in hosts}
 
     def check(self, request: Request) -> str:
         """Return the origin to grant in the response, or "". Raises PermissionDenied."""

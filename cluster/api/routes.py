@@ -36,6 +36,7 @@ from timeball.cluster.api.endpoints import (
 )
 from timeball.cluster.api.handler import Handler
 from timeball.cluster.api.idempotency import marking_idempotent
+from timeball.cluster.api.membership import endpoints as membership
 from timeball.cluster.api.notifications import endpoints as notifications
 from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.router import Route
@@ -67,6 +68,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *notifications.endpoints,
     *api_keys.endpoints,
     *cluster.endpoints,
+    *membership.endpoints,
     *attention.endpoints,
     *backup.endpoints,
     *health.endpoints,

@@ -23,6 +23,7 @@ from timeball.cluster.log_time import LogTime
 from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.raft.interface import Replica
+from timeball.cluster.roster import Roster
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
 from timeball.cluster.schedule_health import Health, ScheduleJudge
@@ -44,6 +45,7 @@ class Services:
     me: NodeSettings
     state: StateMachine
     replica: Replica
+    roster: Roster
     event_log: EventLog
     """Recent events, for the event stream."""
     completion_waiters: CompletionWaiters
@@ -67,6 +69,8 @@ class Services:
     """Built before the node serves, because building it would stall the event loop."""
     ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
     """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
+    forward: Callable[[Request], Awaitable[Response]] | None = None
+    """Sends a write to the leader; see `Forwarder.forward`."""
     catch_up: CatchUp | None = None
     version: str = ""
     core: str = ""
@@ -85,6 +89,8 @@ class Services:
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one replay or purge at a time (see `archive.dead_moves`)."""
+    membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one change of the members or of the leader at a time."""
 
     @property
     def applied_index(self) -> int:

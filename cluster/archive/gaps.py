@@ -29,6 +29,8 @@ from timeball.cluster.archive.storage_client import StorageClient
 _log = logging.getLogger(__name__)
 
 GIVE_UP_S = 600.0
+CONNECTING_S = 10.0
+"""How long a node waits for its other peers, at first, before it takes a piece with holes."""
 RETRY_S = 0.25
 _NO_SPACE_RETRY_S = 30.0
 _ALIGN_S = 1.0
@@ -54,13 +56,13 @@ class GapFiller:
         self._clock = clock
         self._caught_up = caught_up
         self._write_through = write_through
-        self._progress_at = 0.0
+        self._began_at = self._progress_at = 0.0
         self._no_space_until = 0.0
 
     async def run(self) -> None:
         """Fill every gap, and copy the statistics."""
         storage = self._storage
-        self._progress_at = self._clock()
+        self._began_at = self._progress_at = self._clock()
         self._feed.hold_memory()
         _log.info("the archive lacks some records, and asks its peers for them")
         while storage.summary.needs_peers:
@@ -111,7 +113,8 @@ class GapFiller:
     async def _best_piece(self, gap: Gap) -> Piece | None:
         """Return the next piece of a gap, or None to wait for a peer that may have it."""
         pieces, all_answered = await self._ask_peers(gap)
-        for source in ("archived", "lost"):
+        connecting = not all_answered and self._clock() - self._began_at < CONNECTING_S
+        for source in ("archived",) if connecting else ("archived", "lost"):
             if piece := next((one for one in pieces if one.source == source), None):
                 return piece
         if all_answered or self._overdue:

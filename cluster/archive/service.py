@@ -55,6 +55,8 @@ SPACING_S = 0.025
 """The shortest time between writes that reads ask for, and the first pause after a failure."""
 MAX_AGEING = 60
 """Records age at most this many times as fast as time passes, so a wrong clock erases few."""
+FAILING_S = 60.0
+"""A new member whose archive is degraded for this long gets its vote without the history."""
 _IDLE_SAMPLES = 10
 
 
@@ -99,6 +101,7 @@ class ArchiveService(Archive):
         """The latest time by which records expired, and when that was."""
         self._created = clock()
         self._disk_low = False
+        self._degraded_since: float | None = None
         replica.add_observer(self.feed)
 
     # Life cycle.
@@ -332,6 +335,16 @@ class ArchiveService(Archive):
     def _is_slow(self) -> bool:
         since = self.storage.waiting_since
         return since is not None and self._clock() - since >= SLOW_S
+
+    def has_settled(self) -> bool:
+        """Whether nothing is left to copy from peers, or waiting for that is hopeless."""
+        state = self.status().state
+        if state != "degraded":
+            self._degraded_since = None
+            return state == "complete" and self.storage.is_open
+        if self._degraded_since is None:
+            self._degraded_since = self._clock()
+        return self._clock() - self._degraded_since >= FAILING_S
 
     def status(self) -> Status:
         storage, summary = self.storage, self.storage.summary

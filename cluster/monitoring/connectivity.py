@@ -11,7 +11,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import Replica
 
 _log = logging.getLogger(__name__)
@@ -75,18 +74,20 @@ class ConnectivityMonitor:
     def check(self) -> None:
         """Log what has changed since the last check."""
         now_s, peers = self._clock(), self._replica.peers()
+        self._peers = {one.name: self._peers.get(one.name) or _Outages(now_s) for one in peers}
         for peer in peers:
             if peer.connected:
                 self._peers[peer.name].present(now_s, f"peer {peer.name} is reachable again")
             else:
                 self._peers[peer.name].lost(now_s, f"peer {peer.name} is unreachable")
-        nodes, reachable = len(peers) + 1, sum(peer.connected for peer in peers) + 1
-        if reachable >= quorum(nodes):
+        members, absent = self._replica.members, {one.name for one in peers if not one.connected}
+        nodes, reachable = len(members.voters), len({*members.voters} - absent)
+        if reachable >= members.quorum:
             self._quorum.present(now_s, "quorum restored")
         else:
             self._quorum.lost(
                 now_s,
-                f"no quorum: {reachable} of {nodes} nodes are reachable, and {quorum(nodes)} "
+                f"no quorum: {reachable} of {nodes} nodes are reachable, and {members.quorum} "
                 "are needed to accept or deliver jobs",
             )
         self._check_leader(now_s)

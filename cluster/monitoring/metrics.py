@@ -33,6 +33,7 @@ from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
+from timeball.cluster.roster import Roster
 from timeball.cluster.schedule.zones import data_version
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import TaskTransitions, Transitions
@@ -91,6 +92,9 @@ class MeasuredGroup(Protocol):
 
     @property
     def commit(self) -> GroupCommit: ...
+
+    @property
+    def roster(self) -> Roster: ...
 
     @property
     def state(self) -> StateMachine: ...
@@ -346,6 +350,14 @@ class _NodeCollector(Collector):
     def _consensus(self) -> Iterator[Metric]:
         consensus, commit = self._node.group.consensus, self._node.group.commit
         stats = consensus.stats
+        roster = self._node.group.roster
+        standings = {peer.name: peer.standing for peer in consensus.peers()}
+        standings[roster.name] = consensus.standing
+        without_vote = [
+            name
+            for name, standing in standings.items()
+            if standing in ("blank", "joining") or not roster.votes(name)
+        ]
         now_ms = self._node.wall_clock_ms()
         gauges = {
             "raft_term": ("Current Raft term", consensus.term),
@@ -354,11 +366,18 @@ class _NodeCollector(Collector):
                 "1 if this node is the leader and is dispatching jobs",
                 self._node.group.serving,
             ),
-            "raft_voter": ("1 if this node is a voting member", consensus.standing == "voter"),
+            "raft_voter": (
+                "1 if this node is a voting member",
+                roster.name not in without_vote,
+            ),
+            "raft_members": ("Members of the cluster, with or without a vote", len(roster.nodes)),
             "raft_members_without_vote": (
                 "Members, including this node, that are known to have no vote yet",
-                sum(peer.standing in ("blank", "joining") for peer in consensus.peers())
-                + (consensus.standing != "voter"),
+                len(without_vote),
+            ),
+            "config_out_of_date": (
+                "1 if this node's configuration differs from the stored members",
+                roster.config_warning() is not None,
             ),
             "raft_quorum_seen": (
                 "1 if this node is in contact with a quorum",

@@ -9,7 +9,6 @@ from timeball.client import messages
 from timeball.client.messages import ClusterView, Finding, Severity
 from timeball.cluster.api.views.waiting import wait_reason
 from timeball.cluster.log_time import format_duration
-from timeball.cluster.raft.core.election import quorum
 
 LONG_WAIT_MS = 30_000
 """A shorter wait is ordinary queueing."""
@@ -23,22 +22,43 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
     leaders = [view for view in views.values() if view.role == "leader"]
     best = max(leaders, key=lambda view: view.term, default=views[statuses.node])
     if not any(view.leader for view in views.values()):
-        reached = f"{sum(node.connected for node in best.nodes)} of {len(best.nodes)} nodes"
+        voters = [node for node in best.nodes if node.votes]
+        reached = f"{sum(node.connected for node in voters)} of {len(voters)} nodes"
         detail = (
             f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
-            f" and an election needs {quorum(len(best.nodes))}."
+            f" and an election needs {len(voters) // 2 + 1}."
         )
         yield _of_cluster("critical", "The cluster has no leader", detail)
     problems = {each.name: each.problem or "" for each in statuses.nodes if each.view is None}
     for node in best.nodes:
-        if node.name in problems:
+        if not node.votes:  # the cluster does not depend on it
+            yield _not_promoted(node, views.get(node.name))
+        elif node.name in problems:
             yield _of_cluster("critical", f"Node {node.name} is unreachable", problems[node.name])
         else:
             yield from _check_replication(node, best)
     # Several nodes may give the same warning about the whole cluster.
-    yield from {each.title: each for view in views.values() for each in _check_node(view)}.values()
+    new = {node.name for node in best.nodes if not node.votes}
+    checked = [view for name, view in views.items() if name not in new]
+    yield from {each.title: each for view in checked for each in _check_node(view)}.values()
+    for warning in best.membership_warnings:
+        yield _of_cluster("warning", "Check the cluster's members", warning)
     if len(versions := sorted({view.version for view in views.values()})) > 1:
         yield _of_cluster("info", "The nodes run different versions", ", ".join(versions))
+
+
+def _not_promoted(node: messages.NodeView, own_view: ClusterView | None) -> Finding:
+    stage = None if node.progress is None else node.progress.stage
+    detail = "It gets its vote once it has caught up with the state and the history."
+    if not node.connected:
+        detail = "It is not connected. Start it, or undo its addition by removing it."
+    elif stage == "upgrade":
+        detail = "Its release is too old for this cluster. Upgrade it."
+    elif own_view is not None and own_view.disk_state in ("low", "full"):
+        detail = "It is low on disk space."
+    elif own_view is not None and own_view.archive and own_view.archive.state == "degraded":
+        detail = own_view.archive.detail
+    return _of_cluster("warning", f"Node {node.name} is not a voter yet", detail)
 
 
 def _check_replication(node: messages.NodeView, seen_by: ClusterView) -> Iterator[Finding]:
@@ -69,6 +89,9 @@ def _check_node(view: ClusterView) -> Iterator[Finding]:
         yield _of_cluster("warning", "The cluster is low on memory", view.memory_warning)
     if view.clock_warning:
         yield _of_cluster("warning", "The clocks disagree", view.clock_warning)
+    if view.config_warning:
+        title = f"The configuration of node {name} is out of date"
+        yield _of_cluster("warning", title, view.config_warning)
     if view.security_warning:
         yield _of_cluster("warning", "No API key is required", view.security_warning)
 

@@ -26,7 +26,6 @@ from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoint
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
-from timeball.cluster.raft.core.election import quorum
 from timeball.cluster.raft.interface import PeerStatus, Replica
 from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
 from timeball.cluster.state.machine import StateMachine
@@ -108,13 +107,17 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
         clock_warning=services.log_time.warning(services.me.name),
-        security_warning=services.settings.exposure_warning(services.settings.nodes),
+        security_warning=services.settings.exposure_warning(services.roster.nodes),
         disk_free_bytes=replica.free_bytes,
         disk_state=replica.room,
         archive=_archive_view(call),
         state_bytes=state.memory.used if whole else None,
         state_budget_bytes=(state.memory.budget.max_bytes or None) if whole else None,
         memory_warning=memory_warning(state.memory),
+        cluster_id=replica.cluster_id,
+        members_index=replica.members.index,
+        membership_warnings=services.roster.warnings(),
+        config_warning=services.roster.config_warning(),
     )
 
 
@@ -141,6 +144,7 @@ def _archive_view(call: Call) -> messages.ArchiveView:
         max_bytes=status.max_bytes,
         executions=status.executions,
         oldest_at=render_optional(status.oldest_ms),
+        complete_since_at=render_optional(status.complete_since_ms),
     )
 
 
@@ -152,7 +156,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
     replica = services.replica
     peers = {peer.name: peer for peer in replica.peers()}
     views: list[messages.NodeView] = []
-    for node in services.settings.nodes:
+    for node in services.roster.nodes:
         role: Literal["leader", "follower", "candidate", "unknown"]
         peer, is_me = peers.get(node.name), node.name == services.me.name
         level, skew_ms = (peer.level, peer.clock_skew_ms) if peer else (None, None)
@@ -177,6 +181,9 @@ def _node_views(services: Services) -> list[messages.NodeView]:
                 standing=standing,
                 supported_level=level,
                 clock_skew_ms=skew_ms,
+                raft=str(node.raft),
+                votes=services.roster.votes(node.name),
+                progress=services.roster.progress(peer),
             )
         )
     return views
@@ -219,7 +226,7 @@ async def list_nodes(call: Call) -> HandlerResult:
 async def node_statuses(call: Call) -> messages.NodeStatusList:
     """Return every node's status, or only this node's if the key is limited to some queues."""
     services = call.services
-    nodes = services.settings.nodes if _may(call, permissions.READ_CLUSTER) else [services.me]
+    nodes = services.roster.nodes if _may(call, permissions.READ_CLUSTER) else [services.me]
     statuses = await asyncio.gather(*(_status_of(node, call) for node in nodes))
     return messages.NodeStatusList(services.me.name, statuses)
 
@@ -258,13 +265,13 @@ async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
 async def get_node(call: Call) -> HandlerResult:
     services, name = call.services, call.request.parameters["name"]
     replica, me = services.replica, services.me.name
-    nodes = services.settings.nodes
+    nodes = services.roster.nodes
     if name not in [node.name for node in nodes]:
         known = ", ".join(node.name for node in nodes)
         raise NotFound.at("name", f"no node is named {name[:80]!r}; the nodes are {known}")
     peers = {peer.name: peer for peer in replica.peers()}
     status = peers.get(name) or _own_status(me, replica)
-    voters = [me, *(peer.name for peer in peers.values() if _is_live_voter(peer))]
+    voters = [me, *(peer.name for peer in peers.values() if is_live_voter(services, peer))]
     share = status.snapshot_share
     return HandlerResult(
         messages.Replacement(
@@ -275,7 +282,7 @@ async def get_node(call: Call) -> HandlerResult:
             match_index=status.match_index or 0,
             commit_index=replica.commit_index,
             snapshot_percent=None if share is None else int(100 * share),
-            quorum=quorum(len(nodes)),
+            quorum=replica.members.quorum,
             voters=sorted(voter for voter in voters if voter != name),
         )
     )
@@ -286,9 +293,11 @@ def _own_status(name: str, replica: Replica) -> PeerStatus:
     return PeerStatus(name, True, replica.last_index, 0.0, replica.standing, replica.incarnation)
 
 
-def _is_live_voter(peer: PeerStatus) -> bool:
+def is_live_voter(services: Services, peer: PeerStatus) -> bool:
+    """Whether a peer counts toward the leader's quorum now."""
     age_s = peer.last_response_age_s
-    return peer.connected and peer.standing == "voter" and age_s is not None and age_s < IN_TOUCH_S
+    votes = peer.standing == "voter" and services.roster.votes(peer.name)
+    return peer.connected and votes and age_s is not None and age_s < IN_TOUCH_S
 
 
 @endpoints.declare(

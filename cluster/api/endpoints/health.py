@@ -45,6 +45,8 @@ async def get_readiness(call: Call) -> Response:
     services = call.services
     if not services.ready():
         reason = services.replica.obstacle or services.log_time.problem
+        if not services.roster.votes(services.me.name):
+            reason = reason or "this node has no vote until it has caught up with state and history"
         raise Unavailable(
             reason or "this node has not caught up, or cannot reach a majority of the nodes",
             retry_after_ms=RETRY_MS,

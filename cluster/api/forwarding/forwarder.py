@@ -58,6 +58,9 @@ RESPONSE_TIMEOUT_S = 75.0
 ASK_TIMEOUT_S = 2.0
 LEADER_CHECK_S = 0.05
 """How often requests in flight are checked against the current leader."""
+HANDOVER_TIMEOUT_S = 15.0
+_HANDOVER_PATHS = ("/v1/cluster/transfer", "/v1/cluster/members/")
+"""These requests may change the leader, and then the former leader still responds."""
 _REQUEST_HEADERS = (
     *("accept", "content-type", "idempotency-key", REQUEST_ID),
     *("if-match", "if-none-match", "prefer", AUTHORIZATION),
@@ -168,9 +171,10 @@ class Forwarder:
         assert self._session is not None, "start() comes first"
         headers = {**_forwarded_headers(request), HOPS: "1"}
         target = f"{url}{request.path}" + (f"?{request.query}" if request.query else "")
+        may_hand_over = write and request.path.startswith(_HANDOVER_PATHS)
         try:
             async with (
-                self._while_leader(url),
+                asyncio.timeout(HANDOVER_TIMEOUT_S) if may_hand_over else self._while_leader(url),
                 self._session.request(
                     "GET" if request.method == "HEAD" else request.method,
                     URL(target, encoded=True),

@@ -14,6 +14,7 @@ import asyncio
 import itertools
 import os
 import re
+import socket
 import time
 import zlib
 from collections import Counter
@@ -46,6 +47,7 @@ EXAMPLES = int(os.environ.get(LARGE, "8"))
 ANSWER_S = 20.0
 REPEATS = 5
 HELD, DEAD = 8, 2
+FORMER = "former"
 LATER = {"type": "after", "delay_ms": 10**9}
 RULE = {"condition": {"kind": "cluster_near_limit"}, "job": {}}
 DAILY = {"expression": "@daily"}
@@ -74,6 +76,7 @@ OWN_RULES = (
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
     *("workflow", "debounce", "filter", "to_queue", "args", "remove", "q", "arg", "text"),
+    *("raft", "http"),
 )
 """Fields with rules beyond their schema: what it admits may still be refused for these. (`if-match`
 has a pattern, which Schemathesis does not heed at boundaries.)"""
@@ -137,6 +140,8 @@ class Fuzzed:
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.nodes, self.node = cluster.urls, cluster.names[0]
+        self.names, first = cluster.names, cluster.settings.nodes[0]
+        self.addresses = {"raft": str(first.raft), "http": str(first.http)}
         self.urls = itertools.cycle(self.nodes)
         self.session = requests.Session()
         self.session.trust_env = False  # looking for proxies takes longer than the request
@@ -156,6 +161,8 @@ class Fuzzed:
             self.asked_well.add(label)
             if zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode()) % 2:
                 self._mend(case)
+        if case.path.startswith("/v1/cluster/members"):
+            self._keep_members(case)
         response = self._ask(case, positive=positive)
         self.counts[label, response.status_code] += 1
         # These two report an invalid job in its result, so 200 can be a rejection too.
@@ -216,6 +223,24 @@ class Fuzzed:
         for _ in self.nodes:  # each of them has it, whichever is asked
             self._post("/v1/cluster?consistency=strong", None, "GET")
 
+    def add_and_remove_a_member(self) -> None:
+        """Give removals a name to succeed with. Its ports are bound here, and accept nothing."""
+        with socket.socket() as raft, socket.socket() as http:
+            member = {"name": FORMER}
+            for field, held in (("raft", raft), ("http", http)):
+                held.bind(("127.0.0.1", 0))
+                member[field] = f"127.0.0.1:{held.getsockname()[1]}"
+            self._post("/v1/cluster/members", member)
+            self._post(f"/v1/cluster/members/{FORMER}", None, "DELETE")
+
+    def _keep_members(self, case: schemathesis.Case) -> None:
+        """Remove no node, and never make the nodes connect to a generated address."""
+        if case.method == "DELETE" and (case.path_parameters or {}).get("name") in self.names:
+            case.path_parameters["name"] = FORMER
+        for field, own in self.addresses.items() if isinstance(case.body, dict) else ():
+            if ":" in str(value := case.body.get(field)) and isinstance(value, str):
+                case.body[field] = own if len(value) <= 300 else value
+
     def _post(self, path: str, body: Any, method: str = "POST") -> Any:
         answer = self.session.request(method, next(self.urls) + path, json=body, timeout=ANSWER_S)
         assert answer.status_code < 300, answer.text
@@ -258,6 +283,9 @@ class Fuzzed:
             if case.path == "/v1/workers/{worker}":
                 for place, served in enumerate(case.body["queues"]):
                     served["queue"] = f"served-{place}"
+            if case.path.startswith("/v1/cluster/"):
+                case.body |= self.addresses if "members" in case.path else {}
+                case.body |= {"name": self.node} if "name" in case.body else {}
             if case.path.endswith("/rerun"):
                 case.body = {}
             if case.path == "/v1/workflows":
@@ -284,7 +312,7 @@ class Fuzzed:
         elif "execution_id" in (case.path_parameters or {}) and not isinstance(case.body, dict):
             case.path_parameters["execution_id"] = self.paths["execution_id"][0]
         elif "name" in (case.path_parameters or {}):
-            case.path_parameters["name"] = self.paths["name"]["nodes" in case.operation.label]
+            case.path_parameters["name"] = self.paths["name"][case.path.startswith("/v1/cluster")]
             if case.path.startswith("/v1/notification-rules"):  # an earlier case may delete it
                 self._post("/v1/notification-rules/aim", RULE, "PUT")
 
@@ -312,6 +340,7 @@ async def fuzzed(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Fuzz
             while (await cluster.view(name)).feature_level < SUPPORTED_LEVEL:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         fuzzed = Fuzzed(cluster)
+        fuzzed.add_and_remove_a_member()
         yield fuzzed
         fuzzed.session.close()
         term = {view.term for name in cluster.names if (view := await cluster.view(name))}

@@ -9,7 +9,7 @@ import zipfile
 from pathlib import Path
 
 from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
-from timeball.cluster.node import EXIT_HALTED
+from timeball.cluster.node import EXIT_HALTED, EXIT_REMOVED
 
 BIN = Path(sys.executable).parent
 
@@ -71,4 +71,4 @@ def test_systemd_unit_is_valid_and_restarts_unless_the_node_halted(network):
     assert (result.returncode, result.stderr) == (0, "")
     unit = unit_settings()
     assert (unit["Restart"], unit["StartLimitIntervalSec"]) == ("on-failure", "0")
-    assert unit["RestartPreventExitStatus"] == str(EXIT_HALTED)
+    assert unit["RestartPreventExitStatus"] == f"{EXIT_HALTED} {EXIT_REMOVED}"

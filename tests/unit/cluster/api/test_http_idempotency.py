@@ -115,6 +115,8 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/jobs", "/v1/jobs/batch", "/v1/jobs/{job_id}/trigger"),
         "/v1/jobs/{job_id}/rerun",  # a request id, like a create; see test_rerun
         "/v1/cluster/repair-time",  # a repeat finds nothing left to repair
+        # A repeat finds the members and the leader as it wants them.
+        *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
         "/v1/schedules/declare",  # a repeat finds its declarations in effect

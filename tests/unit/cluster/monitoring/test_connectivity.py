@@ -11,6 +11,7 @@ from timeball.cluster.monitoring.connectivity import (
     ConnectivityMonitor,
 )
 from timeball.cluster.raft.interface import PeerStatus
+from timeball.cluster.raft.members import ClusterMember, Members
 
 
 class Follower:
@@ -21,10 +22,13 @@ class Follower:
     def __init__(self, caplog):
         self.caplog = caplog
         self.now_s, self.reachable, self.leader, self.quorum_seen = 0.0, "", None, False
+        self.members = Members.first(ClusterMember(name, (name, 1)) for name in "abc")
         self.monitor = ConnectivityMonitor(self, lambda: self.now_s)
 
     def peers(self):
-        return [PeerStatus(name, name in self.reachable, None, None) for name in "bc"]
+        return [
+            PeerStatus(name, name in self.reachable, None, None) for name in self.members.names[1:]
+        ]
 
     def sees(self, reachable, leader, seconds):
         """Hold a view for a while, and return what was logged."""
@@ -87,3 +91,14 @@ def test_an_outage_that_begins_in_the_quiet_period_is_logged_when_that_ends(node
     node.sees("b", "b", 1)
     node.sees("bc", "b", 1)
     assert node.sees("b", "b", QUIET_S) == ["WARNING peer c is unreachable"]
+
+
+def test_quorum_counts_only_the_current_voters(node):
+    node.sees("bc", "b", 1)
+    for name in "de":
+        node.members = node.members.with_member(ClusterMember(name, (name, 1), votes=False), 1)
+    node.members = node.members.without("c", 2, 0)
+    assert node.sees("b", "b", 60) == [
+        "WARNING peer d is unreachable",
+        "WARNING peer e is unreachable",
+    ]

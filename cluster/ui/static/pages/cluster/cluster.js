@@ -1,4 +1,4 @@
-/** The cluster: its leader, each node's replication, disk, clock and version, and API keys. */
+/** The cluster: its members and leader, each node's replication, disk, clock and version, and API keys. */
 
 import { Attention } from "../../components/attention.js";
 import { Card, facts, loaded, PageHeader } from "../../components/layout.js";
@@ -11,6 +11,7 @@ import { usePoll } from "../../lib/polling.js";
 import { can, canOnCluster } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { ApiKeys } from "./api-keys.js";
+import { memberControls, vote } from "./members.js";
 
 export function ClusterPage() {
   return html`
@@ -25,6 +26,11 @@ function summary(view) {
   return html`<div class="card body">
     ${facts([
       ["Name", view.cluster],
+      ["Id", view.cluster_id ?? NONE],
+      [
+        "Voters",
+        `${view.nodes.filter(({ votes }) => votes !== false).length} of ${view.nodes.length}`,
+      ],
       ["Leader", view.leader ?? "None"],
       ["Term", count(view.term)],
       ["Commit index", count(view.commit_index)],
@@ -48,10 +54,12 @@ function Nodes() {
         ${table("Nodes", list.nodes, (node) => node.name, [
           {
             title: "Node",
-            cell: ({ name, http_url }) =>
-              html`<strong>${name}</strong>${name === list.node && html`<span class="muted"> (this node)</span>`}<small>${http_url}</small>`,
+            cell: (node) =>
+              html`<strong>${node.name}</strong>${node.name === list.node && html`<span class="muted"> (this node)</span>`}<small>${node.http_url}</small>
+                ${seen(node)?.raft && html`<small>Raft: ${seen(node)?.raft}</small>`}`,
           },
           { title: "Role", cell: (node) => role(node, seen(node)) },
+          { title: "Vote", cell: (node) => vote(seen(node), node.view, leader) },
           {
             title: "Entries behind",
             kind: "number",
@@ -69,6 +77,12 @@ function Nodes() {
             title: "Version",
             cell: ({ view }) => (view ? html`${view.version}<small>${view.core}</small>` : NONE),
           },
+          canOnCluster("admin") &&
+            list.nodes.length > 1 && {
+              title: "Actions",
+              kind: "actions",
+              cell: (node) => leader && memberControls(seen(node), leader, list.node),
+            },
         ])}
       <//>`;
   });
@@ -89,7 +103,8 @@ function lagOf(name, leader) {
  * @param {Api.NodeView | undefined} seen
  */
 function role({ view }, seen) {
-  const catchingUp = view && seen?.standing && seen.standing !== "voter";
+  const catchingUp =
+    view && seen && (seen.votes === false || (seen.standing ?? "voter") !== "voter");
   return catchingUp ? badge("catching up", "warning") : badge(view?.role ?? "unreachable");
 }
 
@@ -118,6 +133,7 @@ function Members() {
         ${table("Nodes", view.nodes, (node) => node.name, [
           { title: "Node", cell: (node) => node.name },
           { title: "Role", cell: (node) => badge(node.connected ? node.role : "unreachable") },
+          { title: "Vote", cell: (node) => vote(node) },
           { title: "Address", cell: (node) => node.http_url },
         ])}
       <//>`,

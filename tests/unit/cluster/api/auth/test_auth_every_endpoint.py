@@ -29,7 +29,7 @@ GRANTED = {
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
-    "|(preview|list|get)Bulk|listNotificationRules"
+    "|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }
