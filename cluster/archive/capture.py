@@ -15,6 +15,7 @@ from timeball.cluster.archive.workflow_records import step_parts, summary_fields
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.workflows import Workflows
+from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import (
     Attempt,
@@ -225,7 +226,7 @@ class Capture:
 
 def _failed_attempts(execution: Execution) -> int:
     """Count the failures since the last replay, whose row has counted the earlier ones."""
-    counted = [one for one in execution.attempts if one.outcome is not Outcome.RELEASED]
+    counted = [one for one in execution.attempts if one.outcome not in UNCOUNTED]
     used = execution.attempts_used
     return used - (1 if used and counted and counted[-1].outcome not in _FAILURES else 0)
 

@@ -80,7 +80,7 @@ class Dispatcher:
         """Process an applied entry. Does nothing unless this node is dispatching."""
         if self._scheduler is not None:
             self._scheduler.applied(applied.touched, applied.queues)
-            if self._state.workflows.busy and self._workflows is not None:
+            if self._workflows is not None:
                 self._workflows.check()
             if applied.workers:
                 self._scheduler.claims.dismiss(applied.workers)

@@ -473,6 +473,8 @@ class Scheduler(SchedulerHooks):
 def _may_lease_ahead(execution: Execution) -> bool:
     """Whether a worker may have an execution once it is due, whatever is submitted until then."""
     job = execution.job
+    if execution.suspended:
+        return False
     if job.recurrence is None:
         return job.options is NO_OPTIONS or job.options.debounce is None
     return job.options.workflow is None and not waits(execution)

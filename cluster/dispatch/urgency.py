@@ -27,6 +27,8 @@ def may_wait(state: StateMachine, operation: object) -> bool:
             return False
         if job.queue in state.configured or job.id in state.workflows.steps_by_job:
             return False
+        if execution.table is not None:  # a parent may wait for it
+            return False
         timetable = job.timetable
         if timetable is not None and timetable.overlap != ALLOW:
             return False

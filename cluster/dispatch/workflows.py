@@ -1,4 +1,4 @@
-"""Keeps entries coming while workflows have work left that did not fit the last entry."""
+"""Keeps entries coming while workflows or cancelled parents have work left from the last entry."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ class WorkflowDriver:
 
     def check(self) -> None:
         """Propose an entry if there is work and none is on its way."""
-        if self._context.state.workflows.busy and not (self._proposed or self._closed):
+        state = self._context.state
+        has_work = state.workflows.busy or state.durable.abandoned
+        if has_work and not (self._proposed or self._closed):
             self._proposed = True
             self._context.commit.propose(ContinueWorkflows()).add_done_callback(self._on_result)
 

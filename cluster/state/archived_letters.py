@@ -11,6 +11,7 @@ Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
 from __future__ import annotations
 
 from timeball.cluster.state.apply import budget, dead_letters
+from timeball.cluster.state.apply.durable import replays
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import Counters
@@ -83,14 +84,23 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     no_room = budget.refusal_of_all(store, demand)
     if no_room is not None:
         return no_room
-    results: list[ItemResult] = []
-    for job_id, nominal_ms, token, _ in operation.executions:
-        letter = letters.pop((job_id, nominal_ms), None)
-        refusal = None if letter is None else _put_back(store, letter)
+    return _replay_all(store, operation, letters)
+
+
+def _replay_all(
+    store: Store, operation: ReplayArchived, letters: dict[tuple[int, int], DeadLetter]
+) -> list[ItemResult]:
+    names = [(job_id, nominal_ms) for job_id, nominal_ms, _, _ in operation.executions]
+    found = [letters[one].execution if one in letters else store.execution(*one) for one in names]
+    results, from_checkpoint = [ItemResult.UNKNOWN] * len(names), operation.from_checkpoint
+    for place in replays.children_first(found):
+        letter = letters.pop(names[place], None)
+        refusal = None if letter is None else _put_back(store, letter, from_checkpoint)
         if refusal is None:
-            results += dead_letters.replay(store, Replay([(job_id, nominal_ms, token)]))
+            replay = Replay([operation.executions[place][:3]], from_checkpoint)
+            results[place] = dead_letters.replay(store, replay)[0]
         else:
-            results.append(refusal)
+            results[place] = refusal
     return results
 
 
@@ -108,7 +118,7 @@ def _has_capacity(store: Store, jobs: list[Job]) -> bool:
     )
 
 
-def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
+def _put_back(store: Store, letter: DeadLetter, from_checkpoint: str) -> ItemResult | None:
     """Make a letter a dead execution in memory, unless its replay would be refused."""
     execution = letter.execution
     stored = store.job_to_change(execution.job.id)
@@ -117,6 +127,8 @@ def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
         return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
     if job.id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
+    if not replays.has_checkpoint(execution, from_checkpoint):
+        return ItemResult.UNKNOWN_CHECKPOINT
     if job.state is JobState.CANCELLED:
         return ItemResult.JOB_CANCELLED
     if _has_expired(store, letter):
@@ -140,6 +152,8 @@ def _put_back(store: Store, letter: DeadLetter) -> ItemResult | None:
 def _has_expired(store: Store, letter: DeadLetter) -> bool:
     execution = letter.execution
     now_ms = max(store.log_time_ms, execution.due_ms)
+    if execution.table is not None and execution.table.has_suspended:
+        return False
     if letter.origin is Origin.BACKFILL:  # which its job does not know yet; see `expiry`
         return NEVER_MS < execution.job.options.expires_ms <= now_ms
     return expires_by(execution, now_ms)
@@ -183,6 +197,8 @@ def _rewind(execution: Execution, now_ms: int) -> None:
         attempt.claimed_ms = min(attempt.claimed_ms, now_ms)
         attempt.started_ms = min(attempt.started_ms, now_ms)
         attempt.finished_ms = min(attempt.finished_ms, now_ms)
+    if execution.table is not None:
+        execution.table.rewind(now_ms)
 
 
 def _keep_from_retention(store: Store, job: Job) -> None:

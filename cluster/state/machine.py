@@ -34,6 +34,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job
+from timeball.cluster.state.apply.durable import checkpoints, children, suspension
 from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
@@ -41,6 +42,7 @@ from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.entry_checks import check_level, check_limits
 from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.declarations import Declarations
+from timeball.cluster.state.indexes.durable import DurableIndex
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.outbox import RowReceipts
@@ -164,6 +166,10 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.DeleteNotificationRule: notification_rules.delete_rule,
     operations.SendTestNotification: notification_rules.send_test,
     operations.Notify: notification_rules.notify,
+    operations.WriteCheckpoints: checkpoints.write_checkpoints,
+    operations.SendMessage: checkpoints.send_message,
+    operations.Suspend: suspension.suspend,
+    operations.EndSleep: suspension.end_sleep,
 }
 
 
@@ -219,6 +225,8 @@ class StateMachine:
         assert store.job_ids_left >= 0, "the entry needs more job ids than it has"
         if store.workflows.graphs:
             agenda.advance(store)
+        if store.durable.abandoned:
+            children.cancel_abandoned(store)
         trim(store)
         return ApplyResult(
             None,
@@ -314,6 +322,15 @@ class StateMachine:
     def workflows(self) -> Workflows:
         """The workflows, and the step of each job that has one."""
         return self._store.workflows
+
+    @property
+    def durable(self) -> DurableIndex:
+        """What is derived from the tables of executions. A table itself is `Execution.table`."""
+        return self._store.durable
+
+    def keyed_job(self, key: str, queue: str = "") -> Job | None:
+        """Return the job to which a message for this idempotency key goes. `queue` is its scope."""
+        return queries.keyed_job(self._store, key, queue)
 
     @property
     def backlog(self) -> int:

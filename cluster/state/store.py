@@ -22,6 +22,7 @@ from timeball.cluster.state.indexes.dedup import (
     RememberedClaim,
     RememberedRequest,
 )
+from timeball.cluster.state.indexes.durable import DurableIndex
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
@@ -137,6 +138,7 @@ class Store:
         self.retrying: dict[Execution, None] = {}
         """The pending executions that have used an attempt."""
         self.debounced = DebounceLines()
+        self.durable = DurableIndex()
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.recurring = RecurringJobs()

@@ -47,7 +47,7 @@ CONTENTS = {
     IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
 }
 """Collections whose internals depend on their past, and how to read their items."""
-SAMPLED_ENTRIES = (880, 800, 390, 200)
+SAMPLED_ENTRIES = (1_181, 1_050, 880, 800, 390, 200)
 DAY_MS = 86_400_000
 PRESENT_MS = golden.EPOCH_MS - DAY_MS
 """The time to which a repair goes back. It is before everything in the journal."""
@@ -99,6 +99,8 @@ NOT_LOG_TIMES = fields(
     Example="nominal_ms",
     Sent="nominal_ms",
     Condition="for_ms",
+    Checkpoint="until_ms child",
+    Parent="nominal_ms",
     QueueSettings="archive_keep_ms",
 )
 """Times that a user gave or that follow from those, and durations that are 0 in all samples."""

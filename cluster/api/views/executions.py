@@ -51,6 +51,7 @@ _OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
     Outcome.LEASE_EXPIRED: "lease_expired",
     Outcome.TIMED_OUT: "timed_out",
     Outcome.RELEASED: "released",
+    Outcome.SUSPENDED: "released",
     Outcome.CANCELLED: "cancelled",
 }
 # Module constants: an attribute of another module would be looked up on each use.

@@ -21,13 +21,13 @@ from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
+from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
     Job,
     Origin,
-    Outcome,
     OutcomeKind,
     Recurrence,
     origin_of,
@@ -107,7 +107,7 @@ def _not_covered(
 
 def _was_replayed(execution: Execution) -> bool:
     """A replay resets the count of used attempts; released attempts were never counted."""
-    counted = sum(one.outcome is not Outcome.RELEASED for one in execution.attempts)
+    counted = sum(one.outcome not in UNCOUNTED for one in execution.attempts)
     return counted > execution.attempts_used
 
 

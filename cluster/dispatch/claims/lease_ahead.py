@@ -31,7 +31,8 @@ from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Waiter
 from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
-from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
 
@@ -137,7 +138,7 @@ def _count_to_fill(executions: list[Execution]) -> int:
     """Count the leading executions whose payloads fill a claim; 0 if all of them do not."""
     size = 0
     for place, execution in enumerate(executions):
-        size += len(payload_of(execution))
+        size += delivery_bytes(execution)
         if size >= MAX_CLAIM_BYTES:
             return place + 1
     return 0

@@ -20,7 +20,8 @@ from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.settings import PAUSED
 from timeball.wheel import Tasks, Timer, TimingWheel
 
@@ -203,7 +204,7 @@ class QueueLimits:
                 if limiter.key_capacity(execution.job.options.concurrency_key):
                     limiter.bind((execution,))
                     taken.append(execution)
-                    free_bytes -= len(payload_of(execution))
+                    free_bytes -= delivery_bytes(execution)
                 else:
                     self._ready.blocked.put(execution)
         return Taken(taken, looked)

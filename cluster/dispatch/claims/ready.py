@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
-from timeball.cluster.state.model.records import Execution, definition_of, payload_of
+from timeball.cluster.state.model.records import Execution, definition_of
+from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import (
     NOTHING,
@@ -20,7 +21,7 @@ from timeball.wheel import (
 )
 
 MAX_CLAIM_BYTES: Final = 1024 * 1024
-"""A claim gets no further execution once its payloads have reached this size."""
+"""A claim gets no further execution once its payloads and checkpoints have reached this size."""
 _LARGEST_PAYLOAD: Final = 64 * 1024
 """The largest payload that the API accepts."""
 _IDLE_QUEUES_KEPT: Final = 256
@@ -33,6 +34,8 @@ class ReadyWork:
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
+        self._with_tables: set[str] = set()
+        """The queues that have had a durable execution since they were last empty."""
         self.blocked = KeyBlockedSet()
         """Due executions whose concurrency key is at its limit."""
 
@@ -52,6 +55,8 @@ class ReadyWork:
                 queue = known
             else:
                 queue = plain[name] = self._queue_named(name).of(())
+            if execution.table is not None:
+                self._with_tables.add(name)
             if not key and job.options is not NO_OPTIONS:
                 key = job.options.concurrency_key  # so that the jobs of one key keep their order
             if not key:
@@ -94,15 +99,16 @@ class ReadyWork:
         if ready is None:
             return []
         taken: list[Execution] = []
+        largest = MAX_CLAIM_BYTES if queue in self._with_tables else _LARGEST_PAYLOAD
         while len(taken) < limit and max_bytes > 0:
             # Only as many as are sure to fit: putting some back would cost partitions their turn.
-            step = min(limit - len(taken), (max_bytes - 1) // _LARGEST_PAYLOAD + 1)
+            step = min(limit - len(taken), (max_bytes - 1) // largest + 1)
             found = ready.take(step, offered, tasks)
             taken += found
             if len(found) < step:
                 break
             for execution in found:
-                max_bytes -= len(payload_of(execution))
+                max_bytes -= delivery_bytes(execution)
         self.blocked.left(taken)  # regardless of the current limit on their keys
         self._drop_if_idle(queue, ready)
         return taken
@@ -146,5 +152,7 @@ class ReadyWork:
         return queue
 
     def _drop_if_idle(self, name: str, ready: ReadySets[Execution]) -> None:
+        if self._with_tables and not ready:
+            self._with_tables.discard(name)
         if len(self._queues) > _IDLE_QUEUES_KEPT and not ready:
             del self._queues[name]

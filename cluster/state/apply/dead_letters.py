@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply.durable import replays
 from timeball.cluster.state.apply.executions import reschedule
 from timeball.cluster.state.apply.retention import delete_dead
 from timeball.cluster.state.model.events import EventKind
@@ -26,20 +27,36 @@ REQUESTED: Final = "requested"
 
 def replay(store: Store, operation: Replay) -> list[ItemResult]:
     """Give dead executions a new attempt budget. Their earlier attempts are kept."""
-    return [_replay(store, *letter) for letter in operation.executions]
+    letters = operation.executions
+    results = [ItemResult.UNKNOWN] * len(letters)
+    for place in replays.children_first([store.execution(one[0], one[1]) for one in letters]):
+        job_id, nominal_ms, token = letters[place]
+        results[place] = _replay(store, job_id, nominal_ms, token, operation.from_checkpoint)
+    return results
 
 
-def _replay(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResult:
+def _replay(
+    store: Store, job_id: int, nominal_ms: int, token: int, from_checkpoint: str
+) -> ItemResult:
     execution = _dead(store, job_id, nominal_ms, token)
     if not isinstance(execution, Execution):
         return execution
     if job_id in store.workflows.steps_by_job:
         return ItemResult.IN_WORKFLOW
-    return replay_dead(store, execution)
+    return replay_dead(store, execution, from_checkpoint)
 
 
-def replay_dead(store: Store, execution: Execution) -> ItemResult:
+def replay_dead(store: Store, execution: Execution, from_checkpoint: str = "") -> ItemResult:
     """Replay a dead execution that was looked up for a change."""
+    if not replays.has_checkpoint(execution, from_checkpoint):
+        return ItemResult.UNKNOWN_CHECKPOINT
+    result = _reopen(store, execution)
+    if result is ItemResult.ACCEPTED and execution.table is not None:
+        replays.prepare(store, execution, from_checkpoint, _reopen)
+    return result
+
+
+def _reopen(store: Store, execution: Execution) -> ItemResult:
     job = execution.job
     if job.state is JobState.CANCELLED:
         return ItemResult.JOB_CANCELLED

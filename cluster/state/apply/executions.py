@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply.durable import endings, tables
 from timeball.cluster.state.apply.notifications import counting
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
@@ -100,6 +101,8 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     if job.options is not NO_OPTIONS:
         count_key(counts, job, 1)
         store.events.note_task(job)
+    if execution.table is not None:
+        tables.resume(store, execution)
     store.touched.append(execution)
 
 
@@ -168,6 +171,8 @@ def finish(
             counts.total_cancelled += 1
     store.touched.append(execution)
     store.events.moved(execution, event, execution.reason)
+    if execution.table is not None:
+        endings.execution_ended(store, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
     if store.notification_rules and (target is _DEAD or NOTIFICATION_TAG in job.options.tags):
@@ -209,6 +214,8 @@ def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
     store.touched.append(execution)
     if execution.job.options.workflow is not None:
         store.workflows.stopping.append(execution)
+    if execution.table is not None:
+        endings.abandon(store, execution.table.children.values())
 
 
 def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reason: str) -> None:
@@ -276,6 +283,8 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         store.pending.discard(execution.due_ms, execution)
         store.retrying.pop(execution, None)
         counts.scheduled -= 1
+        if execution.table is not None:
+            tables.end_suspension(store, execution)
     elif state is _LEASED or state is _RUNNING:
         del store.leased[execution.token]
         counts.leased -= 1

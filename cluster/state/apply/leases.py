@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.apply.budget import shed_details
+from timeball.cluster.state.apply.durable.room import child_result_fits
 from timeball.cluster.state.apply.executions import finish, lease_execution, reschedule
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
@@ -144,8 +145,8 @@ def _lease(
     claimed_ms = execution.due_ms
     if claimed_ms <= now_ms:
         claimed_ms = now_ms
-    elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:
-        return False
+    elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS or execution.suspended:
+        return False  # the claim of a suspended one decides deadlines, so it is not leased ahead
     if store.configured and not admit(store, execution):
         return False
     lease_execution(store, execution, token)
@@ -156,13 +157,23 @@ def _lease(
     else:
         number = execution.latest.number + 1
         attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
-        execution.tries = (*execution.attempts[1 - limits.ATTEMPTS_KEPT :], attempt)
+        execution.tries = (*_attempts_to_keep(execution), attempt)
         store.recharge(execution)
     job, due_ms = execution.job, execution.due_ms
     store.events.add(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
+
+
+def _attempts_to_keep(execution: Execution) -> tuple[Attempt, ...]:
+    """Make room for one more attempt. A suspension goes first, so that failures stay visible."""
+    attempts = execution.attempts
+    if execution.table is not None and len(attempts) >= limits.ATTEMPTS_KEPT:
+        for place, attempt in enumerate(attempts):
+            if attempt.outcome is Outcome.SUSPENDED:
+                return attempts[:place] + attempts[place + 1 :]
+    return attempts[1 - limits.ATTEMPTS_KEPT :]
 
 
 def _is_debouncing(store: Store, execution: Execution) -> bool:
@@ -257,12 +268,11 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
 
 
 def result_fits(store: Store, job_id: int, result: bytes) -> bool:
-    """Retention bounds the results of jobs, but a running workflow keeps those of its steps."""
-    return (
-        len(result) <= _SMALL_RESULT
-        or job_id not in store.workflows.steps_by_job
-        or store.memory.fits(len(result))
-    )
+    """Retention bounds the results of jobs, but workflows and parents keep those they need."""
+    if len(result) <= _SMALL_RESULT or store.memory.fits(len(result)):
+        return True
+    is_step = job_id in store.workflows.steps_by_job
+    return not is_step and child_result_fits(store, job_id, len(result))
 
 
 def check_success(store: Store, item: Success) -> ItemResult:
@@ -270,7 +280,7 @@ def check_success(store: Store, item: Success) -> ItemResult:
     execution = store.execution(item.job, item.nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
-    verdict = _check_report(store, execution, item.token, _SUCCEEDED)
+    verdict = check_report(store, execution, item.token, _SUCCEEDED)
     if verdict is _DUPLICATE and execution.result != item.result:
         store.counters.stale += 1
         return ItemResult.FINISHED
@@ -295,7 +305,7 @@ def _fail(store: Store, item: Failure) -> ItemResult:
     execution = store.execution_to_change(item.job, item.nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
-    verdict = _check_report(store, execution, item.token, Outcome.FAILED)
+    verdict = check_report(store, execution, item.token, Outcome.FAILED)
     if verdict is not _ACCEPTED:
         return verdict
     attempt = _close_attempt(store, execution, Outcome.FAILED, item.started_ms)
@@ -314,7 +324,7 @@ def _time_out(store: Store, item: Failure) -> ItemResult:
     execution = store.execution_to_change(item.job, item.nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
-    verdict = _check_report(store, execution, item.token, Outcome.TIMED_OUT)
+    verdict = check_report(store, execution, item.token, Outcome.TIMED_OUT)
     if execution.token != item.token or execution.state in TERMINAL:
         return verdict
     if verdict is not _ACCEPTED and verdict is not _DUPLICATE:
@@ -344,6 +354,11 @@ def _keep_output(execution: Execution, output: bytes) -> None:
     """Store the latest attempt's output, and drop the oldest beyond `OUTPUTS_KEPT`."""
     execution.latest.output = output[-limits.MAX_OUTPUT_BYTES :]
     with_output = [attempt for attempt in execution.attempts if attempt.output]
+    if execution.table is not None:  # earlier suspensions lose theirs first
+        earlier = with_output[:-1]
+        suspended = [one for one in earlier if one.outcome is Outcome.SUSPENDED]
+        others = [one for one in earlier if one.outcome is not Outcome.SUSPENDED]
+        with_output = suspended + others + with_output[-1:]
     for attempt in with_output[: -limits.OUTPUTS_KEPT]:
         attempt.output = b""
 
@@ -371,7 +386,7 @@ def _release(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResu
     execution = store.execution_to_change(job_id, nominal_ms)
     if execution is None:
         return ItemResult.UNKNOWN
-    verdict = _check_report(store, execution, token, Outcome.RELEASED)
+    verdict = check_report(store, execution, token, Outcome.RELEASED)
     if verdict is not _ACCEPTED:
         return verdict
     _release_attempt(store, execution)
@@ -381,16 +396,25 @@ def _release(store: Store, job_id: int, nominal_ms: int, token: int) -> ItemResu
 def _release_attempt(store: Store, execution: Execution) -> None:
     """End the latest attempt without counting it."""
     due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
-    _close_attempt(store, execution, Outcome.RELEASED)
-    # A late release may follow a replay, which has already refunded the attempt.
-    execution.attempts_used = max(execution.attempts_used - 1, 0)
-    store.counters.released += 1
+    refund_attempt(store, execution, Outcome.RELEASED, 0, b"")
     if execution.cancel_requested:
         finish(store, execution, TransitionEvent.RELEASE, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
     else:
         reschedule(store, execution, TransitionEvent.RELEASE, due_ms)
         shed_details(store, execution)
+
+
+def refund_attempt(
+    store: Store, execution: Execution, outcome: Outcome, started_ms: int, output: bytes
+) -> None:
+    """Close the latest attempt, and take it off the attempts used. The caller moves on from it."""
+    _close_attempt(store, execution, outcome, started_ms)
+    if output:
+        _keep_output(execution, output)
+    # A late release may follow a replay, which has already refunded the attempt.
+    execution.attempts_used = max(execution.attempts_used - 1, 0)
+    store.counters.released += 1
 
 
 def is_unstarted_reservation(execution: Execution) -> bool:
@@ -425,7 +449,7 @@ def _expire(store: Store, job_id: int, nominal_ms: int, token: int, timed_out: b
     return _ACCEPTED
 
 
-def _check_report(store: Store, execution: Execution, token: int, reported: Outcome) -> ItemResult:
+def check_report(store: Store, execution: Execution, token: int, reported: Outcome) -> ItemResult:
     """Decide whether a report is accepted, a duplicate or stale. See the module docstring."""
     if token == execution.token and token:
         outcome = execution.latest.outcome

@@ -93,6 +93,13 @@ def _due_ms(execution: Execution, now_ms: int, delay_ms: int) -> int:
         return now_ms + delay_ms if delay_ms >= 0 else execution.due_ms
     if execution.state is not ExecutionState.SCHEDULED:
         return now_ms  # a lease, a release and a replay all wait for the due time
+    table = execution.table
+    if table is not None and execution.resumes:
+        if table.waiting_for:
+            table.rewind(now_ms)
+            return table.due_ms_of(table.waiting_for)
+        ahead_ms = max(execution.latest.finished_ms - now_ms, 0)
+        return execution.due_ms - ahead_ms if table.suspended else now_ms
     # A job that was delivered early and then returned waits for its original time.
     first_ms = execution.nominal_ms if job.recurrence is None and delay_ms < 0 else now_ms
     failed_ms = execution.latest.finished_ms

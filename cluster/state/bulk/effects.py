@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable.tables import wake
 from timeball.cluster.state.apply.executions import finish, request_cancel
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
@@ -46,11 +47,13 @@ def cancel(store: Store, execution: Execution, why: str) -> None:
 
 
 def run_now(store: Store, execution: Execution, why: str) -> str:
-    """Reschedule a job that has not begun, as an edit would, or end the backoff of one that has."""
+    """Reschedule a job that has not begun, as an edit would, or end a backoff or a snooze."""
     job = execution.job
     if not execution.token and execution.nominal_ms > store.log_time_ms:
         changed = update_job(store, UpdateJob(job.id, 0, _DUE_NOW))
         return "" if changed.status is ChangeStatus.CHANGED else obstacles.STATE_CHANGED
+    if execution.suspended:  # a snooze
+        wake(store, execution)
     store.pending.discard(execution.due_ms, execution)
     execution.due_ms = min(execution.due_ms, max(store.log_time_ms, execution.nominal_ms))
     store.pending.add(execution.due_ms, execution)
@@ -81,6 +84,9 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
         store.queue_names.add(queue)
     _count(source, job, execution.size, -1)
     _count(target, job, execution.size, 1)
+    if execution.suspended:
+        source.suspended -= 1
+        target.suspended += 1
     if not source.jobs:
         del store.queues[source.name]
         store.queue_names.remove(source.name)

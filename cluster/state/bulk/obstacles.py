@@ -24,6 +24,7 @@ KEY_TAKEN: Final = "key_taken"
 JOB_CANCELLED: Final = "job_cancelled"
 EXPIRED: Final = "expired"
 NO_ROOM: Final = "no_room"
+SUSPENDED: Final = "suspended"
 
 
 def obstacle(
@@ -46,6 +47,9 @@ def obstacle(
         return _to_move(execution, request.to_queue, workflows, keys)
     if _is_upcoming_run(execution, now_ms):
         return SCHEDULE
+    waits = execution.table is not None and execution.table.waiting_for
+    if request.kind == RUN_NOW and waits and execution.due_ms > now_ms:
+        return SUSPENDED  # it would only suspend again
     return ALREADY_DONE if request.kind == RUN_NOW and execution.due_ms <= now_ms else ""
 
 

@@ -33,6 +33,8 @@ class QueueCounts:
     total_cancelled: int = 0
     total_skipped: int = 0
     """Includes occurrences withdrawn before they were due."""
+    suspended: int = 0
+    """The part of `scheduled` that waits for a checkpoint, or for the end of a snooze."""
     size: int = 0
     """The bytes of its unfinished executions and of its schedules."""
     leased_to_workflows: int = 0

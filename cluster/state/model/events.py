@@ -218,6 +218,7 @@ class EventBatch:
         else:
             kind = _BY_EVENT[event]
             error = error_type_of(execution) if event is TransitionEvent.FAIL else ""
+            why = SUSPENDED if event is TransitionEvent.SUSPEND else why
         self.of_execution(execution, kind, error, why)
         duration_ms = 0
         if execution.tries is not None:
@@ -245,7 +246,7 @@ class EventBatch:
         """Record an event of an execution. Call it after the change."""
         job, tries = execution.job, execution.tries
         retried = execution.state is _SCHEDULED and execution.attempts_used
-        state: int = RETRY if retried else execution.state
+        state: int = RETRY if retried and not execution.resumes else execution.state
         number = token = 0
         if tries is not None:
             latest = tries if isinstance(tries, Attempt) else tries[-1]
@@ -298,6 +299,9 @@ class EventBatch:
 NO_EVENTS: Final = EventBatch()
 """The batch of an entry that was not applied."""
 
+SUSPENDED: Final = "suspended"
+"""The reason of a `RELEASED` event for a suspension. Released clients know no other type."""
+
 RETRY: Final = len(ExecutionState)
 """The state shown for an execution that is scheduled again after a counted attempt."""
 
@@ -309,6 +313,7 @@ _BY_EVENT: Final = {
     TransitionEvent.SUCCEED: EventKind.SUCCEEDED,
     TransitionEvent.FAIL: EventKind.FAILED,
     TransitionEvent.RELEASE: EventKind.RELEASED,
+    TransitionEvent.SUSPEND: EventKind.RELEASED,
     TransitionEvent.EXPIRE: EventKind.EXPIRED,
     TransitionEvent.CANCEL: EventKind.CANCELLED,
     TransitionEvent.REPLAY: EventKind.REPLAYED,

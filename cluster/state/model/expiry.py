@@ -23,6 +23,8 @@ def expires_ms(execution: Execution) -> int:
     options = execution.job.options
     if options is NO_OPTIONS:
         return NEVER_MS
+    if execution.table is not None and execution.table.has_suspended:
+        return NEVER_MS  # it started in time, and chose to wait
     at_ms, after_ms = options.expires_ms, options.expires_after_ms
     # A backfill is requested long after its nominal time.
     if after_ms and origin_of(execution) is not Origin.BACKFILL:

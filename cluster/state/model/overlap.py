@@ -1,8 +1,8 @@
 """The order in which overlapping occurrences of a recurring job run.
 
 An occurrence is active from its due time until it ends, including retries. A job's occurrences form
-a line: leased ones first, then those waiting for a retry, then the rest by due time. Unless the
-overlap rule is `allow`, only the first in line may be leased.
+a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
+time. Unless the overlap rule is `allow`, only the first in line may be leased.
 """
 
 # Compiled with mypyc.
@@ -36,6 +36,6 @@ def first_in_line(job: Job) -> Execution | None:
 
 def place_in_line(execution: Execution) -> tuple[int, int, int, int]:
     """Return an execution's sort key in the line. It is unique within a job."""
-    began = 1 if execution.token else 2
+    began = 1 if execution.resumes else 2 if execution.token else 3
     rank = began if execution.state is _SCHEDULED else 0
     return rank, execution.due_ms, execution.sequence, execution.nominal_ms

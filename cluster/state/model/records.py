@@ -21,15 +21,14 @@ from typing import Any, Final
 from msgspec.structs import asdict
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.model.attempts import Attempt as Attempt
+from timeball.cluster.state.model.attempts import AttemptRecord as AttemptRecord
+from timeball.cluster.state.model.attempts import Outcome as Outcome
+from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.state.schema.definitions import (
-    AttemptError,
-    Definition,
-    Options,
-    RetryPolicy,
-    Timetable,
-)
+from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.durable import TableRecord
 from timeball.cluster.state.schema.layouts import layout, slots
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -55,114 +54,8 @@ class ExecutionState(enum.IntEnum):
     SKIPPED = 6
 
 
-class Outcome(enum.IntEnum):
-    """How an attempt ended."""
-
-    OPEN = 0
-    SUCCEEDED = 1
-    FAILED = 2
-    LEASE_EXPIRED = 3
-    TIMED_OUT = 4
-    RELEASED = 5
-    CANCELLED = 6
-
-
-# Module constants: reading an enum member from its class takes ten times as long.
-_OPEN: Final = Outcome.OPEN
+# A module constant: reading an enum member from its class takes ten times as long.
 _ACTIVE: Final = JobState.ACTIVE
-
-AttemptRecord: Any = layout(
-    __name__,
-    "AttemptRecord",
-    ("token", "int"),
-    ("worker", "str"),
-    ("lease_ms", "int"),
-    ("claimed_ms", "int"),
-    ("started_ms", "int"),
-    ("finished_ms", "int"),
-    ("outcome", "Outcome"),
-    ("error", "AttemptError | None"),
-    ("number", "int"),
-    ("progress", "bytes"),
-    ("reserved", "bool", False),  # feature level 2
-    ("output", "bytes", b""),  # feature level 4
-)
-
-
-@mypyc_attr(acyclic=True)
-class Attempt:
-    """One lease of an execution and its outcome. Times are log time in epoch ms (0: not yet).
-
-    `claimed_ms` is when the worker may start: the time of the grant, or the due time if the
-    execution was leased ahead. `number` counts from 1 and continues through releases and replays;
-    only the latest attempts are kept. `error` is None unless the worker reported one, which keeps
-    most attempts small. `progress` is the latest reported progress in MessagePack (b"": none).
-    `reserved` means that the worker may buffer the lease (see `leases`). `output` is UTF-8.
-    """
-
-    __slots__ = slots(AttemptRecord)
-
-    def __init__(
-        self,
-        token: int,
-        worker: str,
-        lease_ms: int,
-        claimed_ms: int,
-        number: int = 1,
-        reserved: bool = False,
-    ) -> None:
-        """Create the attempt for a new lease."""
-        self.token = token
-        self.worker = worker
-        self.lease_ms = lease_ms
-        self.claimed_ms = claimed_ms
-        self.started_ms = 0
-        self.finished_ms = 0
-        self.outcome = _OPEN
-        self.error: AttemptError | None = None
-        self.number = number
-        self.progress = b""
-        self.output = b""
-        self.reserved = reserved
-
-    def stored(self) -> tuple[Any, ...]:
-        """Return the fields of an `AttemptRecord`, without trailing defaults."""
-        fields: tuple[Any, ...] = (
-            self.token,
-            self.worker,
-            self.lease_ms,
-            self.claimed_ms,
-            self.started_ms,
-            self.finished_ms,
-            self.outcome,
-            self.error,
-            self.number,
-            self.progress,
-        )
-        if len(self.output) > 0:
-            return (*fields, self.reserved, self.output)
-        return (*fields, True) if self.reserved else fields
-
-    @staticmethod
-    def from_record(record: AttemptRecord) -> Attempt:
-        """Undo `stored`."""
-        attempt = Attempt(record.token, record.worker, record.lease_ms, record.claimed_ms)
-        attempt.started_ms = record.started_ms
-        attempt.finished_ms = record.finished_ms
-        attempt.outcome = record.outcome
-        attempt.error = record.error
-        attempt.number = record.number
-        attempt.progress = record.progress
-        attempt.reserved = record.reserved
-        attempt.output = record.output
-        return attempt
-
-    def rewind(self, now_ms: int) -> None:
-        """Set the log times that are later than `now_ms` back to it."""
-        self.claimed_ms = min(self.claimed_ms, now_ms)
-        self.started_ms = min(self.started_ms, now_ms)
-        self.finished_ms = min(self.finished_ms, now_ms)
-
 
 ExecutionRecord: Any = layout(
     __name__,
@@ -179,6 +72,7 @@ ExecutionRecord: Any = layout(
     ("reason", "str"),
     ("result", "bytes"),
     ("attempts", "list[AttemptRecord] | None"),
+    ("table", TableRecord | None, None),  # feature level 7
 )
 
 
@@ -215,12 +109,14 @@ class Execution:
         self.reason = ""
         self.result = b""
         self.tries: Attempt | tuple[Attempt, ...] | None = None
+        self.table: Table | None = None
+        """Its checkpoints, messages and parent; None for most executions."""
         self.size = 0
         """The bytes that it is charged for (see `sizes.execution_bytes`)."""
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields of an `ExecutionRecord`, without trailing defaults."""
-        return (
+        fields: tuple[Any, ...] = (
             self.job.id,
             self.nominal_ms,
             self.due_ms,
@@ -234,6 +130,8 @@ class Execution:
             self.result,
             None if self.tries is None else [one.stored() for one in self.attempts],
         )
+        table = self.table
+        return fields if table is None else (*fields, table.stored())
 
     @staticmethod
     def from_record(record: ExecutionRecord, job: Job) -> Execution:
@@ -247,6 +145,8 @@ class Execution:
         if record.attempts:
             attempts = [Attempt.from_record(one) for one in record.attempts]
             execution.tries = attempts[0] if len(attempts) == 1 else tuple(attempts)
+        if record.table is not None:
+            execution.table = Table.from_record(record.table)
         return execution
 
     def rewind(self, now_ms: int) -> None:
@@ -259,6 +159,21 @@ class Execution:
         self.finished_ms = min(self.finished_ms, now_ms)
         for attempt in self.attempts:
             attempt.rewind(now_ms)
+        if self.table is not None:
+            self.table.rewind(now_ms)
+
+    @property
+    def suspended(self) -> bool:
+        """Whether it is scheduled, and waits for a checkpoint or for the end of a snooze."""
+        table = self.table
+        return table is not None and table.suspended
+
+    @property
+    def resumes(self) -> bool:
+        """Whether it has not been claimed since it suspended. It may have been woken."""
+        if self.table is None or self.tries is None:
+            return False
+        return self.latest.outcome is Outcome.SUSPENDED
 
     @property
     def token(self) -> int:

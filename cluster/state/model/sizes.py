@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.model.durable import RECORD_BYTES
 from timeball.cluster.state.model.records import Attempt, Execution, Job, payload_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
@@ -65,14 +66,16 @@ def add_usage(by_queue: dict[str, Usage], queue: str, jobs: int, size: int) -> N
 def kept_bytes(ended: Execution | Job) -> int:
     """Return the size of a finished execution with its job, or of a job that has no execution.
 
-    It is the payload, result, progress, output and error texts, plus a flat amount for the rest.
+    It is the payload, result, progress, output, errors and table, plus a flat amount for the rest.
     Executions of a recurring job share one payload but each is charged for it, so the sum is an
-    upper bound. The size is constant while the record is kept and the payload is unchanged.
+    upper bound. The size changes only with that payload, or when a dead parent's child ends.
     """
     if isinstance(ended, Job):
         return KEPT_RECORD + len(ended.payload)
     tries = ended.tries
     size = KEPT_RECORD + len(payload_of(ended)) + len(ended.result)
+    if ended.table is not None:
+        size += ended.table.size
     if type(tries) is Attempt and tries.error is None:
         return size + len(tries.progress) + len(tries.output)
     for attempt in ended.attempts:
@@ -174,6 +177,8 @@ def execution_bytes(execution: Execution) -> int:
         size += job.size
     if recurrence is not None and execution.nominal_ms in recurrence.begun:
         size += _STRUCT + len(payload_of(execution))
+    if execution.table is not None:
+        size += execution.table.size
     if tries is None:
         return size
     if isinstance(tries, Attempt):
@@ -181,6 +186,14 @@ def execution_bytes(execution: Execution) -> int:
     for attempt in tries:
         size += _ATTEMPT + _details_bytes(attempt)
     return size - _ATTEMPT
+
+
+def delivery_bytes(execution: Execution) -> int:
+    """Return what an execution counts toward the size of a claim: payload and checkpoints."""
+    size, table = len(payload_of(execution)), execution.table
+    if table is None:
+        return size
+    return size + table.checkpoint_bytes + RECORD_BYTES * len(table.checkpoints)
 
 
 def _details_bytes(attempt: Attempt) -> int:

@@ -29,6 +29,7 @@ class TransitionEvent(enum.IntEnum):
     REPLAY = 7
     SKIP = 8
     WITHDRAW = 9
+    SUSPEND = 10
 
 
 class Transition(NamedTuple):
@@ -65,6 +66,7 @@ TRANSITIONS: tuple[Transition, ...] = (
     Transition(_SCHEDULED, TransitionEvent.FAIL, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
     Transition(_SCHEDULED, TransitionEvent.RELEASE, _SCHEDULED, _LATE),
     Transition(_SCHEDULED, TransitionEvent.RELEASE, _SKIPPED, f"{_LATE}, {_EXPIRED}"),
+    Transition(_SCHEDULED, TransitionEvent.SUSPEND, _SCHEDULED, _LATE),
     Transition(_SCHEDULED, TransitionEvent.CANCEL, _CANCELLED, ""),
     Transition(
         _SCHEDULED, TransitionEvent.SKIP, _SKIPPED, "by the overlap or catch-up rule, never leased"
@@ -85,6 +87,8 @@ TRANSITIONS: tuple[Transition, ...] = (
     Transition(_LEASED, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
     Transition(_LEASED, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
     Transition(_LEASED, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_LEASED, TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
+    Transition(_LEASED, TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
     Transition(_LEASED, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
     Transition(_LEASED, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
     Transition(_LEASED, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
@@ -97,6 +101,8 @@ TRANSITIONS: tuple[Transition, ...] = (
     Transition(_RUNNING, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
     Transition(_RUNNING, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
     Transition(_RUNNING, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    Transition(_RUNNING, TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
+    Transition(_RUNNING, TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
     Transition(_RUNNING, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
     Transition(_RUNNING, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
     Transition(_RUNNING, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),

@@ -27,6 +27,7 @@ from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
+from timeball.cluster.state.schema.durable import CheckpointWrite, Suspension
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
@@ -263,12 +264,18 @@ class Replay(AdminOperation, frozen=True, tag=10):
     """Give dead executions a new attempt budget. Result: one `ItemResult` each.
 
     Each is given as (job, nominal_ms, token). A non-zero token must be that of the last attempt, so
-    an execution that was replayed and has died again is not affected.
+    an execution that was replayed and has died again is not affected. `from_checkpoint` (level 7)
+    drops that checkpoint and all later ones.
     """
 
     ITEMS = "executions"
 
     executions: Sequence[tuple[int, int, int]]
+    from_checkpoint: str = ""
+
+    def required_level(self) -> int:
+        """Return the level of durable tasks, if a checkpoint is named."""
+        return feature_levels.DURABLE_TASKS if self.from_checkpoint else self.LEVEL
 
 
 class Lead(Operation, frozen=True, tag=11):
@@ -554,6 +561,11 @@ class ReplayArchived(AdminOperation, frozen=True, tag=30):
 
     moved: int
     executions: Sequence[tuple[int, int, int, bytes]]
+    from_checkpoint: str = ""
+
+    def required_level(self) -> int:
+        """Return the level of durable tasks, if a checkpoint is named."""
+        return feature_levels.DURABLE_TASKS if self.from_checkpoint else self.LEVEL
 
 
 class PurgeArchived(AdminOperation, frozen=True, tag=31):
@@ -621,7 +633,7 @@ class RetryWorkflow(AdminOperation, frozen=True, tag=35):
 
 
 class ContinueWorkflows(Operation, frozen=True, tag=36):
-    """Fill an entry, at whose end workflows do the work that they have left. Result: None."""
+    """Fill an entry, at whose end workflows and cancelled parents do their work. Result: None."""
 
     LEVEL = feature_levels.WORKFLOWS
 
@@ -797,6 +809,55 @@ class Notify(Operation, frozen=True, tag=54):
     payload: bytes
     count: int = 0
     example_counts: Sequence[int] = ()
+
+
+class WriteCheckpoints(Operation, frozen=True, tag=61):
+    """Get or create checkpoints. The first write of a name wins. Result: one `Written` each."""
+
+    LEVEL = feature_levels.DURABLE_TASKS
+    ITEMS = "items"
+
+    items: Sequence[CheckpointWrite]
+
+    def required_level(self) -> int:
+        """Return the highest level that the operation or one of the children needs."""
+        children = [item.child for item in self.items if item.child is not None]
+        return max([self.LEVEL, *(child.required_level() for child in children)])
+
+
+class Suspend(Operation, frozen=True, tag=62):
+    """End leases without using an attempt, to wait or to restart. Result: one `ItemResult` each."""
+
+    LEVEL = feature_levels.DURABLE_TASKS
+    ITEMS = "items"
+
+    items: Sequence[Suspension]
+
+
+class SendMessage(Operation, frozen=True, tag=63):
+    """Send a MessagePack `value` to an execution, once for each `message_id`. Result: `Written`."""
+
+    LEVEL = feature_levels.DURABLE_TASKS
+
+    job: int
+    nominal_ms: int
+    name: str
+    message_id: str
+    value: bytes = b""
+
+
+class EndSleep(AdminOperation, frozen=True, tag=64):
+    """End the sleep `name` now; if that is "", an execution's snooze or all its pending sleeps.
+
+    Result: `ChangeStatus.CHANGED`, `UNCHANGED` (nothing sleeps), `INVALID` (it has no sleep of that
+    name), `ENDED` or `UNKNOWN`.
+    """
+
+    LEVEL = feature_levels.DURABLE_TASKS
+
+    job: int
+    nominal_ms: int
+    name: str = ""
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -13,6 +13,7 @@ import msgspec
 
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
+from timeball.cluster.state.schema.durable import Checkpoint, WriteStatus
 from timeball.cluster.state.schema.settings import QueueSettings
 
 
@@ -42,7 +43,11 @@ class ItemResult(enum.IntEnum):
     IN_WORKFLOW = 10
     """Replay: the execution is a step, and only a retry of its workflow runs it again."""
     RESULT_REFUSED = 11
-    """Success of a step: the memory budget has no room for the result, so the attempt failed."""
+    """Success of a step or child: the memory budget has no room for the result, so it failed."""
+    UNKNOWN_CHECKPOINT = 12
+    """Suspension or replay: the execution has no checkpoint of that name; nothing changed."""
+    NO_ROOM = 13
+    """Restart: the memory budget has no room for the value; nothing changed. It may be repeated."""
 
 
 class CancelStatus(enum.IntEnum):
@@ -189,6 +194,20 @@ class Backfilled(msgspec.Struct, frozen=True, array_like=True, gc=False):
     status: ChangeStatus
     created: Sequence[int] = ()
     existing: Sequence[int] = ()
+
+
+class Written(msgspec.Struct, frozen=True, gc=False):
+    """Result of writing a checkpoint or sending a message."""
+
+    status: WriteStatus
+    checkpoint: Checkpoint | None = None
+    """As stored, for a checkpoint's `STORED`, `DUPLICATE` and `OTHER_KIND`; for a message, the
+    receive that took it at once.
+    """
+    remaining_ms: int | None = None
+    """Until the deadline of a pending checkpoint that has one."""
+    refusal: ChangeStatus | None = None
+    """For `NO_ROOM`: one of `NO_ROOM`, or a child's `DRAINING` or `TOO_MANY_REQUIREMENTS`."""
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -29,10 +29,12 @@ from timeball.cluster.state.model.sizes import job_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.durable import TableRecord
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.validation import (
     is_valid_options,
 )
+from timeball.cluster.state.snapshot.table_checks import is_valid_table
 from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
 
 _TEXTS_SHARED: Final = 10_000
@@ -143,6 +145,8 @@ class JobLoader:
             for attempt in execution.attempts:
                 attempt.worker = self._share(attempt.worker)
         self._index(execution)
+        if record.table is not None:
+            self._table(execution, record.table)
         self._store.charge(execution)
         return execution
 
@@ -166,6 +170,15 @@ class JobLoader:
         if not valid or (execution.state in TERMINAL) is not (execution.finished_ms > 0):
             name = f"{record.job}-{record.nominal_ms}"
             refuse(f"state, token and attempts of execution {name} do not agree")
+
+    def _table(self, execution: Execution, record: TableRecord) -> None:
+        store = self._store
+        has_two_overdrafts = record.overdraws and store.durable.overdrawing is not None
+        if has_two_overdrafts or not is_valid_table(execution, record):
+            refuse(f"execution {execution.job.id}-{execution.nominal_ms} has an invalid table")
+        if execution.state not in TERMINAL:
+            store.durable.add(execution)
+            store.queues[execution.job.queue].suspended += int(record.suspended)
 
     def _index(self, execution: Execution) -> None:
         store = self._store

@@ -21,7 +21,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
-from timeball.cluster.state.schema import bulk, feature_levels, notifications, operations
+from timeball.cluster.state.schema import bulk, durable, feature_levels, notifications, operations
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
@@ -109,6 +109,7 @@ RELEASED_LEVEL = 6
 """The highest feature level that has been released."""
 ENTRIES = 800
 BULK_ENTRIES = 80
+DURABLE_ENTRIES = 300
 UPGRADE_AT = 100
 """The journal starts at the first level, like an upgraded cluster's, and is raised here."""
 REWINDS_AT = (120, 400, 650)
@@ -245,6 +246,67 @@ class Recorder:
         """Append entries that act on what the others have left."""
         for _ in range(count):
             self.apply(self.entries[-1][0] + 1, [self.with_id(self.bulk_operation())])
+
+    def record_durable_tasks(self, count: int) -> None:
+        """Append entries in which the executions write checkpoints, wait and call children."""
+        rng, active = self.rng, QueueChange("active", 0, 0, RateLimit(0, 0, 0))
+        opened = [ConfigureQueue(queue, -1, active) for queue in ("mail", "é")]
+        self.apply(self.entries[-1][0] + 1, opened)
+        for _ in range(count):
+            index = self.entries[-1][0] + 1
+            self.now_ms += rng.choice([0, 1, 40, 300])
+            chosen = [self.operation(index), self.durable_operation(), self.durable_operation()]
+            if rng.random() < 0.1:
+                chosen[0] = self.bulk_operation()
+            elif rng.random() < 0.01:
+                self.now_ms -= 1_000
+                chosen = [RewindLogTime(self.now_ms)]
+            self.apply(index, [self.with_id(one) for one in chosen])
+
+    def durable_operation(self) -> AnyOperation:
+        rng = self.rng
+        everything = self.machine.list_executions(limit=999).items
+        targets = [one for one in everything if one.table] or everything
+        target = rng.choice(rng.choice([targets, targets, everything]))
+        names = list(target.table.checkpoints) if target.table else []
+        match rng.randrange(12):
+            case 0 | 1 | 2 | 3:
+                return operations.WriteCheckpoints([self.write(one) for one in self.holds() * 2])
+            case 4 | 5:
+                return operations.Suspend([self.suspension(hold) for hold in self.holds()])
+            case 6 | 7:
+                message = rng.choice("xy"), f"m{rng.randrange(20)}", blob(rng, 0, 9)
+                return operations.SendMessage(target.job.id, target.nominal_ms, *message)
+            case 8:
+                name = rng.choice(["", "", *names])
+                return operations.EndSleep(target.job.id, target.nominal_ms, name)
+            case 9:
+                return Replay(self.letters(), rng.choice(["", "", "0a", "3a"]))
+            case _:
+                due = self.some([one for one in targets if one.due_ms <= self.now_ms + 50], 6)
+                named = [(one.job.id, one.nominal_ms) for one in due]
+                return Claim("w0", "", 5_000, named, ("gpu", "linux"))
+
+    def write(self, hold: tuple[int, int, int]) -> durable.CheckpointWrite:
+        rng = self.rng
+        kind = rng.choice(list(durable.CheckpointKind))
+        deadline = rng.choice([{"delay_ms": rng.choice([0, 900])}, {"until_ms": self.now_ms + 500}])
+        parts = [
+            {"value": blob(rng, 0, 9, 900)},
+            deadline,
+            {"message": rng.choice("xy"), **rng.choice([{}, deadline])},
+            {"child": msgspec.structs.replace(self.job(), idempotency_key="", key_rule=None)},
+        ]
+        name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
+        return durable.CheckpointWrite(*hold, name, kind, **parts[kind])
+
+    def suspension(self, hold: tuple[int, int, int]) -> durable.Suspension:
+        rng, execution = self.rng, self.machine.execution(*hold[:2])
+        stored = execution.table.checkpoints.values() if execution and execution.table else ()
+        pending = [one.name for one in stored if not one.finished_ms or rng.random() < 0.1]
+        restart = blob(rng, 1, 90) if rng.random() < 0.1 else None
+        delay_ms, output = rng.choice([0, 700]), blob(rng, 0, 30)
+        return durable.Suspension(*hold, tuple(pending), delay_ms, restart, self.now_ms, output)
 
     def apply(self, index: int, operations: list[AnyOperation]) -> None:
         entry = encode_entry(self.now_ms, operations)
@@ -668,6 +730,7 @@ def main() -> None:
     recorder = Recorder(seed=SUPPORTED_LEVEL)
     recorder.record(ENTRIES)
     recorder.record_bulk_actions(BULK_ENTRIES)
+    recorder.record_durable_tasks(DURABLE_ENTRIES)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -117,8 +117,8 @@ ONE_AT_A_TIME = (
         "retry-loses-the-overlap-slot",
         "A started occurrence keeps the overlap slot while it waits for a retry.",
         f"{OVERLAP}::place_in_line",
-        "began = 1 if execution.token else 2",
-        "began = 2",
+        "2 if execution.token else 3",
+        "3",
         ["test_occurrence_waiting_for_a_retry_keeps_the_overlap_slot"],
     ),
     Mutant(

@@ -68,7 +68,7 @@ RULES = (
     Mutant(
         "replays-run-newest-first",
         "Of the debounced jobs that are replayed together, the newest runs last.",
-        "cluster/state/apply/dead_letters.py::replay_dead",
+        "cluster/state/apply/dead_letters.py::_reopen",
         "store.applied_index * NUMBERED_PER_ENTRY",
         "store.number_occurrence()",
         ["test_dead_letters_that_are_replayed_together_run_oldest_first"],

@@ -60,7 +60,7 @@ RULES = (
     Mutant(
         "expired-dead-letter-is-replayed",
         "A dead letter that has expired stays dead.",
-        f"{DEAD}::replay_dead",
+        f"{DEAD}::_reopen",
         "if expires_by(execution, max(store.log_time_ms, execution.due_ms)):",
         "if False:",
         ["test_expired_dead_letter_cannot_be_replayed"],

@@ -20,7 +20,7 @@ REPORTS = (
     Mutant(
         "any-token-reports",
         "Only the latest token granted may end an execution.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "if token == execution.token and token:",
         "if token:",
         ["test_stale_token_cannot_end_the_attempt_of_the_next_worker"],
@@ -28,7 +28,7 @@ REPORTS = (
     Mutant(
         "token-zero-reports",
         "A token that was never granted ends nothing, even if the execution was never leased.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "if token == execution.token and token:",
         "if token == execution.token:",
         ["test_a_token_that_was_never_granted_is_stale"],
@@ -36,7 +36,7 @@ REPORTS = (
     Mutant(
         "finished-executions-end-again",
         "An execution that has ended accepts no other report.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "if execution.state in TERMINAL:",
         "if False:",
         ["test_finished_execution_rejects_further_reports"],
@@ -44,7 +44,7 @@ REPORTS = (
     Mutant(
         "token-outlives-its-report",
         "A token is stale after its holder has failed or released the execution.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if True:",
         [
@@ -55,7 +55,7 @@ REPORTS = (
     Mutant(
         "late-success-is-lost",
         "A report after the lease has expired is accepted until another worker claims.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "if outcome in _LATE_OUTCOMES:",
         "if outcome is _OPEN:",
         ["test_success_after_lease_expiry_is_accepted_if_not_yet_reclaimed"],
@@ -63,7 +63,7 @@ REPORTS = (
     Mutant(
         "repeated-report-is-rejected",
         "A repeated report is recognised as a duplicate.",
-        f"{LEASES}::_check_report",
+        f"{LEASES}::check_report",
         "        if outcome is reported:\n            return _DUPLICATE\n",
         "",
         ["test_repeated_success_is_a_duplicate_and_changes_nothing"],
@@ -99,8 +99,8 @@ GRANTS = (
         "leased-before-due",
         "No lease is granted earlier than the maximum lookahead before the due time.",
         f"{LEASES}::_lease",
-        "elif claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS:",
-        "elif False:",
+        "claimed_ms > now_ms + limits.MAX_LOOKAHEAD_MS",
+        "False",
         ["test_claim_earlier_than_the_maximum_lookahead_is_rejected"],
     ),
     Mutant(
@@ -138,7 +138,7 @@ GRANTS = (
     Mutant(
         "released-attempts-count",
         "A release refunds its attempt.",
-        f"{LEASES}::_release_attempt",
+        f"{LEASES}::refund_attempt",
         "execution.attempts_used = max(execution.attempts_used - 1, 0)",
         "pass",
         ["test_released_execution_is_due_at_once_and_uses_no_attempt"],
@@ -272,7 +272,7 @@ CANCELS = (
     Mutant(
         "cancelled-job-is-replayed",
         "An execution of a cancelled job is not replayed.",
-        "cluster/state/apply/dead_letters.py::replay_dead",
+        "cluster/state/apply/dead_letters.py::_reopen",
         "if job.state is JobState.CANCELLED:",
         "if False:",
         ["test_a_dead_occurrence_of_a_cancelled_job_is_not_replayed"],

@@ -122,14 +122,14 @@ def _no_barrier() -> list[Patch]:
 
 def _stale_tokens_count() -> list[Patch]:
     """A completion is accepted even if another worker holds the execution."""
-    judge = leases._check_report
+    judge = leases.check_report
 
     def lenient(store: Any, execution: Any, token: int, reported: Any) -> ItemResult:
         verdict = judge(store, execution, token, reported)
         stale = verdict is ItemResult.STALE and execution.state not in TERMINAL
         return ItemResult.ACCEPTED if stale else verdict
 
-    return [(leases, "_check_report", lenient)]
+    return [(leases, "check_report", lenient)]
 
 
 def _early_answers() -> list[Patch]:

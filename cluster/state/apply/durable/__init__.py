@@ -1,0 +1,1 @@
+"""The rules of durable tasks: checkpoints, suspension, messages and children (decision 0043)."""

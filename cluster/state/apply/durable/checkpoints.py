@@ -1,0 +1,187 @@
+"""Writing checkpoints, and sending the messages that settle receives.
+
+Only the open lease may write, and the first write of a name wins. A deadline is decided by log
+time: a message in an entry before it is received, and any later one stays in the mailbox.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import children, room, tables
+from timeball.cluster.state.model.durable import (
+    RECORD_BYTES,
+    TABLE_BYTES,
+    Table,
+    checkpoint_bytes,
+    message_bytes,
+)
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import durable, limits
+from timeball.cluster.state.schema.durable import (
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+    CheckpointWrite,
+    Message,
+    WriteStatus,
+)
+from timeball.cluster.state.schema.operations import SendMessage, WriteCheckpoints
+from timeball.cluster.state.schema.results import ChangeStatus, Written
+from timeball.cluster.state.store import Store
+
+_NO_TABLE: Final = Table()
+"""Read in place of a table that does not exist yet. Never modified."""
+_NO_MEMORY: Final = Written(WriteStatus.NO_ROOM, refusal=ChangeStatus.NO_MEMORY)
+
+
+def write_checkpoints(store: Store, operation: WriteCheckpoints) -> list[Written]:
+    """Get or create each checkpoint."""
+    return [_write(store, item) for item in operation.items]
+
+
+def _write(store: Store, item: CheckpointWrite) -> Written:
+    execution = store.held(item.job, item.nominal_ms, item.token)
+    if execution is None:
+        return Written(_why_not_held(store, item))
+    known = (execution.table or _NO_TABLE).checkpoints.get(item.name)
+    if known is None:
+        return _create(store, execution, item)
+    if known.kind is not item.kind or known.message != item.message:
+        return _written(store, WriteStatus.OTHER_KIND, known)
+    return _written(store, WriteStatus.DUPLICATE, tables.settle_if_due(store, execution, known))
+
+
+def _why_not_held(store: Store, item: CheckpointWrite) -> WriteStatus:
+    execution = store.execution(item.job, item.nominal_ms)
+    if execution is None:
+        return WriteStatus.UNKNOWN
+    store.counters.stale += 1
+    is_latest = 0 < item.token == execution.token
+    return WriteStatus.FINISHED if is_latest and execution.state in TERMINAL else WriteStatus.STALE
+
+
+def _written(store: Store, status: WriteStatus, checkpoint: Checkpoint) -> Written:
+    return Written(status, checkpoint, checkpoint.remaining_ms(store.log_time_ms))
+
+
+def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Written:
+    if not _is_valid(store, item) or execution.job.options.workflow is not None:
+        return Written(WriteStatus.INVALID)
+    if len(item.value) > durable.MAX_VALUE_BYTES:
+        return Written(WriteStatus.TOO_LARGE)
+    table, checkpoint = execution.table or _NO_TABLE, _new_checkpoint(item, store.log_time_ms)
+    message = table.first_message(item.message)
+    if message is not None:
+        checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
+    size = checkpoint_bytes(checkpoint)
+    if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not table.fits(size):
+        return Written(WriteStatus.TABLE_FULL)
+    if item.child is not None:
+        refusal = room.refusal_of_child(store, execution, item.child)
+        if refusal is not None:
+            return Written(WriteStatus.NO_ROOM, refusal=refusal)
+        size += room.child_bytes(item.child)
+    if message is not None:  # its bytes only move
+        table.remove_first_message(item.message)
+    elif not room.take_room(store, execution, size + RECORD_BYTES):
+        return _NO_MEMORY
+    if item.child is not None:
+        checkpoint = children.call(store, execution, checkpoint, item.child)
+    else:
+        tables.add(store, execution, checkpoint)
+        checkpoint = tables.settle_if_due(store, execution, checkpoint)
+    return _written(store, WriteStatus.STORED, checkpoint)
+
+
+def _is_valid(store: Store, item: CheckpointWrite) -> bool:
+    kind, has_deadline = item.kind, item.until_ms > 0 or item.delay_ms >= 0
+    return (
+        _is_name(item.name)
+        and 0 <= item.until_ms <= limits.MAX_TIME_MS
+        and -1 <= item.delay_ms <= limits.MAX_DURATION_MS
+        and (not item.value or kind is CheckpointKind.VALUE)
+        and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
+        and (_is_name(item.message) if kind is CheckpointKind.RECEIVE else not item.message)
+        and (item.child is not None) is (kind is CheckpointKind.CALL)
+        and (item.child is None or children.is_valid_child(store, item.child))
+    )
+
+
+def _is_name(text: str) -> bool:
+    return 0 < len(text) <= durable.MAX_NAME_CHARS
+
+
+def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
+    if item.kind is CheckpointKind.VALUE:
+        return Checkpoint(item.name, item.kind, CheckpointStatus.DONE, now_ms, now_ms, item.value)
+    until_ms = item.until_ms
+    if not until_ms and item.delay_ms >= 0:
+        until_ms = min(now_ms + item.delay_ms, limits.MAX_TIME_MS)
+    return Checkpoint(
+        item.name,
+        item.kind,
+        CheckpointStatus.PENDING,
+        now_ms,
+        until_ms=until_ms,
+        at_instant=item.until_ms > 0,
+        message=item.message,
+    )
+
+
+def _received(receive: Checkpoint, message: Message) -> Checkpoint:
+    status = CheckpointStatus.DONE
+    return replace(receive, status=status, value=message.value, message_id=message.id)
+
+
+def send_message(store: Store, operation: SendMessage) -> Written:
+    """Give a message to the oldest receive that waits for it, or keep it for a later one."""
+    execution = store.execution_to_change(operation.job, operation.nominal_ms)
+    if execution is None:
+        return Written(WriteStatus.UNKNOWN)
+    table = execution.table or _NO_TABLE
+    if table.has_message(operation.message_id):
+        return Written(WriteStatus.DUPLICATE)
+    if execution.state in TERMINAL:
+        return Written(WriteStatus.FINISHED)
+    has_names = _is_name(operation.name) and _is_name(operation.message_id)
+    if not has_names or execution.job.options.workflow is not None:
+        return Written(WriteStatus.INVALID)
+    if len(operation.value) > durable.MAX_VALUE_BYTES:
+        return Written(WriteStatus.TOO_LARGE)
+    message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    while (receive := table.first_receiver(message.name)) is not None:
+        if tables.settle_if_due(store, execution, receive) is receive:
+            return _deliver(store, execution, table, _received(receive, message))
+    return _keep(store, execution, table, message)
+
+
+def _deliver(store: Store, execution: Execution, table: Table, received: Checkpoint) -> Written:
+    """A message that an execution waits for is work in progress."""
+    size = checkpoint_bytes(received) - checkpoint_bytes(table.checkpoints[received.name])
+    if not table.fits(size):
+        return Written(WriteStatus.TABLE_FULL)
+    if not room.take_room(store, execution, size):
+        return _NO_MEMORY
+    return Written(WriteStatus.STORED, tables.settle(store, execution, received))
+
+
+def _keep(store: Store, execution: Execution, table: Table, message: Message) -> Written:
+    """A message for the mailbox is new work."""
+    size = message_bytes(message)
+    if (
+        table.unread >= durable.MAX_UNREAD_MESSAGES
+        or table.mailbox_bytes + size > durable.MAX_MAILBOX_BYTES
+    ):
+        return Written(WriteStatus.MAILBOX_FULL)
+    size += RECORD_BYTES + (TABLE_BYTES if table is _NO_TABLE else 0)
+    refusal = budget.refusal(store, execution.job.queue, 0, size)
+    if refusal is not None:
+        return Written(WriteStatus.NO_ROOM, refusal=refusal)
+    tables.table_of(store, execution).add_message(message)
+    store.recharge(execution)
+    return Written(WriteStatus.STORED)

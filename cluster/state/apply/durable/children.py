@@ -1,0 +1,59 @@
+"""Creates the child of a call, and cancels the children that their parents have abandoned."""
+
+from __future__ import annotations
+
+from heapq import heappop
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.apply.durable.endings import child_of, settle_call
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.definitions import NewJob
+from timeball.cluster.state.schema.durable import Checkpoint, Parent
+from timeball.cluster.state.store import Store
+
+PARENT_CANCELLED: Final = "parent_cancelled"
+"""The reason recorded for a waiting child that its parent has abandoned."""
+CANCELS_PER_ENTRY = 1_000
+
+
+def is_valid_child(store: Store, new: NewJob) -> bool:
+    """A child is always a new job, so it has no idempotency key and is not debounced."""
+    options = new.options
+    return (
+        jobs.is_valid_one_shot(store, new)
+        and not new.idempotency_key
+        and (options is None or (options.debounce is None and options.workflow is None))
+    )
+
+
+def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> Checkpoint:
+    """Create a valid child together with its parent's checkpoint."""
+    child = jobs.create_accepted(store, new)
+    pending = replace(pending, child=(child.job.id, child.nominal_ms))
+    tables.add(store, parent, pending)
+    if child.state is not ExecutionState.SCHEDULED:  # it expired before it was due
+        return settle_call(store, parent, pending.name, child)
+    tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
+    return pending
+
+
+def cancel_abandoned(store: Store) -> None:
+    """Do this entry's share of the work. The leader writes entries until none is left.
+
+    Ids that need no work are not counted, because a node that loaded a snapshot lacks them.
+    """
+    waiting, budget = store.durable.abandoned, CANCELS_PER_ENTRY
+    while waiting and budget > 0:
+        child = child_of(store, heappop(waiting))
+        if child is None or child.table is None or not child.table.abandoned:
+            continue
+        store.will_change(child)
+        child.table.abandoned = False
+        if child.state is ExecutionState.SCHEDULED:
+            child.reason = PARENT_CANCELLED
+        budget -= 1 + len(child.table.children) // 10
+        jobs.cancel_job(store, child.job.id)

@@ -1,0 +1,101 @@
+"""What the end of an execution means for its parent and its children.
+
+A child's outcome is copied into its parent's checkpoint in the entry that ends it, so retention may
+remove the child at any time. Nothing here recurses: children are only marked for cancellation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import heappush
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.durable.tables import settle
+from timeball.cluster.state.model.durable import checkpoint_bytes
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import durable
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
+from timeball.cluster.state.store import Store
+
+_STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
+_MESSAGE_KEPT: Final = 80
+_TOO_LARGE: Final = AttemptError(
+    durable.CHILD_RESULT_TOO_LARGE,
+    f"with this result, the checkpoints would exceed {durable.MAX_TABLE_BYTES} bytes",
+)
+
+
+def execution_ended(store: Store, execution: Execution) -> None:
+    """Handle the end of an execution that has a table.
+
+    The children of one that succeeded or died go on: a replay of the dead one needs their results.
+    """
+    table = execution.table
+    assert table is not None
+    store.durable.remove(execution)
+    table.abandoned = table.overdraws = False
+    if execution.cancel_requested or execution.state in _STOPPED:
+        abandon(store, table.children.values())
+    link = table.parent
+    if link is None:
+        return
+    parent = store.execution_to_change(link.job, link.nominal_ms)
+    if parent is None or parent.table is None:
+        return
+    has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
+    if not has_ended and parent.table.children.get(link.checkpoint) == execution.job.id:
+        settle_call(store, parent, link.checkpoint, execution)
+
+
+def settle_call(store: Store, parent: Execution, name: str, child: Execution) -> Checkpoint:
+    """Store the outcome of a child that has ended in its parent's pending checkpoint."""
+    table = parent.table
+    assert table is not None
+    # The nominal time changes if the child is rescheduled.
+    call = replace(table.checkpoints[name], child=(child.job.id, child.nominal_ms))
+    if child.state is not ExecutionState.SUCCEEDED:
+        error = _error_of(child)
+    elif table.fits(len(child.result)):
+        done = replace(call, status=CheckpointStatus.DONE, value=child.result)
+        return settle(store, parent, done)
+    else:
+        error = _TOO_LARGE
+    failed = replace(call, status=CheckpointStatus.FAILED, error=error)
+    size = checkpoint_bytes(failed)
+    if not (table.fits(size) and store.memory.fits(size)):
+        summary = AttemptError(error.error_type, error.message[:_MESSAGE_KEPT])
+        failed = replace(failed, error=summary)
+    return settle(store, parent, failed)
+
+
+def _error_of(child: Execution) -> AttemptError:
+    if child.state is ExecutionState.CANCELLED:
+        return AttemptError(durable.CHILD_CANCELLED, "the child was cancelled")
+    if child.state is ExecutionState.SKIPPED:
+        return AttemptError(durable.CHILD_EXPIRED, "the child expired before it could finish")
+    error = child.latest.error
+    if error is None or not (error.error_type or error.message):
+        return AttemptError(durable.CHILD_DEAD, f"the child died: {child.reason}")
+    return error
+
+
+def abandon(store: Store, job_ids: Iterable[int]) -> None:
+    """Mark unfinished children, so that `children.cancel_abandoned` cancels them."""
+    for job_id in job_ids:
+        child = child_of(store, job_id)
+        if child is None or child.state in TERMINAL or child.table is None:
+            continue
+        if not (child.table.abandoned or child.cancel_requested):
+            store.will_change(child)
+            child.table.abandoned = True
+            heappush(store.durable.abandoned, job_id)
+
+
+def child_of(store: Store, job_id: int) -> Execution | None:
+    """Return the execution of a child's job; None if it has left memory."""
+    job = store.jobs.get(job_id)
+    return job.executions if job is not None and isinstance(job.executions, Execution) else None

@@ -1,0 +1,119 @@
+"""Prepares the table of a dead execution that has just been replayed.
+
+A replay resumes. It tries again only what the task has not handled: the calls that failed, and the
+receives that timed out, after its last checkpoint was created. A child that is still a dead letter
+is replayed too, so that it resumes in turn and is not created twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import dropwhile
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
+from timeball.cluster.state.apply.durable.tables import settle, table_of
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.durable import (
+    CHILD_RESULT_TOO_LARGE,
+    CHILD_UNKNOWN,
+    Checkpoint,
+    CheckpointStatus,
+)
+from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.state.store import Store
+
+Reopen = Callable[[Store, Execution], ItemResult]
+"""Schedules a dead execution again, without looking at its table."""
+
+_UNKNOWN: Final = AttemptError(
+    CHILD_UNKNOWN,
+    "the child ended while its parent was a dead letter, and its outcome is no longer stored;"
+    " replay the parent once more to run the child again",
+)
+
+
+def has_checkpoint(execution: Execution, name: str) -> bool:
+    """Return whether an execution can be replayed from this checkpoint ("": none)."""
+    return not name or (execution.table is not None and name in execution.table.checkpoints)
+
+
+def children_first(executions: list[Execution | None]) -> list[int]:
+    """Return the order in which to replay a batch, so that no parent replays one of the others."""
+
+    def key(place: int) -> int:
+        one = executions[place]
+        is_child = one is not None and one.table is not None and one.table.parent is not None
+        return -one.job.id if one is not None and is_child else 0
+
+    return sorted(range(len(executions)), key=key)
+
+
+def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Reopen) -> None:
+    """Update the tables of a replayed execution and of the dead children that it needs."""
+    if from_checkpoint:
+        _drop_from(store, execution, from_checkpoint)
+    replayed = [execution]
+    while replayed:
+        parent = replayed.pop()
+        store.durable.add(parent)
+        replayed += _retry_failures(store, parent, reopen)
+        _settle_ended_calls(store, parent)
+        store.recharge(parent)
+
+
+def _drop_from(store: Store, execution: Execution, name: str) -> None:
+    table = table_of(store, execution)
+    dropped = set(dropwhile(lambda other: other != name, table.checkpoints))
+    abandon(store, [job_id for call, job_id in table.children.items() if call in dropped])
+    table.drop(dropped)
+    table.generation += 1
+
+
+def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Execution]:
+    """Make each recent failure pending again, or drop it. Return the children that it replayed."""
+    table, replayed, dropped = table_of(store, parent), [], set()
+    for name in table.recent_failures:
+        failed = table.checkpoints[name]
+        child = _usable_child(store, failed)
+        if child is not None and child.state is ExecutionState.DEAD:
+            store.will_change(child)
+            if reopen(store, child) is ItemResult.ACCEPTED:
+                replayed.append(child)
+            else:
+                child = None
+        if child is None:
+            dropped.add(name)
+        else:
+            table.put(replace(failed, status=CheckpointStatus.PENDING, finished_ms=0, error=None))
+    table.recent_failures = []
+    if dropped:
+        table.drop(dropped)
+    return replayed
+
+
+def _usable_child(store: Store, failed: Checkpoint) -> Execution | None:
+    """Return the child of a failed call, if it can still give the call a result."""
+    child = None if failed.child is None else child_of(store, failed.child[0])
+    if child is None or child.table is None or child.cancel_requested:
+        return None
+    if child.state in (ExecutionState.CANCELLED, ExecutionState.SKIPPED):
+        return None
+    too_large = failed.error is not None and failed.error.error_type == CHILD_RESULT_TOO_LARGE
+    return None if too_large else child
+
+
+def _settle_ended_calls(store: Store, parent: Execution) -> None:
+    """A child may have ended while its parent was only in the archive."""
+    table = table_of(store, parent)
+    for name, job_id in list(table.children.items()):
+        child = child_of(store, job_id)
+        if child is None:
+            failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED)
+            settle(store, parent, replace(failed, error=_UNKNOWN))
+        elif child.state in TERMINAL:
+            settle_call(store, parent, name, child)

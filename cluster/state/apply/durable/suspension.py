@@ -1,0 +1,119 @@
+"""Suspending an execution, and ending its sleep on request.
+
+A suspended execution is scheduled, and due at the earliest deadline that it waits for. It is never
+leased ahead, so its claim can settle that deadline by log time.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply.budget import shed_details
+from timeball.cluster.state.apply.durable import room, tables
+from timeball.cluster.state.apply.executions import finish, reschedule
+from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
+from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
+from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema.durable import (
+    MAX_VALUE_BYTES,
+    RESTART_NAME,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+    Suspension,
+)
+from timeball.cluster.state.schema.operations import EndSleep, Suspend
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.store import Store
+
+
+def suspend(store: Store, operation: Suspend) -> list[ItemResult]:
+    """End leases without counting their attempts. The fencing rules are those of a release."""
+    return [_suspend(store, item) for item in operation.items]
+
+
+def _suspend(store: Store, item: Suspension) -> ItemResult:
+    execution = store.execution_to_change(item.job, item.nominal_ms)
+    if execution is None:
+        return ItemResult.UNKNOWN
+    if execution.job.options.workflow is not None:  # no worker holds it
+        return ItemResult.STALE
+    verdict = leases.check_report(store, execution, item.token, Outcome.SUSPENDED)
+    if verdict is ItemResult.ACCEPTED and not execution.cancel_requested:
+        verdict = _check(store, execution, item)
+    if verdict is not ItemResult.ACCEPTED:
+        return verdict
+    leases.refund_attempt(store, execution, Outcome.SUSPENDED, item.started_ms, item.output)
+    if execution.cancel_requested:
+        finish(store, execution, TransitionEvent.SUSPEND, ExecutionState.CANCELLED)
+        store.counters.cancelled += 1
+        return verdict
+    table, now_ms = tables.table_of(store, execution), store.log_time_ms
+    table.has_suspended = True
+    if item.restart is not None:
+        _restart(store, execution, item.restart)
+    if item.waiting_for:
+        # Settled between the worker's last write and this report, it must not be waited for.
+        named = [table.checkpoints[name] for name in dict.fromkeys(item.waiting_for)]
+        settled = [tables.settle_if_due(store, execution, one) for one in named]
+        waits = all(one.status is CheckpointStatus.PENDING for one in settled)
+        due_ms = table.due_ms_of(item.waiting_for) if waits else now_ms
+    else:
+        delay_ms = min(max(item.delay_ms, 0), limits.MAX_DURATION_MS)
+        waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, limits.MAX_TIME_MS)
+    reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
+    if waits:
+        tables.begin_suspension(store, execution, item.waiting_for)
+    shed_details(store, execution)
+    return verdict
+
+
+def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
+    table = execution.table
+    known = {} if table is None or item.restart is not None else table.checkpoints
+    if any(name not in known for name in item.waiting_for):
+        return ItemResult.UNKNOWN_CHECKPOINT
+    if item.restart is not None:
+        if len(item.restart) > MAX_VALUE_BYTES:
+            return ItemResult.TOO_LARGE
+        growth = len(item.restart) - (0 if table is None else table.checkpoint_bytes)
+        if growth > 0 and not room.take_room(store, execution, growth):
+            return ItemResult.NO_ROOM
+    return ItemResult.ACCEPTED
+
+
+def _restart(store: Store, execution: Execution, value: bytes) -> None:
+    """Begin the next generation, with a new attempt budget. Unfinished children go on."""
+    table, now_ms = tables.table_of(store, execution), store.log_time_ms
+    table.clear()
+    table.generation += 1
+    execution.attempts_used = 0
+    kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
+    tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
+
+
+def end_sleep(store: Store, operation: EndSleep) -> ChangeStatus:
+    """End pending sleeps, or a snooze, before their time."""
+    execution = store.execution_to_change(operation.job, operation.nominal_ms)
+    if execution is None:
+        return ChangeStatus.UNKNOWN
+    if execution.state in TERMINAL:
+        return ChangeStatus.ENDED
+    table, name = execution.table, operation.name
+    if table is None:
+        return ChangeStatus.INVALID if name else ChangeStatus.UNCHANGED
+    if not name and table.suspended and not table.waiting_for:
+        tables.wake(store, execution)
+        return ChangeStatus.CHANGED
+    sleeps = [
+        one
+        for one in table.checkpoints.values()
+        if one.kind is CheckpointKind.SLEEP and name in ("", one.name)
+    ]
+    if name and not sleeps:
+        return ChangeStatus.INVALID
+    pending = [one for one in sleeps if one.status is CheckpointStatus.PENDING]
+    for sleep in pending:
+        tables.settle(store, execution, replace(sleep, status=CheckpointStatus.DONE))
+    return ChangeStatus.CHANGED if pending else ChangeStatus.UNCHANGED

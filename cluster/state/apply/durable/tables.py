@@ -1,0 +1,102 @@
+"""Changes a table, and keeps the sizes and the due time of its execution in step.
+
+Every checkpoint is settled by `settle`, which wakes an execution that waits for it. The caller has
+looked the execution up for a change.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.overlap import first_in_line
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
+from timeball.cluster.state.store import Store
+
+_FAILURES = (CheckpointStatus.FAILED, CheckpointStatus.TIMED_OUT)
+
+
+def table_of(store: Store, execution: Execution) -> Table:
+    """Return an unfinished execution's table, creating it if necessary."""
+    table = execution.table
+    if table is None:
+        table = execution.table = Table()
+        store.durable.add(execution)
+        store.recharge(execution)
+    return table
+
+
+def add(store: Store, execution: Execution, checkpoint: Checkpoint) -> None:
+    """Store a new checkpoint. The task has gone on, so it has handled the failures before it."""
+    table = table_of(store, execution)
+    table.recent_failures = []
+    table.put(checkpoint)
+    store.recharge(execution)
+
+
+def settle(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:
+    """Replace a pending checkpoint of an unfinished or dead execution with its outcome."""
+    table = execution.table
+    assert table is not None
+    assert table.checkpoints[checkpoint.name].status is CheckpointStatus.PENDING
+    checkpoint = replace(checkpoint, finished_ms=store.log_time_ms)
+    size_before = table.size
+    table.put(checkpoint)
+    if checkpoint.status in _FAILURES:
+        table.recent_failures.append(checkpoint.name)
+    if execution.state is ExecutionState.DEAD:
+        store.dead_bytes += table.size - size_before
+    store.recharge(execution)
+    if checkpoint.name in table.waiting_for:
+        wake(store, execution)
+    return checkpoint
+
+
+def settle_if_due(store: Store, execution: Execution, checkpoint: Checkpoint) -> Checkpoint:
+    """End a pending sleep or receive whose deadline log time has reached. Return it as stored."""
+    if checkpoint.remaining_ms(store.log_time_ms) != 0:
+        return checkpoint
+    is_sleep = checkpoint.kind is CheckpointKind.SLEEP
+    status = CheckpointStatus.DONE if is_sleep else CheckpointStatus.TIMED_OUT
+    return settle(store, execution, replace(checkpoint, status=status))
+
+
+def wake(store: Store, execution: Execution) -> None:
+    """Make a suspended execution due now."""
+    end_suspension(store, execution)
+    store.pending.discard(execution.due_ms, execution)
+    execution.due_ms = min(execution.due_ms, store.log_time_ms)
+    store.pending.add(execution.due_ms, execution)
+    store.touched.append(execution)
+    first = first_in_line(execution.job)
+    if first is not None and first is not execution:
+        store.touched.append(first)
+
+
+def resume(store: Store, execution: Execution) -> None:
+    """Settle the deadlines that a claimed execution waited for. Its delivery then has them."""
+    table = execution.table
+    assert table is not None
+    names = list(table.waiting_for)
+    end_suspension(store, execution)
+    for name in names:
+        settle_if_due(store, execution, table.checkpoints[name])
+
+
+def begin_suspension(store: Store, execution: Execution, names: tuple[str, ...]) -> None:
+    """Mark a scheduled execution as waiting for these pending checkpoints, or as snoozing."""
+    table = execution.table
+    assert table is not None
+    table.suspended, table.waiting_for = True, dict.fromkeys(names)
+    store.queues[execution.job.queue].suspended += 1
+    store.durable.suspended += 1
+
+
+def end_suspension(store: Store, execution: Execution) -> None:
+    """Undo `begin_suspension`, if the execution is suspended."""
+    table = execution.table
+    if table is not None and table.suspended:
+        table.suspended, table.waiting_for = False, {}
+        store.queues[execution.job.queue].suspended -= 1
+        store.durable.suspended -= 1

@@ -1,0 +1,250 @@
+"""The table of a durable execution: its checkpoints, its mailbox and what it waits for.
+
+The table keeps its own indexes and sizes, so a change costs the same however large it is. The rules
+are in `apply.durable`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.schema.durable import (
+    FOREVER_MS,
+    MAX_TABLE_BYTES,
+    PAST_MESSAGE_IDS,
+    Checkpoint,
+    CheckpointKind,
+    CheckpointStatus,
+    Message,
+    Parent,
+    TableRecord,
+)
+
+TABLE_BYTES: Final = 1_500
+"""An empty table, with its parent."""
+RECORD_BYTES: Final = 400
+"""A checkpoint or message without its texts and value. Includes its place in the indexes."""
+_ID_BYTES: Final = 120
+_PENDING: Final = CheckpointStatus.PENDING
+
+
+class Table:
+    """What one execution has stored. `Execution.table` is None until it needs one."""
+
+    __slots__ = (
+        "_mailbox",
+        "_message_ids",
+        "_past_bytes",
+        "_past_message_ids",
+        "_receivers",
+        "abandoned",
+        "checkpoint_bytes",
+        "checkpoints",
+        "children",
+        "generation",
+        "has_suspended",
+        "mailbox_bytes",
+        "overdraws",
+        "parent",
+        "recent_failures",
+        "suspended",
+        "unread",
+        "waiting_for",
+    )
+
+    def __init__(self) -> None:
+        self.generation = 0
+        """Increases with each restart, and each replay from a checkpoint."""
+        self.checkpoints: dict[str, Checkpoint] = {}
+        """By name, in the order in which they were created."""
+        self.recent_failures: list[str] = []
+        """The checkpoints that have failed or timed out since the last one was created."""
+        self.suspended = False
+        """True from a suspension until the execution is woken, is claimed or ends."""
+        self.waiting_for: dict[str, None] = {}
+        """The pending checkpoints that a suspended execution waits for. A snooze has none."""
+        self.has_suspended = False
+        self.parent: Parent | None = None
+        self.abandoned = False
+        """Its parent no longer wants it, and it is about to be cancelled."""
+        self.overdraws = False
+        """It is the one execution that may exceed the memory budget (see `apply.durable.room`)."""
+        self.children: dict[str, int] = {}
+        """The job id of each pending call, by the name of its checkpoint."""
+        self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
+        self._mailbox: dict[str, deque[Message]] = {}
+        self._receivers: dict[str, OrderedDict[str, None]] = {}
+        """The pending receives of each message name, oldest first."""
+        self._message_ids: set[str] = set()
+        self._past_message_ids: tuple[str, ...] = ()
+        """The latest messages that earlier generations received."""
+        self._past_bytes = 0
+
+    def stored(self) -> TableRecord:
+        """Return the stored form. Later changes do not affect it."""
+        return TableRecord(
+            self.generation,
+            list(self.checkpoints.values()),
+            self.messages,
+            self._past_message_ids,
+            tuple(self.recent_failures),
+            tuple(self.waiting_for),
+            self.suspended,
+            self.has_suspended,
+            self.parent,
+            self.abandoned,
+            self.overdraws,
+        )
+
+    @staticmethod
+    def from_record(record: TableRecord) -> Table:
+        """Undo `stored`."""
+        table = Table()
+        table.generation = record.generation
+        table._fill(record.checkpoints, record.messages, record.past_message_ids)
+        table.recent_failures = list(record.recent_failures)
+        table.waiting_for = dict.fromkeys(record.waiting_for)
+        table.suspended = record.suspended
+        table.has_suspended = record.has_suspended
+        table.parent = record.parent
+        table.abandoned = record.abandoned
+        table.overdraws = record.overdraws
+        return table
+
+    def rewind(self, now_ms: int) -> None:
+        """Set the log times that are later than `now_ms` back to it. A delay starts again."""
+        checkpoints = [_rewound(one, now_ms) for one in self.checkpoints.values()]
+        messages = [replace(one, sent_ms=min(one.sent_ms, now_ms)) for one in self.messages]
+        self._fill(checkpoints, messages, self._past_message_ids)
+
+    @property
+    def size(self) -> int:
+        """The bytes that it is charged for."""
+        records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
+        return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + self._past_bytes
+
+    @property
+    def messages(self) -> list[Message]:
+        """The unread messages. Those of one name are in the order in which they were sent."""
+        return [message for of_name in self._mailbox.values() for message in of_name]
+
+    def has_message(self, message_id: str) -> bool:
+        """Return whether a message with this id is unread or was received."""
+        return message_id in self._message_ids
+
+    def due_ms_of(self, names: Iterable[str]) -> int:
+        """Return the earliest deadline of these pending checkpoints, or `FOREVER_MS`."""
+        deadlines = [self.checkpoints[name].until_ms or FOREVER_MS for name in names]
+        return min(deadlines, default=FOREVER_MS)
+
+    def fits(self, size: int) -> bool:
+        """Return whether the checkpoints may grow by this many bytes."""
+        return self.checkpoint_bytes + size <= MAX_TABLE_BYTES
+
+    def put(self, checkpoint: Checkpoint) -> None:
+        """Add a checkpoint, or replace the one that has its name."""
+        name = checkpoint.name
+        previous = self.checkpoints.get(name)
+        if previous is not None:
+            self.checkpoint_bytes -= checkpoint_bytes(previous)
+            self.children.pop(name, None)
+            receivers = self._receivers.get(previous.message)
+            if receivers is not None:
+                receivers.pop(name, None)
+                if not receivers:
+                    del self._receivers[previous.message]
+        self.checkpoints[name] = checkpoint
+        self.checkpoint_bytes += checkpoint_bytes(checkpoint)
+        if checkpoint.message_id:
+            self._message_ids.add(checkpoint.message_id)
+        if checkpoint.status is _PENDING:
+            if checkpoint.child is not None:
+                self.children[name] = checkpoint.child[0]
+            elif checkpoint.kind is CheckpointKind.RECEIVE:
+                self._receivers.setdefault(checkpoint.message, OrderedDict())[name] = None
+
+    def first_receiver(self, message_name: str) -> Checkpoint | None:
+        """Return the oldest pending receive of a message name."""
+        receivers = self._receivers.get(message_name)
+        return None if receivers is None else self.checkpoints[next(iter(receivers))]
+
+    def first_message(self, name: str) -> Message | None:
+        """Return the oldest unread message with this name."""
+        of_name = self._mailbox.get(name)
+        return None if of_name is None else of_name[0]
+
+    def add_message(self, message: Message) -> None:
+        """Put a message at the end of the mailbox."""
+        self._mailbox.setdefault(message.name, deque()).append(message)
+        self._message_ids.add(message.id)
+        self.unread += 1
+        self.mailbox_bytes += message_bytes(message)
+
+    def remove_first_message(self, name: str) -> None:
+        """Remove the oldest unread message with this name, which a receive has taken."""
+        of_name = self._mailbox[name]
+        self.mailbox_bytes -= message_bytes(of_name.popleft())
+        self.unread -= 1
+        if not of_name:
+            del self._mailbox[name]
+
+    def drop(self, names: set[str]) -> None:
+        """Remove checkpoints. The messages that they received return to the mailbox's front."""
+        returned = [
+            Message(one.message, one.message_id, one.value, one.finished_ms)
+            for one in self.checkpoints.values()
+            if one.message_id and one.name in names
+        ]
+        kept = [one for one in self.checkpoints.values() if one.name not in names]
+        self._fill(kept, returned + self.messages, self._past_message_ids)
+        self.recent_failures = [name for name in self.recent_failures if name not in names]
+
+    def clear(self) -> None:
+        """Remove all checkpoints. Unread messages stay, and the ids of the latest received."""
+        received = [one.message_id for one in self.checkpoints.values() if one.message_id]
+        self._fill([], self.messages, (*self._past_message_ids, *received)[-PAST_MESSAGE_IDS:])
+        self.recent_failures = []
+
+    def _fill(
+        self, checkpoints: list[Checkpoint], messages: list[Message], past_ids: tuple[str, ...]
+    ) -> None:
+        self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
+        self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
+        self._past_message_ids, self._message_ids = past_ids, set(past_ids)
+        self._past_bytes = sum(_ID_BYTES + _text_bytes(one) for one in past_ids)
+        for checkpoint in checkpoints:
+            self.put(checkpoint)
+        for message in messages:
+            self.add_message(message)
+
+
+def checkpoint_bytes(checkpoint: Checkpoint) -> int:
+    """Return what a checkpoint counts toward `MAX_TABLE_BYTES`."""
+    texts = checkpoint.name + checkpoint.message + checkpoint.message_id
+    error = checkpoint.error
+    if error is not None:
+        texts += error.error_type + error.message + error.backtrace
+    return len(checkpoint.value) + _text_bytes(texts)
+
+
+def message_bytes(message: Message) -> int:
+    """Return what a message counts toward `MAX_MAILBOX_BYTES`."""
+    return len(message.value) + _text_bytes(message.name + message.id)
+
+
+def _text_bytes(text: str) -> int:
+    return len(text) if text.isascii() else 4 * len(text)
+
+
+def _rewound(checkpoint: Checkpoint, now_ms: int) -> Checkpoint:
+    ahead_ms, until_ms = max(checkpoint.created_ms - now_ms, 0), checkpoint.until_ms
+    return replace(
+        checkpoint,
+        created_ms=checkpoint.created_ms - ahead_ms,
+        finished_ms=min(checkpoint.finished_ms, now_ms),
+        until_ms=until_ms - ahead_ms if until_ms and not checkpoint.at_instant else until_ms,
+    )

@@ -1,0 +1,186 @@
+"""Checkpoints and messages of durable tasks, as the log and snapshots store them.
+
+All structs are positional. Add a field only at the end, with a default.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+import msgspec
+
+from timeball.cluster.state.schema.definitions import AttemptError, NewJob
+from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
+
+MAX_CHECKPOINTS: Final = 10_000
+MAX_TABLE_BYTES: Final = 4 * 1024 * 1024
+"""The names, values and errors of one execution's checkpoints."""
+MAX_VALUE_BYTES: Final = MAX_RESULT_BYTES
+"""The value of one checkpoint or message."""
+MAX_UNREAD_MESSAGES: Final = 1_000
+MAX_MAILBOX_BYTES: Final = 4 * 1024 * 1024
+MAX_NAME_CHARS: Final = 256
+"""The name of a checkpoint, and the name and id of a message."""
+PAST_MESSAGE_IDS: Final = 1_000
+"""How many ids of received messages survive a restart."""
+
+FOREVER_MS: Final = MAX_TIME_MS
+"""The due time of a suspended execution that waits without a deadline."""
+RESTART_NAME: Final = "$restart"
+"""The checkpoint that holds the value with which an execution restarted."""
+
+
+class CheckpointKind(enum.IntEnum):
+    """What a checkpoint stands for."""
+
+    VALUE = 0
+    SLEEP = 1
+    RECEIVE = 2
+    CALL = 3
+
+
+class CheckpointStatus(enum.IntEnum):
+    """A checkpoint leaves `PENDING` once. Only a replay or a restart changes it after that."""
+
+    PENDING = 0
+    DONE = 1
+    TIMED_OUT = 2
+    """A receive got no message before its deadline."""
+    FAILED = 3
+    """The child of a call did not succeed."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One stored step of an execution. Times are log time in epoch ms (0: none)."""
+
+    name: str
+    kind: CheckpointKind
+    status: CheckpointStatus
+    created_ms: int
+    finished_ms: int = 0
+    value: bytes = b""
+    """MessagePack (b"": none): the stored value, the message, or the child's result."""
+    until_ms: int = 0
+    """The end of a sleep, or the deadline of a receive."""
+    at_instant: bool = False
+    """`until_ms` was given as an absolute time, so `repair-time` does not move it."""
+    message: str = ""
+    """The name of the message that a receive waits for."""
+    message_id: str = ""
+    child: tuple[int, int] | None = None
+    """The job id and nominal time of a call's child."""
+    error: AttemptError | None = None
+    """Why a call failed: its child's last error, or one of the `CHILD_` types."""
+
+    def remaining_ms(self, now_ms: int) -> int | None:
+        """Return the time until the deadline; None if it is settled or has no deadline."""
+        if self.status is not CheckpointStatus.PENDING or not self.until_ms:
+            return None
+        return max(self.until_ms - now_ms, 0)
+
+
+CHILD_DEAD: Final = "ChildDead"
+"""The child died without reporting an error, for example because its leases expired."""
+CHILD_CANCELLED: Final = "ChildCancelled"
+CHILD_EXPIRED: Final = "ChildExpired"
+CHILD_RESULT_TOO_LARGE: Final = "ChildResultTooLarge"
+CHILD_UNKNOWN: Final = "ChildUnknown"
+"""The child ended and left memory while its parent was only in the archive."""
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A message that no receive has taken yet. `value` is MessagePack."""
+
+    name: str
+    id: str
+    value: bytes
+    sent_ms: int
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The execution that called a child, and the name of the call's checkpoint."""
+
+    job: int
+    nominal_ms: int
+    checkpoint: str
+
+
+class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored fields of a `model.durable.Table`, which explains them."""
+
+    generation: int = 0
+    checkpoints: list[Checkpoint] = []
+    messages: list[Message] = []
+    past_message_ids: tuple[str, ...] = ()
+    recent_failures: tuple[str, ...] = ()
+    waiting_for: tuple[str, ...] = ()
+    suspended: bool = False
+    has_suspended: bool = False
+    parent: Parent | None = None
+    abandoned: bool = False
+    overdraws: bool = False
+
+
+class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Get or create the checkpoint `name`, under the lease `token`.
+
+    A `VALUE` has `value`. A `SLEEP` lasts until `until_ms` or, if that is 0, for `delay_ms`. A
+    `RECEIVE` has `message`, and may have a deadline given in the same way (a `delay_ms` of -1:
+    none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce.
+    """
+
+    job: int
+    nominal_ms: int
+    token: int
+    name: str
+    kind: CheckpointKind = CheckpointKind.VALUE
+    value: bytes = b""
+    delay_ms: int = -1
+    until_ms: int = 0
+    message: str = ""
+    child: NewJob | None = None
+
+
+class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The end of a lease that uses no attempt.
+
+    The execution waits until one of the checkpoints `waiting_for` is settled or, if none is named,
+    for `delay_ms`. With `restart` (MessagePack), it first drops its checkpoints and stores that
+    value as `RESTART_NAME`. `started_ms` and `output` are as in a success.
+    """
+
+    job: int
+    nominal_ms: int
+    token: int
+    waiting_for: tuple[str, ...] = ()
+    delay_ms: int = 0
+    restart: bytes | None = None
+    started_ms: int = 0
+    output: bytes = b""
+
+
+class WriteStatus(enum.IntEnum):
+    """The result of writing a checkpoint or sending a message. Only `STORED` adds anything."""
+
+    STORED = 0
+    DUPLICATE = 1
+    """The checkpoint exists, or the execution has had a message with this id."""
+    STALE = 2
+    """The token is not that of the open lease."""
+    FINISHED = 3
+    """The execution has ended."""
+    UNKNOWN = 4
+    """No such execution: it was never created, or retention has removed it."""
+    OTHER_KIND = 5
+    """The name belongs to a checkpoint of another kind, or to a receive of another message."""
+    INVALID = 6
+    """A name, a time or the child exceeds the limits, or the execution starts a workflow."""
+    TOO_LARGE = 7
+    """The value exceeds `MAX_VALUE_BYTES`."""
+    TABLE_FULL = 8
+    """The execution has reached `MAX_CHECKPOINTS` or `MAX_TABLE_BYTES`."""
+    MAILBOX_FULL = 9
+    """The execution has reached `MAX_UNREAD_MESSAGES` or `MAX_MAILBOX_BYTES`."""
+    NO_ROOM = 10
+    """The cluster or a queue has no room at the moment. The request may be repeated."""
