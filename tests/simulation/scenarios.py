@@ -1,0 +1,179 @@
+"""Plans that provoke the known bugs of `support.sim.unsafe` in most seeds.
+
+Any change of timing gives every seed another trace, so no test may depend on one seed. Each
+scenario has only the clients and faults that its bugs need, and many of them.
+
+`PYTHONPATH=tests python tests/simulation/scenarios.py [BUG ...]` shows how often each is found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import random
+import sys
+from collections.abc import Sequence
+from typing import Any
+from unittest import mock
+
+from support.sim import interpreted
+
+if __name__ == "__main__":
+    interpreted.install()
+
+from msgspec.structs import replace
+
+from support.sim import run, timekeeper
+from support.sim.clients import Worker
+from support.sim.faults import LEADER, QUIET_MS, Fault, Plan
+from support.sim.run import OPERATED_EVERY, simulate
+from support.sim.unsafe import unsafe
+from timeball.client.messages import Every
+
+Patch = tuple[object, str, object]
+
+
+class Scenario:
+    """Runs of three nodes with only the given faults and clients (fields of `Plan`)."""
+
+    def __init__(
+        self, seconds: int, *faults: Fault, patches: Sequence[Patch] = (), **parts: Any
+    ) -> None:
+        ordered = sorted(faults, key=lambda fault: fault.at_ms)
+        self._plan = replace(Plan(0, 3, 0, 0, seconds * 1000, 800, [0, 0, 0], ordered), **parts)
+        self._patches = patches
+
+    def violations(self, seed: int) -> list[str]:
+        with contextlib.ExitStack() as stack:
+            for patch in self._patches:
+                stack.enter_context(mock.patch.object(*patch))
+            # These seeds also have the client that limits queues.
+            return simulate(replace(self._plan, seed=seed * OPERATED_EVERY)).violations
+
+
+def repeated(kind: str, every_ms: int, until_s: int, for_ms: int = 0) -> list[Fault]:
+    return [Fault(at, kind, LEADER, "", for_ms) for at in range(QUIET_MS, until_s * 1000, every_ms)]
+
+
+def misbehaving(rate: float) -> Patch:
+    """Workers mishandle this share of their deliveries."""
+    return Worker, "_misbehaviour_rate", lambda self: 0.0 if self.around.honest else rate
+
+
+def timetables(
+    *actions: str, rate: float = 0.0, settle_s: float = run.SETTLE_S, **options: Any
+) -> Scenario:
+    """Timekeepers that repeat these actions, on schedules with these options."""
+
+    async def act(self: timekeeper.Timekeeper) -> None:
+        self._pause_s, self._named = 0.4, True
+        for action in actions if self._job_id else ("make",):
+            if self._job_id or action == "make":
+                await getattr(self, f"_{action}")()
+
+    def schedule(rng: random.Random, now_ms: int) -> Every:
+        return Every(500, anchor=now_ms - rng.randint(0, 1_000), **options)
+
+    patches = [(timekeeper.Timekeeper, "_act", act), (timekeeper, "new_schedule", schedule)]
+    patches += [misbehaving(rate), (run, "SETTLE_S", settle_s)]
+    return Scenario(10, patches=patches, timekeepers=3)
+
+
+JOBS = Scenario(20, workers=3, submitters=3)
+BAD_WORKERS = Scenario(20, patches=[misbehaving(0.8)], workers=3, submitters=3)
+CRASHES = Scenario(
+    6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
+)
+TASKS = Scenario(10, workers=3, submitters=3, tasks=True)
+BLACKOUTS = Scenario(15, *repeated("blackout", 3_000, 15, 20), workers=1, submitters=3)
+BAD_PATHS = Scenario(
+    12,
+    *(Fault(QUIET_MS, kind, "n1", "", 10_000, 0.3) for kind in ("unordered", "repeating")),
+    *repeated("kill", 2_000, 12, 150),
+    workers=3,
+    submitters=3,
+)
+LOST_RESPONSES = Scenario(
+    20, Fault(QUIET_MS, "lose_responses", LEADER, "", 18_000, 0.6), administrator=True
+)
+SLOW_SNAPSHOT = Scenario(
+    20,
+    Fault(QUIET_MS, "kill", "n1", "", 8_000),
+    *(Fault(9_000, "slow", "n1", other, 11_000, 0.5) for other in ("n2", "n3")),
+    *(Fault(9_000, "slow", other, "n1", 11_000, 0.5) for other in ("n2", "n3")),
+    workers=2,
+    submitters=3,
+    snapshot_entries=60,
+)
+EARLY_PAUSES = Scenario(10, early_pauses=True)
+WORKFLOWS = Scenario(20, composers=3)
+SHORT_RETENTION = Scenario(20, composers=2, short_retention=True)
+DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
+OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
+
+BUGS: dict[str, tuple[Scenario, set[str]]] = {
+    "acks-before-sync": (BLACKOUTS, {"lost", "applied"}),
+    "rewind-and-truncate": (BAD_PATHS, {"applied", "lost", "stuck", "failure"}),
+    "stale-tokens-count": (BAD_WORKERS, {"stale_accepted", "lost", "double_accepted"}),
+    "early-answers": (JOBS, {"early"}),
+    "leases-never-end": (CRASHES, {"stuck"}),
+    "followers-differ": (JOBS, {"digests", "replicas"}),
+    "limits-forgotten": (JOBS, {"limits"}),
+    "receipts-are-not-consulted": (LOST_RESPONSES, {"idempotency"}),
+    "silence-counts-as-loss": (SLOW_SNAPSHOT, {"flow"}),
+    "pause-keeps-the-pending-occurrence": (timetables("pause", "resume"), {"pause"}),
+    "none-waits": (timetables(rate=0.8, overlap="buffer_one"), {"overlap"}),
+    "trigger-is-not-repeatable": (timetables("trigger"), {"trigger"}),
+    "overlap-skip-buffers": (timetables(rate=0.8, overlap="skip"), {"overlap"}),
+    "buffer-without-bound": (timetables(rate=0.8, overlap="buffer_one"), {"overlap"}),
+    "job-version-is-ignored": (timetables("update"), {"version"}),
+    "name-outlives-its-job": (timetables("cancel"), {"answer"}),
+    "dead-letter-does-not-pause": (
+        timetables(rate=1.0, overlap="allow", pause_on_failure=True),
+        {"failure"},
+    ),
+    "backfill-is-superseded": (
+        timetables("backfill", rate=0.8, overlap="cancel_running"),
+        {"backfill"},
+    ),
+    "backfill-duplicates-occurrences": (
+        timetables("backfill", settle_s=5.0, overlap="allow"),
+        {"stuck"},
+    ),
+    "running-gets-the-new-definition": (
+        timetables("update", rate=0.8, overlap="allow"),
+        {"payload"},
+    ),
+    "retry-loses-the-overlap-slot": (
+        timetables("backfill", rate=0.8, overlap="buffer_one"),
+        {"overlap"},
+    ),
+    "times-before-the-creation": (EARLY_PAUSES, {"accounting"}),
+    "submit-merges-into-a-leased-job": (DEBOUNCE, {"debounce_lost"}),
+    "merge-keeps-the-due-time": (DEBOUNCE, {"debounce_early"}),
+    "outbox-stale-send-is-accepted": (OUTBOX, {"outbox_twice"}),
+    "task-goes-to-any-claim": (TASKS, {"task"}),
+    "child-released-at-first-parent": (WORKFLOWS, {"step_order"}),
+    "children-ignore-added-steps": (WORKFLOWS, {"step_outcome"}),
+    "failed-parent-releases-its-child": (WORKFLOWS, {"step_outcome"}),
+    "retry-repeats-finished-work": (WORKFLOWS, {"step_once"}),
+    "stale-completion-adds-follow-ups": (WORKFLOWS, {"follow-ups"}),
+    "step-result-lost-with-its-job": (SHORT_RETENTION, {"step_inputs"}),
+    "expired-step-strands-its-workflow": (WORKFLOWS, {"workflow_stuck"}),
+}
+"""For each bug: its scenario, and the rules of which it must violate one."""
+
+
+def is_found(bug: str, seed: int) -> bool:
+    """Return whether the checkers report the bug in this seed of its scenario."""
+    gc.freeze()  # each run ends with a collection, which need not visit the modules
+    scenario, rules = BUGS[bug]
+    with unsafe(bug):
+        violations = scenario.violations(seed)
+    return any(violation.partition(":")[0] in rules for violation in violations)
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or BUGS:
+        found = sum(is_found(name, seed) for seed in range(5))
+        print(f"{name}: found in {found} of 5 seeds", flush=True)
