@@ -18,6 +18,7 @@ import msgspec
 import pytest
 
 from compatibility.golden import record as golden
+from support.workflows.durable_driver import DurableDriver
 from support.workflows.state_driver import Driver, steps
 from timeball.cluster.archive import rebuild, rows
 from timeball.cluster.archive.capture import Capture
@@ -64,6 +65,7 @@ NOT_IN_SNAPSHOTS = fields(
     QueueCounts="leased_by_key leased_to_workflows",
     RecurringJobs="_bounds",
     Declarations="_by_module",
+    DurableIndex="abandoned",
     Receipt="_numbers",
     _Line="newest",  # one that has been leased counts as none
 )
@@ -71,6 +73,7 @@ NOT_IN_SNAPSHOTS = fields(
 NOT_IN_ARCHIVE = fields(
     Job="executions size",
     Execution="size",
+    Table="waiting_for",
     Recurrence="live history asked begun size",
     Workflow="agenda dropping schedule_queue queues edges size usage memory_bytes",
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
@@ -335,7 +338,27 @@ def states():
     busy.upload(steps("x", "y"), size=1)
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
     busy.apply(InstructWorker("w", "quiet"))
-    return [*machines, driver.machine, busy.machine]
+    return [*machines, driver.machine, busy.machine, durable_state()]
+
+
+def durable_state():
+    """A dead and a suspended execution, each with every part that a table can have."""
+    driver = DurableDriver()
+    for dies in (True, False):
+        run = driver.submit(idempotency_key=f"key {dies}")
+        driver.send(run, "past")
+        driver.receive(run, "first")
+        driver.suspend(run, restart=b"\x01")
+        driver.send(run, "unread", name="other")
+        driver.receive(run, "second")
+        driver.sleep(run, "sleep", until_ms=driver.now_ms + 1_000)
+        driver.call(run, "pending")
+        driver.fail(driver.call(run, "failed"))
+        if dies:
+            driver.fail(run)
+        else:
+            driver.suspend(run, "second")
+    return driver.machine
 
 
 def test_the_sampled_states_have_records_in_every_snapshot_section(states):

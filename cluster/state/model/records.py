@@ -28,7 +28,7 @@ from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.durable import TableRecord
+from timeball.cluster.state.schema.durable import TableRecord  # noqa: F401 — named by a layout
 from timeball.cluster.state.schema.layouts import layout, slots
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
@@ -72,7 +72,7 @@ ExecutionRecord: Any = layout(
     ("reason", "str"),
     ("result", "bytes"),
     ("attempts", "list[AttemptRecord] | None"),
-    ("table", TableRecord | None, None),  # feature level 7
+    ("table", "TableRecord | None", None),  # feature level 7
 )
 
 

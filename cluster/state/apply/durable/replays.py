@@ -110,7 +110,7 @@ def _usable_child(store: Store, failed: Checkpoint) -> Execution | None:
 def _settle_ended_calls(store: Store, parent: Execution) -> None:
     """A child may have ended while its parent was only in the archive."""
     table = table_of(store, parent)
-    for name, job_id in list(table.children.items()):
+    for name, job_id in sorted(table.children.items()):
         child = child_of(store, job_id)
         if child is None:
             failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED)
