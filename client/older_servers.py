@@ -55,13 +55,14 @@ def lacks_route(error: TimeballError) -> bool:
 
 @contextmanager
 def needing_durable_tasks() -> Iterator[None]:
-    """Replace the error for an unknown route, which would look like an unknown execution."""
+    """Replace the error for an unknown route or field, which would look like a mistake."""
     try:
         yield
-    except (NotFound, MethodNotAllowed) as error:
-        if isinstance(error, NotFound) and not error.detail.startswith("no route"):
-            raise
-        raise Conflict("this cluster is too old for durable tasks; upgrade its nodes") from error
+    except (NotFound, MethodNotAllowed, InvalidRequest) as error:
+        no_route = isinstance(error, MethodNotAllowed) or error.detail.startswith("no route")
+        if no_route or messages.FieldError("from_checkpoint", "unknown field") in error.errors:
+            raise Conflict("this cluster is too old for durable tasks: upgrade it") from error
+        raise
 
 
 class NewerField:

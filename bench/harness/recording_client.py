@@ -116,10 +116,12 @@ class RecordingClient(Client):
         )
         return answer
 
-    async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
+    async def replay(
+        self, execution_ids: Sequence[str], *, from_checkpoint: str | None = None
+    ) -> list[messages.Replayed]:
         """Replay dead executions and record the results."""
         sent_us = self.recorder.clock_us()
-        answers = await super().replay(execution_ids)
+        answers = await super().replay(execution_ids, from_checkpoint=from_checkpoint)
         for answer in answers:
             self.recorder.record(
                 ReplayAcknowledged(

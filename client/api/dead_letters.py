@@ -9,6 +9,7 @@ from timeball.client import messages
 from timeball.client.api.base import BaseClient, paginate
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
+from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
 
@@ -76,13 +77,21 @@ class DeadLetterCalls(BaseClient):
             "/v1/dead/groups", messages.DeadGroups, **query, limit=limit, **fresh
         )
 
-    async def replay(self, execution_ids: Sequence[str]) -> list[messages.Replayed]:
-        """Run dead executions again with a new attempt budget. Returns one result per id."""
+    async def replay(
+        self, execution_ids: Sequence[str], *, from_checkpoint: str | None = None
+    ) -> list[messages.Replayed]:
+        """Run dead executions again with a new attempt budget. Returns one result per id.
+
+        A durable task resumes after its last checkpoint. `from_checkpoint` discards the checkpoint
+        with that name and all later ones, so that they run again.
+        """
+        options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
         results: list[messages.Replayed] = []
         for batch in in_batches(execution_ids):
-            body = encode_request({"execution_ids": batch})
+            body = encode_request({"execution_ids": batch, **options})
             call = Call("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
-            results.extend((await self._call(call)).results)
+            with needing_durable_tasks():
+                results.extend((await self._call(call)).results)
         return results
 
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:

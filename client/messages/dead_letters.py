@@ -17,16 +17,21 @@ from timeball.client.messages.base import (
     NamedQueue,
     Request,
 )
+from timeball.client.messages.durable.checkpoints import CheckpointName
 from timeball.client.messages.executions import HistoryStatus
 from timeball.client.messages.options import MAX_TASK_NAME
 
 DeadIds = Annotated[list[str], Meta(min_length=1, max_length=MAX_BATCH)]
 
 
-class Replay(Request, frozen=True):
-    """A request to run dead executions again with a new attempt budget. Their history is kept."""
+class Replay(Request, frozen=True, omit_defaults=True):
+    """A request to run dead executions again with a new attempt budget. Their history is kept.
+
+    `from_checkpoint` discards the checkpoint with this name, and all later ones.
+    """
 
     execution_ids: DeadIds
+    from_checkpoint: CheckpointName | None = None
 
 
 class Replayed(Answer, frozen=True, omit_defaults=True):
@@ -39,7 +44,7 @@ class Replayed(Answer, frozen=True, omit_defaults=True):
     execution_id: str
     status: Literal["replayed", "expired", "not_dead", "unknown", "key_taken"]
     refusal: str = ""
-    """Set with "not_dead" for a step, which only a retry of its workflow runs again."""
+    """Set with "not_dead" for a step, or if there is no checkpoint named `from_checkpoint`."""
 
 
 class ReplayAnswers(Answer, frozen=True):

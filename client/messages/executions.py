@@ -22,8 +22,14 @@ SearchState = Literal[
     "retry",
     "leased",
     "running",
+    "suspended",
 ]
-"""A state to search for. "finished" and "unfinished" each stand for the four that follow them."""
+"""A state to search for. "finished" and "unfinished" each stand for the four that follow them.
+
+"suspended" selects those of the `scheduled` executions that have `waiting_for`.
+"""
+ExecutionFilterState = Literal[ExecutionStateName, "suspended"]
+"""A state to list executions by."""
 StatisticsGroup = Literal["queue", "task"]
 """What statistics can be split by."""
 
@@ -47,6 +53,8 @@ class AttemptView(Answer, frozen=True):
     """The latest progress that the worker reported; None if it reported none."""
     output: str = ""
     """The end of what the attempt printed or logged. Only the latest five outputs are kept."""
+    suspended: bool = False
+    """Whether it ended with a suspension. Its `outcome` is then "released"."""
 
 
 TYPES_KEY = "$types"

@@ -18,7 +18,7 @@ from timeball.client.messages.base import (
     Request,
     Time,
 )
-from timeball.client.messages.executions import HistoryStatus
+from timeball.client.messages.executions import HistoryStatus, Wait
 from timeball.client.messages.jobs import TimetableView
 from timeball.client.messages.options import ExpiresAfter, JobOptions, Tags
 from timeball.client.messages.schedules import Retry, Schedule, Timetable
@@ -171,6 +171,8 @@ class FateView(Answer, frozen=True):
     reason: str
     execution_id: str | None
     state: ExecutionStateName | None
+    waiting_for: list[Wait] | None = None
+    """Set while its execution is suspended; see `ExecutionView`."""
 
 
 HealthStatus = Literal["healthy", "late", "failing", "blocked", "paused"]

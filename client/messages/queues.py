@@ -108,6 +108,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     used_bytes: int | None = None
     """The memory that its unfinished work takes, which `max_bytes` limits."""
     wait_reason: WaitReason | None = None
+    suspended: int = 0
+    """How many of the `scheduled` executions are suspended."""
 
 
 class QueueList(Answer, frozen=True):

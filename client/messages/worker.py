@@ -236,7 +236,7 @@ class SingleFailure(Request, frozen=True, omit_defaults=True):
     timeout: TimeoutState | None = None
 
 
-ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown", "refused"]
+ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
 
 
 class Report(Answer, frozen=True, omit_defaults=True):
@@ -247,7 +247,6 @@ class Report(Answer, frozen=True, omit_defaults=True):
     - `stale` (409): the lease was lost and the execution was leased again
     - `finished` (409): the execution ended with another outcome
     - `unknown` (404): it never existed, or was deleted after its retention period
-    - `refused`: only for a suspension; nothing changed, and the lease continues
     """
 
     execution_id: str
@@ -256,7 +255,10 @@ class Report(Answer, frozen=True, omit_defaults=True):
     place: int | None = None
     """The report's zero-based position in the batch. Set only in a minimal response."""
     refusal: str = ""
-    """Why a suspension was `refused`; or, with `stale`, a completion's follow-ups or result."""
+    """Set with `stale` if a completion's follow-ups or result were refused, failing its attempt.
+
+    Also if a suspension was refused. Its lease then continues, and `status` is that of the cause.
+    """
 
 
 class Reports(Answer, frozen=True):

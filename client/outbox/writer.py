@@ -37,8 +37,10 @@ from timeball.client.transport.flow import Call
 
 T = TypeVar("T")
 
-_READS = ("wait", "execution", "wait_for_workflow", "workflow")
+_READS = ("wait", "execution", "wait_for_workflow", "workflow", "send_message")
 """What a handle calls. Each takes an id first."""
+_MESSAGE_WAIT_MS = 10_000
+"""How long a message waits for the relay to create its job."""
 _THREAD_WAIT_MS = 1_000
 """An async wait keeps a thread for at most this long after it was cancelled."""
 _checked_s: dict[str, float] = {}
@@ -115,7 +117,7 @@ class Writer(Client):
         return self._ids.get(given, given)
 
     async def _read(self, name: str, given: str, options: Mapping[str, Any]) -> Any:
-        limit = _Limit(options)
+        limit = _Limit(name, options)
         in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
         while given.startswith(ID_PREFIX):
             left_ms = limit.left_ms()
@@ -151,7 +153,7 @@ class SyncWriter(SyncClient):
     ) -> Any:
         if method.__name__ not in _READS:
             return super()._invoke(method, args, kwargs)
-        limit = _Limit(kwargs)
+        limit = _Limit(method.__name__, kwargs)
         resolved = self._writer.resolve(args[0], limit.left_ms())
         return getattr(current_sync_client(), method.__name__)(resolved, **limit.options())
 
@@ -159,9 +161,10 @@ class SyncWriter(SyncClient):
 class _Limit:
     """Shares a call's `wait_ms` between the wait for the relay and the wait for the job."""
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
+    def __init__(self, method: str, options: Mapping[str, Any]) -> None:
         self._options = options
-        self._wait_ms = duration_ms(options.get("wait_ms", 0), "wait_ms")
+        default_ms = _MESSAGE_WAIT_MS if method == "send_message" else 0
+        self._wait_ms = duration_ms(options.get("wait_ms", default_ms), "wait_ms")
         self._began_s = time.monotonic()
 
     def left_ms(self) -> int:

@@ -11,7 +11,14 @@ from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
 from timeball.client.errors import from_problem
-from timeball.client.messages import ENDED, MAX_DELAY_MS, ExecutionView, JobCreated, ResultTypes
+from timeball.client.messages import (
+    ENDED,
+    MAX_DELAY_MS,
+    ExecutionView,
+    JobCreated,
+    MessageSent,
+    ResultTypes,
+)
 from timeball.client.times import Duration
 
 T_co = TypeVar("T_co", covariant=True)
@@ -76,9 +83,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     """
 
     @classmethod
-    def of(cls, created: JobCreated, read: Callable[..., Any]) -> Self:
+    def of(cls, created: JobCreated, read: Callable[..., Any], client: Any = None) -> Self:
         job = cls(*astuple(created))
-        vars(job)["read"] = read
+        vars(job).update(read=read, client=client)
         return job
 
     def __eq__(self, other: object) -> bool:
@@ -108,6 +115,18 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             raise ValueError("this copy has no client: use task.result(client, execution_id)")
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
 
+    def _send(self, name: str, value: Any, **options: Any) -> Any:
+        if self.problem is not None:
+            raise from_problem(self.problem)
+        if not self.execution_id or vars(self).get("client") is None:
+            raise ValueError(
+                f"this handle of job {self.job_id} has no execution or no client: use "
+                "client.send_message(execution_id, name, value)"
+            )
+        return vars(self)["client"].send_message(
+            self.execution_id, name=name, value=value, **options
+        )
+
 
 explain_attributes(_BoundJob, "job", JOB_ATTRIBUTES)
 
@@ -120,6 +139,14 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
         value: T_co = await self._read(wait_ms)
         return value
 
+    async def send_message(
+        self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
+    ) -> MessageSent:
+        """Send a message for the task to receive; see `Client.send_message`."""
+        options = {"message_id": message_id, "value_type": value_type}
+        sent: MessageSent = await self._send(name, value, **options)
+        return sent
+
 
 class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
     """A job that was submitted with a `SyncClient`: a `JobCreated` that can wait for its result."""
@@ -129,6 +156,14 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         value: T_co = self._read(wait_ms)
         return value
 
+    def send_message(
+        self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
+    ) -> MessageSent:
+        """Send a message for the task to receive; see `Client.send_message`."""
+        options = {"message_id": message_id, "value_type": value_type}
+        sent: MessageSent = self._send(name, value, **options)
+        return sent
+
 
 def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
     """Give a `JobCreated`, or each in a list, a `result` method. A test double's value is kept."""
@@ -136,7 +171,7 @@ def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) ->
         return [bind(client, read, each) for each in created]
     if not isinstance(created, JobCreated):
         return created
-    return (TaskJob if isinstance(client, Client) else SyncTaskJob).of(created, read)
+    return (TaskJob if isinstance(client, Client) else SyncTaskJob).of(created, read, client)
 
 
 if TYPE_CHECKING:

@@ -36,17 +36,18 @@ def audited(call: Call, operation: AdminOperation) -> AdminOperation:
     return Audited(call.key_name, call.action, target, parameters.get("queue", ""), operation)
 
 
-async def record_action(call: Call, target: str = "") -> None:
+async def record_action(call: Call, target: str = "", action: str = "") -> None:
     """Record an admin action that has no log operation of its own, after it has succeeded.
 
     Only a leader can emit the event, so every node also writes the action to its process log.
+    `action` names a request that other roles may make too.
     """
-    services = call.services
+    services, action = call.services, action or call.action
     if not call.key_name:
         return
-    _log.info("API key %r requested %s on node %s", call.key_name, call.action, services.me.name)
+    _log.info("API key %r requested %s on node %s", call.key_name, action, services.me.name)
     if services.serving() and services.state.level >= feature_levels.ADMIN_EVENTS:
         try:
-            await services.propose(Audited(call.key_name, call.action, target))
+            await services.propose(Audited(call.key_name, action, target))
         except ConsensusError as error:
-            _log.warning("could not record %s in the event stream: %r", call.action, error)
+            _log.warning("could not record %s in the event stream: %r", action, error)

@@ -12,6 +12,7 @@ from timeball.cluster.api.bulk import endpoints as bulk
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
+from timeball.cluster.api.durable import checkpoints, reading, sending
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
@@ -62,6 +63,9 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *bulk.endpoints,
     *claims.endpoints,
     *reports.endpoints,
+    *checkpoints.endpoints,
+    *sending.endpoints,
+    *reading.endpoints,
     *workers.endpoints,
     *queues.endpoints,
     *events.endpoints,

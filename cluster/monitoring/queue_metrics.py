@@ -26,6 +26,7 @@ _SLICE: Final = 250
 
 _REPLICATED: Final = {
     "scheduled_executions": "Executions waiting for their due time or a worker",
+    "suspended_executions": "Scheduled executions that wait for a sleep, a message or a child",
     "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
     "queue_bytes": "Size of the queue's unfinished jobs, schedules and running workflow steps",
@@ -80,6 +81,7 @@ class QueueMetrics(Collector):
         configured = self._state.configured.get(name)
         paused = configured is not None and configured.settings.state == PAUSED
         depths["scheduled_executions"][label] += counts.scheduled
+        depths["suspended_executions"][label] += counts.suspended
         depths["leased_executions"][label] += counts.leased
         depths["dead_executions"][label] += counts.dead
         depths["queue_bytes"][label] += self._state.memory.of_queue(name, counts).size

@@ -4,6 +4,7 @@ from mutants.api import (
     auth_rules,
     client_rules,
     config_rules,
+    durable_api_rules,
     hook_rules,
     http_rules,
     https_rules,
@@ -63,6 +64,7 @@ from mutants.state import (
 
 MUTANTS = (
     *https_rules.RULES,
+    *durable_api_rules.RULES,
     *testing_rules.RULES,
     *monitoring_rules.RULES,
     *storage_rules.RULES,

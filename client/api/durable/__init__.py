@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from timeball.client import messages
 from timeball.client.api.base import segment
 from timeball.client.api.leases import LeaseCalls, lease_call
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import Consistency
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration
@@ -61,11 +63,16 @@ class DurableCalls(LeaseCalls):
             value=encode_message(value, value_type),
             message_id=self.new_request_id() if message_id is None else message_id,
         )
-        body, safe = encode_request(message), Repeat.ALWAYS_SAFE
-        with needing_durable_tasks():
-            return await self._call(
-                Call("POST", "/v1/messages", messages.MessageSent, body, repeat=safe)
-            )
+        while True:
+            body, safe = encode_request(message), Repeat.ALWAYS_SAFE
+            call = Call("POST", "/v1/messages", messages.MessageSent, body, repeat=safe)
+            try:
+                with needing_durable_tasks():
+                    return await self._call(call)
+            except NotFound as error:
+                if not error.replaced_by or execution_id is None:
+                    raise
+                message = replace(message, execution_id=error.replaced_by)  # it was rescheduled
 
     async def end_sleep(self, execution_id: str, name: str | None = None) -> messages.SleepEnded:
         """End an execution's sleep now: the one with this name, or else all, or its snooze.

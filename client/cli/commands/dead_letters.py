@@ -137,17 +137,29 @@ def _groups_table(response: DeadGroups) -> str:
 
 @dead.command()
 @_selection_options
+@click.option(
+    "--from-checkpoint",
+    metavar="NAME",
+    help="With EXECUTION_IDS: discard this checkpoint and all later ones, so that they run again.",
+)
 @with_client
-def replay(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) -> None:
+def replay(
+    cli: CliContext, /, execution_ids: tuple[str, ...], from_checkpoint: str | None, **options: Any
+) -> None:
     """Run dead letters again, with a fresh set of attempts.
 
     Select them by EXECUTION_IDS, by filter options, or with --all. Exits with 1 if a given
-    execution is not a dead letter.
+    execution is not a dead letter. A durable task resumes after its last checkpoint.
     """
     if execution_ids:
         _reject_filters(**options)
-        _show_results(cli, cli.call(lambda client: client.replay(execution_ids)), "replayed")
+        results = cli.call(
+            lambda client: client.replay(execution_ids, from_checkpoint=from_checkpoint)
+        )
+        _show_results(cli, results, "replayed")
         return
+    if from_checkpoint is not None:
+        raise click.UsageError("--from-checkpoint needs execution ids")
     _confirm(cli, "Replay", **options)
     filters, limit = options["filters"], options["limit"]
     count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))

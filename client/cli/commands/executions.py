@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from timeball.client.api.client import Client
-from timeball.client.cli import output
+from timeball.client.cli import durable, output
 from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
@@ -21,11 +21,13 @@ from timeball.client.sensitive import masked_payload
 
 @click.group()
 def execution() -> None:
-    """Inspect executions (the individual runs of jobs) and their attempts."""
+    """Inspect executions (the individual runs of jobs), and send messages to them."""
 
 
 execution.add_command(search)
 execution.add_command(export)
+execution.add_command(durable.send)
+execution.add_command(durable.end_sleep)
 
 
 @execution.command()
@@ -34,16 +36,20 @@ execution.add_command(export)
 @consistency_options
 @with_client
 def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_options: Any) -> None:
-    """Show an execution with its arguments and attempts."""
+    """Show an execution with its arguments, attempts, checkpoints and unread messages."""
 
-    async def read(client: Client) -> tuple[ExecutionView, Any]:
+    async def read(client: Client) -> tuple[ExecutionView, Any, durable.Stored]:
         view = await client.execution(execution_id, **read_options)
         payload = await payload_of(client, view, **read_options)
-        return view, payload if show_sensitive else masked_payload(payload)
+        stored = await durable.read_stored(client, view, **read_options)
+        return view, payload if show_sensitive else masked_payload(payload), stored
 
-    view, payload = cli.call(read)
-    response = {**msgspec.to_builtins(view), "payload": payload}
-    cli.show(response, lambda: _format_details(view, payload))
+    view, payload, stored = cli.call(read)
+    response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
+    cli.show(
+        response,
+        lambda: "\n\n".join([_format_details(view, payload), *durable.format_stored(stored)]),
+    )
 
 
 @execution.command()
@@ -77,7 +83,7 @@ def _format_output(attempt: AttemptView) -> str:
 @click.option("--job", help="Only executions of the job with this id.")
 @click.option(
     "--state",
-    help="Only executions in this state, such as scheduled, retry, running, succeeded or dead.",
+    help="Only executions in this state, such as scheduled, suspended, running or dead.",
 )
 @click.option("--tag", help="Only executions of jobs with this tag.")
 @click.option("--task", help="Only executions of this task.")
@@ -107,9 +113,10 @@ def executions_table(views: list[ExecutionView]) -> str:
                 view.task,
                 view.summary,
                 _state(view),
-                view.due_at,
+                _due_at(view),
                 f"{view.attempts_used}/{view.max_attempts}",
                 view.reason
+                or durable.describe_waits(view.waiting_for)
                 or running_progress(view)
                 or (view.attempts[-1].message if view.attempts else None),
             )
@@ -128,11 +135,13 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("task", view.task),
             *describe_payload(payload),
             ("state", _state(view)),
+            ("waiting for", durable.describe_waits(view.waiting_for)),
+            ("called by", view.parent_id),
             ("progress", running_progress(view)),
             ("reason", view.reason),
             ("origin", view.origin),
             ("nominal", view.nominal_at),
-            ("due", view.due_at),
+            ("due", _due_at(view)),
             ("expires", view.expires_at),
             ("finished", view.finished_at),
             ("attempts", f"{view.attempts_used} of {view.max_attempts}"),
@@ -169,7 +178,13 @@ def _backtrace(view: ExecutionView) -> list[str]:
     return []
 
 
+def _due_at(view: ExecutionView) -> str | None:
+    waits_for_ever = view.waiting_for and not any(one.until_at for one in view.waiting_for)
+    return None if waits_for_ever else view.due_at
+
+
 def _state(view: ExecutionView) -> str:
     if view.cancel_requested and view.finished_at is None:
         return f"{view.state} (cancel requested)"
-    return f"{view.state} (due)" if view.due else view.state
+    state = "suspended" if view.waiting_for else view.state
+    return f"{state} (due)" if view.due else state

@@ -230,6 +230,7 @@ def _format_details(view: QueueDetails) -> str:
             ("archive max bytes", view.archive_max_bytes),
             ("version", view.version),
             ("waiting", view.scheduled),
+            ("of these suspended", view.suspended or None),
             ("due", view.ready),
             ("running", view.leased),
             ("dead", view.dead),

@@ -102,7 +102,7 @@ def _last_outcome(view: ScheduleView) -> str | None:
         return None
     last = view.recent[0]
     if last.state == "scheduled":
-        outcome = "waiting"
+        outcome = "suspended" if last.waiting_for else "waiting"
     elif last.state not in (None, "skipped"):
         outcome = str(last.state)
     else:

@@ -9,6 +9,7 @@ import click
 
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.durable import describe_waits
 from timeball.client.cli.options.job import with_job_id
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.cli.options.schedule import describe, parse_timestamp
@@ -181,9 +182,9 @@ def _history_table(past: Sequence[FateView]) -> str:
                 fate.last_at,
                 fate.count,
                 fate.fate,
-                fate.state,
+                "suspended" if fate.waiting_for else fate.state,
                 fate.execution_id,
-                fate.reason,
+                fate.reason or describe_waits(fate.waiting_for),
             )
             for fate in past
         ],

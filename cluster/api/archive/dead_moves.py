@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, cast
 
+from msgspec.structs import replace
+
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
@@ -56,7 +58,7 @@ _Propose = Callable[[bool], Awaitable[LettersMoved]]
 
 
 async def move_by_id(
-    call: Call, action: Action, named: Sequence[tuple[int, int]]
+    call: Call, action: Action, named: Sequence[tuple[int, int]], from_checkpoint: str = ""
 ) -> list[ItemResult]:
     """Act on executions given as (job id, nominal time), and return a result for each.
 
@@ -66,7 +68,8 @@ async def move_by_id(
     verdicts: list[ItemResult] = []
     while len(verdicts) < len(named):
         try:
-            verdicts += await _move_some(call, action, named[len(verdicts) :], len(verdicts))
+            start = len(verdicts)
+            verdicts += await _move_some(call, action, named[start:], start, from_checkpoint)
         except (TimeballError, ConsensusError) as error:
             if verdicts:
                 raise OutcomeUnknown(f"{PARTLY_APPLIED} ({error})") from error
@@ -91,11 +94,17 @@ def _only_memory(call: Call) -> bool:
 
 
 async def _move_some(
-    call: Call, action: Action, named: Sequence[tuple[int, int]], start: int
+    call: Call, action: Action, named: Sequence[tuple[int, int]], start: int, from_checkpoint: str
 ) -> list[ItemResult]:
     services = call.services
     write = _write(call, start)
     read: list[_Target] = []
+
+    def submit(operation: AdminOperation) -> Awaitable[LettersMoved]:
+        if from_checkpoint:
+            operation = replace(operation, from_checkpoint=from_checkpoint)
+        return write.propose(operation)
+
     if _only_memory(call):
         targets = [
             _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
@@ -103,14 +112,14 @@ async def _move_some(
         ]
         targets = await _without_foreign_runs(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
-        return _verdicts(call, await write.propose(operation), targets)
+        return _verdicts(call, await submit(operation), targets)
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
         moved = letters_moved(services.state.counters)
         read[:] = await _look_up(call, named, again)
         operation, _ = await _operation(call, action, moved, read)
-        return await write.propose(operation)
+        return await submit(operation)
 
     return await _until_current(call, write, propose, read)
 

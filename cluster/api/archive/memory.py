@@ -12,7 +12,7 @@ from typing import Final
 
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.pagination import PagePosition
-from timeball.cluster.api.views.executions import execution_state
+from timeball.cluster.api.views.executions import has_state
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
 from timeball.cluster.search.pending import content_of, cost_of
@@ -81,7 +81,7 @@ async def search_unfinished(
     def admits(execution: Execution) -> bool:
         return (
             execution.state not in TERMINAL
-            and state in ("unfinished", execution_state(execution))
+            and (state == "unfinished" or has_state(execution, state))
             and matches_filter(call, wanted, execution)
         )
 

@@ -17,7 +17,7 @@ from timeball.cluster.state.schema import bulk
 
 _WAITING: Final = ("unfinished", "scheduled", "retry")
 _STATES: Final = {
-    bulk.CANCEL: (*_WAITING, "leased", "running"),
+    bulk.CANCEL: (*_WAITING, "suspended", "leased", "running"),
     bulk.EMPTY: ("unfinished",),
     bulk.RUN_NOW: _WAITING,
     bulk.MOVE: _WAITING,
@@ -62,7 +62,7 @@ def parse_request(
         text,
         queue or "",
         body.to_queue or "",
-        kind == bulk.CANCEL and state not in ("scheduled", "retry"),
+        kind == bulk.CANCEL and state not in ("scheduled", "retry", "suspended"),
         call.key_name,
         () if call.scope is None else tuple(call.scope.patterns),
         -1 if expected is None else expected,

@@ -21,7 +21,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.query import parse_time_range
 from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.executions import execution_state
+from timeball.cluster.api.views.executions import has_state
 from timeball.cluster.http.messages import Request
 from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.queries import DeadFilter
@@ -68,7 +68,8 @@ class Selection:
         found = [
             Letter(one, (one.job.id, one.nominal_ms))
             for one in page.items
-            if one.sequence < self._before and self._state in ("unfinished", execution_state(one))
+            if one.sequence < self._before
+            and (self._state == "unfinished" or has_state(one, self._state))
         ]
         return Matches(await self._matching(found), page.next_after)
 

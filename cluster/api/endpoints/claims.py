@@ -77,7 +77,8 @@ class _PendingClaim(Deferred):
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
-        granted = deliveries(leases, self._format, self._services.state.workflows.steps_by_job)
+        steps_by_job = self._services.state.workflows.steps_by_job
+        granted = deliveries(leases, self._format, steps_by_job, self._services.now_ms)
         return HandlerResult(
             message=_Claimed(
                 self._request_id,

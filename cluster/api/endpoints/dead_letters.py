@@ -13,6 +13,7 @@ from timeball.cluster.api.archive.filters import DEAD_FILTERS, parse_dead_filter
 from timeball.cluster.api.archive.lookups import history_status
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.durable.errors import require_level
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
@@ -26,7 +27,7 @@ from timeball.cluster.api.parameters import CURSOR, LIMIT
 from timeball.cluster.api.query import (
     parse_job_field,
 )
-from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
@@ -69,11 +70,13 @@ async def list_dead(call: Call) -> HandlerResult:
     idempotent=True,
     body=messages.Replay,
     replies={200: Reply(messages.ReplayAnswers, "One result per execution, in order.")},
-    problems=(LIMIT_REACHED,),
+    problems=(CONFLICT, LIMIT_REACHED),
 )
 async def replay_dead(call: Call) -> HandlerResult:
     body: messages.Replay = call.body()
-    results = await _act_on_ids(call, Replay, body.execution_ids, _render_replayed)
+    if checkpoint := body.from_checkpoint or "":
+        require_level(call.services.state)
+    results = await _act_on_ids(call, Replay, body.execution_ids, _render_replayed, checkpoint)
     return HandlerResult(messages.ReplayAnswers(results=results))
 
 
@@ -124,7 +127,11 @@ async def purge_matching(call: Call) -> HandlerResult:
 
 
 async def _act_on_ids(
-    call: Call, action: Action, ids: Sequence[str], render: Callable[[str, ItemResult], T]
+    call: Call,
+    action: Action,
+    ids: Sequence[str],
+    render: Callable[[str, ItemResult], T],
+    from_checkpoint: str = "",
 ) -> list[T]:
     verdicts = [ItemResult.UNKNOWN] * len(ids)
     named: list[tuple[int, tuple[int, int]]] = []
@@ -134,7 +141,9 @@ async def _act_on_ids(
         except ValueError:
             continue  # a malformed id stays unknown
     if named:
-        results = await move_by_id(call, action, [identity for _, identity in named])
+        results = await move_by_id(
+            call, action, [identity for _, identity in named], from_checkpoint
+        )
         for (place, _), verdict in zip(named, results, strict=True):
             verdicts[place] = verdict
     return [
@@ -189,6 +198,8 @@ def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replaye
         case ItemResult.IN_WORKFLOW:
             reason = "it is a step of a workflow: retry the workflow"
             return messages.Replayed(execution_id, "not_dead", reason)
+        case ItemResult.UNKNOWN_CHECKPOINT:
+            return messages.Replayed(execution_id, "not_dead", "it has no checkpoint of that name")
         case ItemResult.KEY_TAKEN:
             return messages.Replayed(execution_id, "key_taken")
         case _:  # not dead, or its job has been cancelled

@@ -38,7 +38,7 @@ from timeball.cluster.api.query import (
     query_warnings,
 )
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES, execution_state, rendered_size
+from timeball.cluster.api.views.executions import EXECUTION_STATES, has_state, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.search.arguments import summarize
 from timeball.cluster.state.model.records import Execution, Job, payload_of
@@ -56,7 +56,7 @@ endpoints: Final = Endpoints("executions")
     parameters=(
         QUEUE,
         JOB,
-        Parameter("state", messages.ExecutionStateName, "Filter by state."),
+        Parameter("state", messages.ExecutionFilterState, "Filter by state."),
         TAG,
         TASK,
         Parameter("due_after", messages.Instant, "Only executions due at or after this time."),
@@ -104,7 +104,7 @@ async def list_executions(call: Call) -> HandlerResult:
             for execution in listed
             if (after is None or (job_id, execution.nominal_ms) < after)
             and queue in (None, job.queue)
-            and state in (None, execution_state(execution))
+            and (state is None or has_state(execution, state))
             and (tag is None or tag in job.options.tags)
             and task in (None, job.options.task)
             and due.holds(execution.due_ms)
@@ -117,8 +117,8 @@ async def list_executions(call: Call) -> HandlerResult:
     if len(found) < whole:
         next_after = (found[-1].job.id, found[-1].nominal_ms)
     if state is not None:
-        # `retry` and `scheduled` are one state in the log, but two in the API.
-        found = [execution for execution in found if execution_state(execution) == state]
+        # `scheduled`, `retry` and `suspended` are one state in the log.
+        found = [execution for execution in found if has_state(execution, state)]
     cursor = encode_cursor("executions", next_after) if next_after else None
     return render_page(call, found, cursor, history)
 
@@ -190,20 +190,21 @@ def render_page(
 async def get_execution(call: Call) -> HandlerResult:
     services, request = call.services, call.request
     await call.wait_until_fresh()
-    execution = await _find_execution(call)
+    execution_id = request.parameters["execution_id"]
+    execution = await require_execution(call, execution_id)
     headers: dict[str, str] = {}
     wait_s = preferred_wait_s(request.headers.get("prefer", ""))
     if wait_s and services.completion_waiters.has_capacity:
         request.long_poll = True
         await services.completion_waiters.wait(execution, wait_s)
-        execution = await _find_execution(call)
+        execution = await require_execution(call, execution_id)
         headers[APPLIED] = f"wait={wait_s}"
     view = render_execution(call, execution, services.wall_clock_ms())
     return HandlerResult(view, headers=headers)
 
 
-async def _find_execution(call: Call) -> Execution:
-    text = call.request.parameters["execution_id"]
+async def require_execution(call: Call, text: str) -> Execution:
+    """Return the execution with this id, from memory or the archive. Raises NotFound."""
     try:
         job_id, nominal_ms = decode_execution_id(text)
     except ValueError:

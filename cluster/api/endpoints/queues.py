@@ -265,6 +265,7 @@ def _view(
         used_bytes=services.state.memory.of_queue(name, counts).size,
         version=version,
         scheduled=counts.scheduled,
+        suspended=counts.suspended,
         leased=counts.leased,
         dead=counts.dead,
         ready=dispatcher.ready_depth(name) if serving else None,

@@ -136,7 +136,7 @@ def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdict
         result = EMPTY
         if item.result is not None:
             result = pack_value(item.result, "result", prefix.format(place))
-        output = _pack_output(call, item.output) if item.output else b""
+        output = pack_output(call, item.output) if item.output else b""
         success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0, output)
         if item.jobs or item.steps:
             follow_ups[place] = (success, item)
@@ -178,7 +178,7 @@ def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
         if item.timeout is not None and not _takes_timeouts(call):
             why = f"needs feature level {feature_levels.REPORTED_TIMEOUTS}"
             raise InvalidRequest.at(f"{prefix.format(place)}timeout", why)
-        return _failure(job, nominal_ms, item, _pack_output(call, item.output))
+        return _failure(job, nominal_ms, item, pack_output(call, item.output))
 
     return _report(call, ids, items, build, operations.Fail)
 
@@ -350,7 +350,7 @@ def _takes_timeouts(call: Call) -> bool:
     return call.services.state.level >= feature_levels.REPORTED_TIMEOUTS
 
 
-def _pack_output(call: Call, text: str) -> bytes:
+def pack_output(call: Call, text: str) -> bytes:
     """Encode the end of an attempt's output. Below level 4 the report counts without it."""
     if call.services.state.level < feature_levels.ATTEMPT_OUTPUT:
         return b""

@@ -4,12 +4,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Literal
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
+from timeball.cluster.api.views.durable import delivered_table, parent_id, waits_of
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
@@ -31,7 +33,7 @@ from timeball.cluster.state.schema.definitions import AttemptError
 
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
     state.name.lower(): state for state in ExecutionState
-} | {"retry": ExecutionState.SCHEDULED}
+} | {"retry": ExecutionState.SCHEDULED, "suspended": ExecutionState.SCHEDULED}
 EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
     ExecutionState.SCHEDULED: "scheduled",
     ExecutionState.LEASED: "leased",
@@ -71,8 +73,13 @@ _ATTEMPT_BYTES: Final = 256
 def execution_state(execution: Execution) -> messages.ExecutionStateName:
     """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
     if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
-        return "retry"
+        return "scheduled" if execution.resumes else "retry"
     return EXECUTION_STATE_NAMES[execution.state]
+
+
+def has_state(execution: Execution, name: str) -> bool:
+    """Return whether an execution matches a filter for a key of `EXECUTION_STATES`."""
+    return execution.suspended if name == "suspended" else execution_state(execution) == name
 
 
 def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
@@ -91,6 +98,7 @@ def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
         backtrace=error.backtrace,
         progress=render_value(attempt.progress, form),
         output=attempt.output.decode("utf-8", "replace"),
+        suspended=attempt.outcome is Outcome.SUSPENDED,
     )
 
 
@@ -103,6 +111,7 @@ def execution_view(
     scheduled = execution.state is ExecutionState.SCHEDULED
     workflow_id = workflow_id_of(execution) if step is None else step[0].workflow.id
     result, result_types = render_result(execution.result, form)
+    table = execution.table
     return messages.ExecutionView(
         execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
         job_id=str(job.id),
@@ -124,11 +133,18 @@ def execution_view(
         expires_at=render_expiry(expires_ms(execution)),
         workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
         step=None if step is None else step[0].name_of(step[1]),
+        waiting_for=None if table is None else waits_of(execution),
+        checkpoints=0 if table is None else len(table.checkpoints),
+        unread_messages=0 if table is None else table.unread,
+        parent_id=None if table is None else parent_id(table),
     )
 
 
 def deliveries(
-    leases: list[Lease], form: Format, steps_by_job: dict[int, tuple[Subgraph, int]]
+    leases: list[Lease],
+    form: Format,
+    steps_by_job: dict[int, tuple[Subgraph, int]],
+    now_ms: Callable[[], int],
 ) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
@@ -147,6 +163,7 @@ def deliveries(
         identity = job_id + id_ending
         options = execution.job.options
         step = steps_by_job.get(execution.job.id) if steps_by_job else None
+        table = execution.table
         delivery = _Delivery(
             identity,
             job_id,
@@ -163,6 +180,7 @@ def deliveries(
             "" if options is NO_OPTIONS else options.task,
             None if contexts is None or step is None else contexts.render(step[0], step[1]),
             policy.non_retryable_errors,
+            None if table is None else delivered_table(table, form, now_ms()),
         )
         rendered.append(delivery)
     return rendered
@@ -185,7 +203,7 @@ def _expiries_in_a_row(execution: Execution) -> int:
             count += 1
         elif attempt.outcome is Outcome.TIMED_OUT:
             count = count + 1 if attempt.error is None else 0
-        elif attempt.outcome is Outcome.FAILED:
+        elif attempt.outcome is Outcome.FAILED or attempt.outcome is Outcome.SUSPENDED:
             count = 0
     return count
 
@@ -203,4 +221,6 @@ def rendered_size(execution: Execution) -> int:
     errors = [attempt.error for attempt in attempts if attempt.error is not None]
     texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
     rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
-    return len(execution.result) + texts + rest
+    table = execution.table
+    waits = 0 if table is None else _ATTEMPT_BYTES * len(table.waiting_for)
+    return len(execution.result) + texts + rest + waits

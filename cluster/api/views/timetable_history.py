@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.views.durable import waits_of
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
@@ -133,8 +134,11 @@ def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateV
         fate, reason = fate or _FATE_NAMES[OutcomeKind(outcome.kind)], outcome.reason
     elif fate is None:
         waits = execution.state is ExecutionState.SCHEDULED and not execution.attempts_used
-        fate = "planned" if waits and execution.due_ms > now_ms else "fired"
-    return messages.FateView(nominal_at, nominal_at, 1, fate, reason, identity, state)
+        fate = (
+            "planned" if waits and not execution.resumes and execution.due_ms > now_ms else "fired"
+        )
+    waiting_for = waits_of(execution)
+    return messages.FateView(nominal_at, nominal_at, 1, fate, reason, identity, state, waiting_for)
 
 
 def upcoming_fires(job: Job, recurrence: Recurrence, now_ms: int, count: int) -> list[Fire]:

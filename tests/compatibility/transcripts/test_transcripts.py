@@ -1,5 +1,7 @@
 """Every `*.txt` beside this file is a conversation with a cluster, replayed on real nodes.
 
+So is the example in the protocol reference of durable tasks.
+
     > METHOD path          a request, then its headers, then its body as JSON
     < status               what must come back, then headers, then JSON to match
 
@@ -22,7 +24,8 @@ import pytest
 
 from timeball.cluster.dev.local_cluster import LocalCluster
 
-TRANSCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
+_DOCUMENTED = Path(__file__).parents[3] / "docs/reference/protocol/durable-tasks.md"
+TRANSCRIPTS = [*sorted(Path(__file__).parent.glob("*.txt")), _DOCUMENTED]
 _runs = iter(range(10_000))
 
 
@@ -40,7 +43,11 @@ class Turn(NamedTuple):
 def read(path: Path) -> list[Turn]:
     blocks: list[tuple[str, int, list[str]]] = []
     for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
-        if not line.strip() or line.startswith("#"):
+        if (
+            not line.strip()
+            or line.startswith("#")
+            or (path == _DOCUMENTED and line[0] not in "><")
+        ):
             continue
         mark, text = line[0], line[1:].strip()
         assert mark in "><", f"{path.name}:{number}: a line begins with > or < or #"

@@ -122,7 +122,7 @@ RULES = (
     Mutant(
         "output-below-level-4",
         "Below feature level 4, a report is proposed without its output.",
-        "cluster/api/endpoints/reports.py::_pack_output",
+        "cluster/api/endpoints/reports.py::pack_output",
         "call.services.state.level < feature_levels.ATTEMPT_OUTPUT",
         "False",
         ["test_report_is_accepted_without_its_output_below_feature_level_4"],

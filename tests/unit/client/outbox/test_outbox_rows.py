@@ -127,6 +127,13 @@ def test_delay_starts_when_the_cluster_accepts_the_job(shop):
     assert shop.cluster.now.fromisoformat(fire) == shop.cluster.now + timedelta(minutes=1)
 
 
+def test_the_handle_of_a_row_sends_a_message_to_its_job(shop):
+    job = shop.commit(1, schedule=After(60_000))
+    sent = job.send_message("approval", {"by": "ann"})
+    assert sent.execution_id == shop.outbox.created(job.job_id).execution_id
+    assert [one.value for one in shop.client.unread_messages(sent.execution_id)] == [{"by": "ann"}]
+
+
 def test_refused_row_is_kept_reported_and_blocks_no_other(shop, tmp_path, caplog):
     def run(*words):
         return CliRunner().invoke(command, [*words, "--database", str(tmp_path / "shop.db")])

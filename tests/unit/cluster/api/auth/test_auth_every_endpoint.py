@@ -17,15 +17,15 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
-    "(send|release)OutboxRows|"
+    "(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
-    "work": "declareSchedules|listParents|"
+    "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
     "|(describe|remove)Worker"
     "|getCluster|getDescription|getIdentity",
-    "read": "list(Schedules|Jobs|Executions|Dead|Queues)"
+    "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
@@ -68,6 +68,9 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
     dead, leased = leases
     failure = {"token": dead["token"], "message": SECRET}
     await nodes.admin("POST", f"/v1/executions/{dead['execution_id']}/fail", failure)
+    sleep = {"name": SECRET, "kind": "sleep", "delay_ms": 600_000}
+    hold = {"execution_id": leased["execution_id"], "token": leased["token"]}
+    await nodes.admin("POST", "/v1/executions/checkpoint", {"items": [hold | sleep]})
     named = await nodes.admin("PUT", "/v1/jobs/by-name/nightly", {**job, "schedule": HOURLY})
     nothing = {"action": "cancel", "filter": {"queue": SECRET, "task": "none"}}
     action = await nodes.admin("POST", "/v1/bulk", nothing)
@@ -119,6 +122,9 @@ def sample(endpoint, ids):
         "withdrawClaims": {"request_ids": [ids["request_id"]]},
         "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
         "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
+        "checkpointExecutions": {"items": [{**hold, "name": "a"}]},
+        "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
+        "sendMessage": {"execution_id": ids["execution_id"], "name": "a"},
         "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
         "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
     }

@@ -17,6 +17,6 @@ def test_each_delivery_in_a_response_has_its_own_nominal_time_and_max_attempts()
         leases.append(Lease(Execution(job, at_ms, at_ms, job_id), job_id, 1, 1_000, None, 0))
     actual = [
         (one.execution_id, one.nominal_ms, one.max_attempts)
-        for one in deliveries(leases, "json", {})
+        for one in deliveries(leases, "json", {}, lambda: 0)
     ]
     assert actual == [("7-100", 100, 5), ("8-100", 100, 2), ("9-101", 101, 5)]

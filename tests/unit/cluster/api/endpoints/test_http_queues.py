@@ -30,6 +30,7 @@ DEFAULTS = {
     "held_back_by": ["paused"],
     "waiting_for_worker": {},
     "wait_reason": {"text": "The queue is paused", "stuck": False},
+    "suspended": 0,
     "applied_index": 7,
 }
 

@@ -1,0 +1,134 @@
+"""Durable tasks in `timeball execution`: shows their checkpoints, sends messages, ends sleeps."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import click
+
+from timeball.client.api.client import Client
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options.documents import read_json
+from timeball.client.messages import MAX_BATCH, CheckpointView, ExecutionView, MessageView, Wait
+
+_MAX_ROWS = 100
+"""The text form shows only the latest checkpoints, and the oldest unread messages."""
+_MAX_VALUE_CHARS = 200
+
+
+class Stored(NamedTuple):
+    """An execution's checkpoints and unread messages, oldest first."""
+
+    checkpoints: list[CheckpointView]
+    messages: list[MessageView]
+
+
+async def read_stored(client: Client, view: ExecutionView, **read_options: Any) -> Stored:
+    """Read what a durable task has stored. Other executions need no request."""
+    stored, options = Stored([], []), {"page_size": MAX_BATCH, **read_options}
+    if view.checkpoints:
+        async for checkpoint in client.checkpoints(view.execution_id, **options):
+            stored.checkpoints.append(checkpoint)
+    if view.unread_messages:
+        async for message in client.unread_messages(view.execution_id, **options):
+            stored.messages.append(message)
+    return stored
+
+
+def describe_waits(waits: list[Wait] | None) -> str | None:
+    """Say what a suspended execution waits for, and until when."""
+    return "; or ".join(map(_describe_wait, waits or ())) or None
+
+
+def _describe_wait(wait: Wait) -> str:
+    what = {
+        "sleep": f"sleep {wait.name!r}",
+        "receive": f"message {wait.message!r}",
+        "call": f"call {wait.name!r} ({wait.child_id})",
+        "snooze": "snooze",
+    }[wait.kind]
+    return f"{what} until {wait.until_at}" if wait.until_at else what
+
+
+def format_stored(stored: Stored) -> list[str]:
+    """Render a table of checkpoints and one of unread messages, where there are any."""
+    tables: list[str] = []
+    if stored.checkpoints:
+        headings = ["checkpoint", "kind", "status", "created", "finished", "value"]
+        rows = [
+            (one.name, one.kind, one.status, one.created_at, one.finished_at, _outcome(one))
+            for one in stored.checkpoints[-_MAX_ROWS:]
+        ]
+        table = output.table(headings, rows, optional=("created", "kind"))
+        tables.append(table + _omitted(len(stored.checkpoints), "earlier checkpoints"))
+    if stored.messages:
+        unread = [
+            (one.name, one.message_id, one.sent_at, _short(one.value))
+            for one in stored.messages[:_MAX_ROWS]
+        ]
+        table = output.table(["unread message", "id", "sent", "value"], unread, optional=("id",))
+        tables.append(table + _omitted(len(stored.messages), "later messages"))
+    return tables
+
+
+def _omitted(count: int, what: str) -> str:
+    return f"\nand {count - _MAX_ROWS} {what}; --json shows all" if count > _MAX_ROWS else ""
+
+
+def _outcome(checkpoint: CheckpointView) -> str:
+    parts = [f"child {checkpoint.child_id}"] if checkpoint.child_id else []
+    if error := checkpoint.error:
+        parts += [error.state, error.error_type or error.reason, error.message]
+    elif checkpoint.status == "done" and checkpoint.kind != "sleep":
+        parts.append(_short(checkpoint.value))
+    elif checkpoint.until_at:
+        parts.append(f"until {checkpoint.until_at}")
+    return ": ".join(filter(None, parts))
+
+
+def _short(value: Any) -> str:
+    text = output.compact(value)
+    return text if len(text) <= _MAX_VALUE_CHARS else text[: _MAX_VALUE_CHARS - 1] + "…"
+
+
+@click.command()
+@click.argument("execution")
+@click.argument("name")
+@click.option("--value", help="The message's value: JSON, @FILE, or @- for standard input.")
+@click.option("--by-key", is_flag=True, help="EXECUTION is the idempotency key of its job.")
+@click.option("--queue", help="With --by-key: the job's queue, if the key's scope is the queue.")
+@click.option("--message-id", help="An execution accepts each id once. Default: random.")
+@with_client
+def send(
+    cli: CliContext, /, execution: str, name: str, value: str | None, by_key: bool, **options: Any
+) -> None:
+    """Send the message NAME to the execution with the id EXECUTION.
+
+    The execution keeps the message until its task receives it.
+    """
+    if options["queue"] and not by_key:
+        raise click.UsageError("--queue needs --by-key")
+    decoded = None if value is None else read_json(value, "--value")
+    execution_id, key = (None, execution) if by_key else (execution, None)
+    cli.run(
+        lambda client: client.send_message(
+            execution_id, name, decoded, idempotency_key=key, **options
+        ),
+        lambda sent: f"{'already sent' if sent.duplicate else 'sent'} to {sent.execution_id}",
+    )
+
+
+@click.command()
+@click.argument("execution_id")
+@click.argument("name", required=False)
+@with_client
+def end_sleep(cli: CliContext, /, execution_id: str, name: str | None) -> None:
+    """End an execution's sleep now, so that its task continues.
+
+    NAME is the sleep's checkpoint. Without it, this ends all its sleeps, or its snooze.
+    """
+    cli.run(
+        lambda client: client.end_sleep(execution_id, name),
+        lambda ended: f"ended the sleep of {ended.execution_id}",
+    )

@@ -1,0 +1,1 @@
+"""Endpoints of durable tasks: checkpoints, suspensions, messages and sleeps."""

@@ -1,0 +1,242 @@
+"""Endpoints for the worker of a durable execution: it writes checkpoints and suspends.
+
+Like reports, both finish existing work, so they are accepted while new jobs are rejected. An
+invalid item is refused on its own, because a batch mixes the items of unrelated executions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, TimeballError
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import NO_JOB, Call
+from timeball.cluster.api.durable.errors import require_level, write_error
+from timeball.cluster.api.encoding.ids import decode_execution_id
+from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.endpoints.reports import MAX_OPERATION_BYTES, pack_output, render_report
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.job_errors import MAX_ID_SHOWN, conflict_at, no_room
+from timeball.cluster.api.pagination import count_fitting
+from timeball.cluster.api.parsing.jobs import JobParser, weight_of
+from timeball.cluster.api.services import all_results
+from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
+from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
+from timeball.cluster.api.workflows.graphs import parse_one_shot
+from timeball.cluster.state.model.durable import checkpoint_bytes
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.durable import (
+    CheckpointKind,
+    CheckpointWrite,
+    Suspension,
+    WriteStatus,
+)
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
+
+endpoints = Endpoints("durable tasks")
+
+Item = TypeVar("Item", messages.CheckpointWrite, messages.Suspension)
+_OVERHEAD_BYTES: Final = 256
+_KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
+_OTHER_FIELDS: Final = {
+    "value": ("delay_ms", "until_ms", "message", "timeout_ms", "job"),
+    "sleep": ("value", "message", "timeout_ms", "job"),
+    "receive": ("value", "delay_ms", "job"),
+    "call": ("value", "delay_ms", "until_ms", "message", "timeout_ms"),
+}
+"""The fields that a checkpoint of each kind does not take."""
+_VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
+    WriteStatus.STORED: ("accepted", 200),
+    WriteStatus.DUPLICATE: ("duplicate", 200),
+    WriteStatus.STALE: ("stale", 409),
+    WriteStatus.FINISHED: ("finished", 409),
+    WriteStatus.UNKNOWN: ("unknown", 404),
+}
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/executions/checkpoint",
+    id="checkpointExecutions",
+    summary="Create checkpoints, or get the stored ones (batch)",
+    permission=permissions.WORK,
+    body=messages.CheckpointWrites,
+    replies={200: Reply(messages.CheckpointResults, "One result per item, in order.")},
+    problems=(CONFLICT,),
+)
+async def write_checkpoints(call: Call) -> HandlerResult:
+    items: list[messages.CheckpointWrite] = call.body().items
+    outcomes = await _propose(call, items, _parse_write, operations.WriteCheckpoints)
+    count = count_fitting(map(_echoed_bytes, outcomes))
+    results = [_render_write(call, *pair) for pair in zip(items[:count], outcomes, strict=False)]
+    return HandlerResult(messages.CheckpointResults(results))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/executions/suspend",
+    id="suspendExecutions",
+    summary="End leases without using an attempt, to resume later (batch)",
+    permission=permissions.WORK,
+    body=messages.Suspensions,
+    replies={200: Reply(messages.Reports, "One verdict per item, in order.")},
+    problems=(CONFLICT,),
+)
+async def suspend(call: Call) -> HandlerResult:
+    items: list[messages.Suspension] = call.body().items
+    outcomes = await _propose(call, items, _parse_suspension, operations.Suspend)
+    results = [_render_suspension(*pair) for pair in zip(items, outcomes, strict=True)]
+    return HandlerResult(messages.Reports(results))
+
+
+async def _propose(
+    call: Call,
+    items: Sequence[Item],
+    parse: Callable[[Call, Item], tuple[Any, int]],
+    operation: Callable[[list[Any]], operations.AnyOperation],
+) -> list[Any]:
+    """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
+    services, time_slice = call.services, call.services.time_slice
+    require_level(services.state)
+    errors: dict[int, TimeballError] = {}
+    parts: list[list[Any]] = []
+    free_bytes = 0
+    for place, item in enumerate(items):
+        try:
+            parsed, size = parse(call, item)
+        except TimeballError as error:
+            errors[place] = error.with_traceback(None)
+        else:
+            if size > free_bytes:
+                parts.append([])
+                free_bytes = MAX_OPERATION_BYTES
+            parts[-1].append(parsed)
+            free_bytes -= size
+        if call.is_large and time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    applied = await all_results([services.propose(operation(part)) for part in parts])
+    results = (result for part in applied for result in part)
+    return [errors[place] if place in errors else next(results) for place in range(len(items))]
+
+
+def _identity(call: Call, execution_id: str) -> tuple[int, int]:
+    """Return the job and nominal time. A malformed or hidden id is like an unknown one."""
+    try:
+        job, nominal_ms = decode_execution_id(execution_id)
+    except ValueError:
+        return NO_JOB, 0
+    return call.accessible_id(job), nominal_ms
+
+
+def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[CheckpointWrite, int]:
+    for field in _OTHER_FIELDS[item.kind]:
+        if getattr(item, field) is not None:
+            raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
+    kind = _KINDS[item.kind]
+    head = (*_identity(call, item.execution_id), item.token, item.name, kind)
+    size = _OVERHEAD_BYTES + 4 * len(item.name)
+    if kind is CheckpointKind.VALUE:
+        value = pack_value(item.value, "value")
+        return CheckpointWrite(*head, value), size + len(value)
+    if kind is CheckpointKind.CALL:
+        execution = call.services.state.execution(head[0], head[1])
+        if execution and execution.table and item.name in execution.table.checkpoints:
+            return CheckpointWrite(*head), size  # a poll, whose job must not matter any more
+        child = _parse_child(call, item.job)
+        return CheckpointWrite(*head, child=child), size + weight_of(child)
+    is_sleep = kind is CheckpointKind.SLEEP
+    field, delay_ms = ("delay_ms", item.delay_ms) if is_sleep else ("timeout_ms", item.timeout_ms)
+    if (delay_ms is None) == (item.until_ms is None) and (is_sleep or delay_ms is not None):
+        raise InvalidRequest.at(field, f"give either `{field}` or `until_ms`")
+    message = "" if is_sleep else item.message or item.name
+    write = CheckpointWrite(
+        *head,
+        delay_ms=-1 if delay_ms is None else delay_ms,
+        until_ms=0 if item.until_ms is None else max(item.until_ms, 1),
+        message=message,
+    )
+    return write, size + 4 * len(message)
+
+
+def _parse_child(call: Call, job: messages.NewJob | None) -> operations.NewJob:
+    """Convert the job of a call, which the caller must be allowed to submit."""
+    if job is None:
+        raise InvalidRequest.at("job", "required for the kind 'call'")
+    if call.principal is not None:
+        call.principal.require(permissions.SUBMIT)
+    for field in ("idempotency_key", "debounce"):
+        if getattr(job, field) is not None:
+            detail = "not allowed for a child, which its call creates exactly once"
+            raise InvalidRequest.at(f"job.{field}", detail)
+    return parse_one_shot(call, JobParser(call.services), job, "job.").job
+
+
+def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension, int]:
+    names = tuple(item.waiting_for or ())
+    if bool(names) + (item.delay_ms is not None) + item.restart != 1:
+        raise InvalidRequest("give exactly one of `waiting_for`, `delay_ms` and `restart`")
+    if item.value is not None and not item.restart:
+        raise InvalidRequest.at("value", "allowed only with `restart`")
+    value = pack_value(item.value, "value") if item.restart else None
+    output = pack_output(call, item.output) if item.output else b""
+    names_bytes = sum(len(name.encode()) + 3 for name in names)
+    if names_bytes > 2 * MAX_OPERATION_BYTES:
+        raise InvalidRequest.at("waiting_for", "the names exceed 512 KiB: wait for fewer at once")
+    job, nominal_ms = _identity(call, item.execution_id)
+    suspension = Suspension(
+        job, nominal_ms, item.token, names, item.delay_ms or 0, value, item.started_ms or 0, output
+    )
+    return suspension, _OVERHEAD_BYTES + names_bytes + len(value or b"") + len(output)
+
+
+def _echoed_bytes(outcome: Written | TimeballError) -> int:
+    if isinstance(outcome, TimeballError) or outcome.checkpoint is None or _is_new_value(outcome):
+        return 0
+    return checkpoint_bytes(outcome.checkpoint)
+
+
+def _is_new_value(written: Written) -> bool:
+    stored = written.checkpoint if written.status is WriteStatus.STORED else None
+    return stored is not None and stored.kind is CheckpointKind.VALUE
+
+
+def _render_write(
+    call: Call, item: messages.CheckpointWrite, outcome: Written | TimeballError
+) -> messages.CheckpointResult:
+    shown_id = item.execution_id[:MAX_ID_SHOWN]
+    if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
+        outcome = write_error(call.services.state, outcome, _queue_of(call, item))
+    if isinstance(outcome, TimeballError):
+        problem = outcome.problem()
+        return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
+    verdict, status = _VERDICTS[outcome.status]
+    stored = outcome.checkpoint
+    if stored is None:
+        return messages.CheckpointResult(shown_id, verdict, status)
+    if _is_new_value(outcome):
+        stored = replace(stored, value=b"")
+    checkpoint = worker_checkpoint(stored, call.request.response_format, outcome.remaining_ms)
+    return messages.CheckpointResult(shown_id, verdict, status, checkpoint)
+
+
+def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:
+    """Return the queue that a write adds to."""
+    job = item.job or call.job(_identity(call, item.execution_id)[0])
+    return "" if job is None else job.queue
+
+
+def _render_suspension(
+    item: messages.Suspension, outcome: ItemResult | TimeballError
+) -> messages.Report:
+    if outcome is ItemResult.UNKNOWN_CHECKPOINT:
+        outcome = conflict_at("waiting_for", "write each checkpoint before waiting for it")
+    elif outcome is ItemResult.NO_ROOM:
+        outcome = no_room(ChangeStatus.NO_MEMORY)
+    if isinstance(outcome, TimeballError):
+        shown_id = item.execution_id[:MAX_ID_SHOWN]
+        return messages.Report(shown_id, "stale", outcome.http_status, refusal=outcome.detail)
+    return render_report(item.execution_id, outcome)

@@ -1,0 +1,50 @@
+"""Errors for checkpoints and messages that were not stored."""
+
+from __future__ import annotations
+
+from timeball.client.errors import Conflict, InvalidRequest, TimeballError, TooLarge
+from timeball.cluster.api.job_errors import BEYOND_LIMITS, conflict_at
+from timeball.cluster.api.views.durable import KIND_NAMES
+from timeball.cluster.api.workflows.errors import refusal_error
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import durable, feature_levels
+from timeball.cluster.state.schema.durable import WriteStatus
+from timeball.cluster.state.schema.results import Written
+from timeball.cluster.state.schema.workflows import WorkflowResult
+
+
+def require_level(state: StateMachine) -> None:
+    """Raise Conflict while a node runs a release without durable tasks."""
+    if state.level < feature_levels.DURABLE_TASKS:
+        raise Conflict(
+            f"durable tasks need feature level {feature_levels.DURABLE_TASKS}, and the cluster is"
+            f" at level {state.level}: upgrade every node"
+        )
+
+
+def write_error(state: StateMachine, written: Written, queue: str) -> TimeballError:
+    """Return the error for a refused checkpoint or message. `queue` is where it needed room."""
+    match written.status:
+        case WriteStatus.OTHER_KIND:
+            stored = written.checkpoint
+            assert stored is not None
+            what = KIND_NAMES[stored.kind] + (f" of {stored.message!r}" if stored.message else "")
+            detail = f"checkpoint {stored.name!r} is already a {what}: use another name"
+            return conflict_at("name", detail)
+        case WriteStatus.TABLE_FULL:
+            return TooLarge(
+                f"an execution has at most {durable.MAX_CHECKPOINTS:,} checkpoints, of"
+                f" {durable.MAX_TABLE_BYTES >> 20} MiB in total: store references to large values,"
+                " and restart a long loop"
+            )
+        case WriteStatus.MAILBOX_FULL:
+            return Conflict(
+                f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"
+                f" messages, or of {durable.MAX_MAILBOX_BYTES >> 20} MiB: send again when it has"
+                " received some"
+            )
+        case WriteStatus.NO_ROOM:
+            assert written.refusal is not None
+            return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])
+        case _:
+            return InvalidRequest(BEYOND_LIMITS)

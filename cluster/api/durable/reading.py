@@ -1,0 +1,87 @@
+"""Endpoints that list an execution's checkpoints and unread messages, also from the archive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from itertools import islice
+from operator import attrgetter
+from typing import TypeVar
+
+from timeball.client import messages
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
+from timeball.cluster.api.parameters import CURSOR, LIMIT
+from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.views.durable import checkpoint_view, message_view
+from timeball.cluster.state.model.durable import Table, checkpoint_bytes, message_bytes
+
+endpoints = Endpoints("durable tasks")
+
+T = TypeVar("T")
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/executions/{execution_id}/checkpoints",
+    id="listCheckpoints",
+    summary="List an execution's checkpoints, oldest first",
+    permission=permissions.READ_OR_SUBMIT,
+    parameters=(LIMIT, CURSOR),
+    replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
+    problems=(NOT_FOUND,),
+)
+async def list_checkpoints(call: Call) -> HandlerResult:
+    table = await _table(call)
+    found, cursor = _page(call, "checkpoints", table.checkpoints.values(), checkpoint_bytes)
+    return HandlerResult(
+        messages.CheckpointList(
+            checkpoints=[checkpoint_view(one, call.request.response_format) for one in found],
+            total=len(table.checkpoints),
+            generation=table.generation,
+            cursor=cursor,
+            applied_index=call.services.applied_index,
+        )
+    )
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/executions/{execution_id}/messages",
+    id="listMessages",
+    summary="List an execution's unread messages, oldest first",
+    permission=permissions.READ_OR_SUBMIT,
+    parameters=(LIMIT, CURSOR),
+    replies={200: Reply(messages.MessageList, "One page of messages.")},
+    problems=(NOT_FOUND,),
+)
+async def list_messages(call: Call) -> HandlerResult:
+    unread = sorted((await _table(call)).messages, key=attrgetter("sent_ms"))
+    found, cursor = _page(call, "messages", unread, message_bytes)
+    return HandlerResult(
+        messages.MessageList(
+            messages=[message_view(one, call.request.response_format) for one in found],
+            total=len(unread),
+            cursor=cursor,
+            applied_index=call.services.applied_index,
+        )
+    )
+
+
+async def _table(call: Call) -> Table:
+    await call.wait_until_fresh()
+    execution = await require_execution(call, call.request.parameters["execution_id"])
+    return execution.table or Table()
+
+
+def _page(
+    call: Call, kind: str, records: Collection[T], size_of: Callable[[T], int]
+) -> tuple[list[T], str | None]:
+    """Return the requested page, and the cursor of the next, which is a position."""
+    start = min((parse_cursor(call.query, kind, 1) or (0,))[0], len(records))
+    found = list(islice(records, start, start + parse_limit(call.query)))
+    found = found[: count_fitting(map(size_of, found))]
+    end = start + len(found)
+    return found, encode_cursor(kind, (end,)) if end < len(records) else None

@@ -1,0 +1,180 @@
+"""Endpoints that act on a durable execution from outside: send it a message, end its sleep."""
+
+from __future__ import annotations
+
+import uuid
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.cluster.api.archive import memory
+from timeball.cluster.api.archive.lookups import find_execution, not_found, required, scope_of
+from timeball.cluster.api.audit import record_action
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.durable.errors import require_level, write_error
+from timeball.cluster.api.encoding.codec import check_queue_name
+from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.idempotency import Write
+from timeball.cluster.api.job_errors import MAY_BE_GONE, conflict_at
+from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.views.executions import execution_state
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema.durable import WriteStatus
+from timeball.cluster.state.schema.results import ChangeStatus, Written
+
+endpoints = Endpoints("durable tasks")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/messages",
+    id="sendMessage",
+    summary="Send a message to an execution",
+    permission=permissions.SUBMIT,
+    body=messages.NewMessage,
+    replies={200: Reply(messages.MessageSent, "The message is stored.")},
+    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+)
+async def send_message(call: Call) -> HandlerResult:
+    services = call.services
+    body: messages.NewMessage = call.body()
+    require_level(services.state)
+    value, message_id = pack_value(body.value, "value"), body.message_id or uuid.uuid4().hex
+    try:
+        execution = await _recipient(call, body)
+    except NotFound:
+        await services.confirm_current()
+        execution = await _recipient(call, body)
+    job, execution_id = execution.job, _id_of(execution)
+    if job.options.workflow is not None:
+        raise Conflict(f"execution {execution_id} runs a workflow: send to one of its steps")
+    written: Written = await services.propose(
+        operations.SendMessage(job.id, execution.nominal_ms, body.name, message_id, value)
+    )
+    status = written.status
+    if status is WriteStatus.UNKNOWN:  # only the archive has it, or it was just withdrawn
+        execution = await require_execution(call, execution_id)
+        is_repeat = execution.table is not None and execution.table.has_message(message_id)
+        status = WriteStatus.DUPLICATE if is_repeat else WriteStatus.FINISHED
+    if status is WriteStatus.FINISHED:
+        raise _ended(execution, "it receives no more messages")
+    if status not in (WriteStatus.STORED, WriteStatus.DUPLICATE):
+        raise write_error(services.state, written, job.queue)
+    if status is WriteStatus.STORED and call.principal and call.principal.has(permissions.ADMIN):
+        await record_action(call, execution_id, "sendMessage")
+    return HandlerResult(
+        messages.MessageSent(
+            execution_id=execution_id,
+            message_id=message_id,
+            duplicate=status is WriteStatus.DUPLICATE,
+            applied_index=services.applied_index,
+        )
+    )
+
+
+async def _recipient(call: Call, body: messages.NewMessage) -> Execution:
+    key = body.idempotency_key
+    if (key is None) == (body.execution_id is None):
+        raise InvalidRequest.at("execution_id", "give either `execution_id` or `idempotency_key`")
+    if key is None:
+        if body.queue is not None:
+            raise InvalidRequest.at("queue", "allowed only with `idempotency_key`")
+        return await require_execution(call, body.execution_id or "")
+    if body.queue is not None:
+        check_queue_name(body.queue)
+    call.require_access(body.queue)
+    execution = await _holder_of(call, key, body.queue) or await _latest_with(call, key, body.queue)
+    if execution is None:
+        detail = f"no job has the key {key!r}; {MAY_BE_GONE}"
+        raise not_found(call, NotFound.at("idempotency_key", detail))
+    if execution.job.recurrence is not None:
+        detail = f"job {execution.job.id} is recurring: send to the id of one of its executions"
+        raise conflict_at("idempotency_key", detail)
+    return execution
+
+
+async def _holder_of(call: Call, key: str, queue: str | None) -> Execution | None:
+    """Return the execution of the job that holds a key now, in `queue` if that is given."""
+    state = call.services.state
+    for name in (key,) if queue is None else ((queue, key), key):
+        held = state.keys.find(name, state.log_time_ms)
+        if held is not None:
+            job = call.job(held.covering_job())
+            current = [] if job is None else state.executions_of(job)
+            nominal_ms = current[-1].nominal_ms if current else held.nominal_ms
+            execution = await find_execution(call, held.covering_job(), nominal_ms)
+            if execution is not None and queue in (None, execution.job.queue):
+                return execution
+    return None
+
+
+async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | None:
+    """Search for the newest job that was created with a key, preferring an unfinished one.
+
+    A durable execution may run for much longer than its key is held.
+    """
+    wanted = Filter(queue=queue, idempotency_key=key, scope=scope_of(call))
+    found, after = await memory.search_unfinished(call, wanted, "unfinished", None, 100)
+    while after is not None:
+        more, after = await memory.search_unfinished(call, wanted, "unfinished", after, 100)
+        found += more
+    if len(queues := sorted({one.job.queue for one in found})) > 1:
+        detail = f"jobs in {queues[0]!r} and {queues[1]!r} have this key: name the queue"
+        raise conflict_at("queue", detail)
+    if not found and call.services.archive.status().state == "off":
+        found, _ = await memory.search_finished(call, wanted, None, 1)
+    elif not found:
+        page = await required(call.services.archive.search(wanted, None, 1))
+        found = [one.execution for one in page.items]
+    return found[0] if found else None
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/executions/{execution_id}/end-sleep",
+    id="endSleep",
+    summary="End an execution's sleep or snooze now",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    body=messages.EndSleep,
+    body_required=False,
+    replies={200: Reply(messages.SleepEnded, "The sleep has ended.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def end_sleep(call: Call) -> HandlerResult:
+    services, text = call.services, call.request.parameters["execution_id"]
+    name: str = call.body().name or ""
+    require_level(services.state)
+    write = Write(call, ChangeStatus)
+
+    async def attempt() -> ChangeStatus:
+        execution = await require_execution(call, text)
+        return await write.propose(
+            operations.EndSleep(execution.job.id, execution.nominal_ms, name)
+        )
+
+    status = await write.run(attempt)
+    if status is ChangeStatus.INVALID:
+        raise conflict_at("name", f"execution {text} has no sleep {name!r}")
+    if status is ChangeStatus.UNCHANGED:
+        raise Conflict(f"sleep {name!r} has already ended" if name else f"{text} is not sleeping")
+    if status is not ChangeStatus.CHANGED:
+        raise _ended(await require_execution(call, text), "it is not sleeping")
+    return HandlerResult(
+        messages.SleepEnded(execution_id=text, applied_index=services.applied_index)
+    )
+
+
+def _id_of(execution: Execution) -> str:
+    return encode_execution_id(str(execution.job.id), execution.nominal_ms)
+
+
+def _ended(execution: Execution, consequence: str) -> Conflict:
+    how = f" ({execution_state(execution)})" if execution.state in TERMINAL else ""
+    return Conflict(f"execution {_id_of(execution)} has ended{how}: {consequence}")

@@ -1,0 +1,32 @@
+"""Rules of the endpoints of durable tasks."""
+
+from mutants.mutant import Mutant
+
+API = "cluster/api/durable"
+
+RULES = (
+    Mutant(
+        "child-without-the-submit-role",
+        "Only a key that may submit jobs creates a child.",
+        f"{API}/checkpoints.py::_parse_child",
+        "call.principal is not None",
+        "False",
+        ["test_a_child_needs_the_submit_role_and_its_queue"],
+    ),
+    Mutant(
+        "message-repeat-after-archiving",
+        "A repeated message is a duplicate, also when only the archive has its execution.",
+        f"{API}/sending.py::send_message",
+        "execution.table.has_message(message_id)",
+        "False",
+        ["test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_message"],
+    ),
+    Mutant(
+        "message-key-reaches-a-hidden-queue",
+        "A key that is limited to queues finds no job of another by its idempotency key.",
+        f"{API}/sending.py::_latest_with",
+        "scope=scope_of(call)",
+        "scope=None",
+        ["test_a_key_must_name_one_execution_that_the_caller_may_see"],
+    ),
+)

@@ -1,0 +1,164 @@
+"""Sending messages: how they are addressed, repeated and refused, and how values arrive."""
+
+import asyncio
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pydantic
+import pytest
+
+from support.archive.durable_runs import Run
+from support.raft_harness import virtual
+from timeball.client import (
+    After,
+    Conflict,
+    Every,
+    Idempotency,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    task,
+)
+from timeball.client.tasks.durable.message_values import decode_message, encode_message
+from timeball.client.tasks.value_types import ValueType
+from timeball.cluster.state.schema.durable import MAX_UNREAD_MESSAGES
+from timeball.cluster.state.schema.operations import SendMessage
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+@dataclass
+class Approval:
+    by: str
+    at: datetime = NOON
+
+
+class Vote(msgspec.Struct):
+    weight: Decimal
+
+
+class Review(pydantic.BaseModel):
+    stars: int = pydantic.Field(alias="rating")
+    text: str = ""
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+@task(queue="mail")
+def fulfil(order: int) -> None: ...
+
+
+def travelled(value, **options):
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(encode_message(value, **options)))
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        *((None, Any), ({"a": [1]}, Any), (NOON, Any), (NOON, datetime), (b"\xff", Any)),
+        *(({"at": NOON, "pair": (1, 2)}, Any), ({"at": NOON}, dict[str, Any])),
+        *((Approval("ann"), Approval), (Approval("ann"), Approval | None)),
+        *(([Vote(Decimal("1.50"))], list[Vote]), (Review(rating=5), Review)),
+        ({"$types": {}, "value": 1}, Any),
+    ],
+)
+def test_a_message_value_arrives_equal(value, kind):
+    assert decode_message(ValueType(kind), travelled(value)) == value
+
+
+def test_a_message_value_that_would_change_is_an_error():
+    for value in (object(), float("inf"), Login(password="secret"), {1: "a"}):
+        with pytest.raises(InvalidRequest, match=r"^value"):
+            encode_message(value)
+    with pytest.raises(ValueError, match="Approval"):
+        decode_message(ValueType(Any), travelled(Approval("ann")))
+    mixed, kind = (Approval("ann"), 1), tuple[Approval, int]
+    with pytest.raises(InvalidRequest, match="value_type"):
+        encode_message(mixed)
+    assert decode_message(ValueType(kind), travelled(mixed, annotation=kind)) == mixed
+
+
+@virtual
+async def test_a_job_handle_sends_to_its_execution_even_after_a_reschedule(history_nodes):
+    client = await history_nodes().ready()
+    job = await fulfil.with_options(schedule=After(60_000)).submit(client, 7)
+    await client.update_job(job.job_id, schedule=After(1_000))
+    sent = await job.send_message("approval", Approval("ann"))
+    [unread] = [one async for one in client.unread_messages(sent.execution_id)]
+    assert unread.value == {"by": "ann", "at": "2030-01-01T12:00:00Z"}
+    received = await (await Run.claim(client)).write("approval", "receive")
+    assert decode_message(ValueType(Approval), received.checkpoint.value) == Approval("ann")
+
+
+@virtual
+async def test_a_key_reaches_its_execution_after_its_window_has_ended(history_nodes):
+    client = await history_nodes().ready()
+    run = await Run.start(client, idempotency_key="k", idempotency=Idempotency(window_ms=1_000))
+    await run.wait_for("go", "receive")
+    await asyncio.sleep(2)
+    assert (await client.send_message(None, "go", idempotency_key="k")).execution_id == run.id
+    with pytest.raises(NotFound, match="no job has the key 'K'"):
+        await client.send_message(None, "go", idempotency_key="K")
+
+
+@virtual
+async def test_a_key_must_name_one_execution_that_the_caller_may_see(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    keyed = {"idempotency_key": "k", "idempotency": Idempotency(scope="queue")}
+    jobs = {queue: await client.create(queue=queue, **keyed) for queue in "ab"}
+    with pytest.raises(Conflict, match="name the queue"):
+        await client.send_message(None, "go", idempotency_key="k")
+    limited = nodes.client(key=await nodes.create_key("a", "submit", queues=["a"]))
+    by_queue = await client.send_message(None, "go", idempotency_key="k", queue="b")
+    by_scope = await limited.send_message(None, "go", idempotency_key="k")
+    assert by_queue.execution_id == jobs["b"].execution_id
+    assert by_scope.execution_id == jobs["a"].execution_id
+    with pytest.raises(PermissionDenied):
+        await limited.send_message(None, "go", idempotency_key="k", queue="b")
+    await client.create(queue="b", idempotency_key="hidden", schedule=Every(60_000))
+    await nodes.run(queue="c", idempotency_key="ended")
+    for key in ("hidden", "ended"):
+        with pytest.raises(NotFound):
+            await limited.send_message(None, "go", idempotency_key=key)
+    with pytest.raises(Conflict, match="recurring"):
+        await client.send_message(None, "go", idempotency_key="hidden")
+    with pytest.raises(InvalidRequest, match="either"):
+        await client.send_message(None, "go")
+
+
+@virtual
+async def test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_message(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    run = await Run.start(client, idempotency_key="k", idempotency=Idempotency(until="job_ends"))
+    await client.send_message(run.id, "go", 1, message_id="m")
+    await run.write("go", "receive")
+    await run.complete()
+    await nodes.run(10)
+    assert not nodes.in_memory(run.id)
+    for execution_id, key in ((run.id, None), (None, "k")):
+        address = {"execution_id": execution_id, "idempotency_key": key, "name": "go"}
+        assert (await client.send_message(**address, message_id="m")).duplicate
+        with pytest.raises(Conflict, match=r"has ended \(succeeded\)"):
+            await client.send_message(**address)
+    assert [(one.name, one.value) async for one in client.checkpoints(run.id)] == [("go", 1)]
+
+
+@virtual
+async def test_a_full_mailbox_is_a_clear_error(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    run = await Run.start(client)
+    identity = [int(part) for part in run.id.split("-")]
+    propose = nodes.nodes["a"].group.services.propose
+    for sent in [propose(SendMessage(*identity, "a", str(n))) for n in range(MAX_UNREAD_MESSAGES)]:
+        await sent.wait()
+    with pytest.raises(Conflict, match="1,000 unread messages"):
+        await client.send_message(run.id, "a")
+    assert (await client.execution(run.id)).unread_messages == MAX_UNREAD_MESSAGES
