@@ -23,8 +23,9 @@ if __name__ == "__main__":
 
 from msgspec.structs import replace
 
-from support.sim import run, timekeeper
-from support.sim.clients import Worker
+from support.sim import run
+from support.sim.clients import timekeeper
+from support.sim.clients.base import Worker
 from support.sim.faults import LEADER, QUIET_MS, Fault, Plan
 from support.sim.run import OPERATED_EVERY, simulate
 from support.sim.unsafe import unsafe

@@ -15,7 +15,6 @@ from unittest import mock
 
 import msgspec
 
-from support.sim.administrator import Administrator, BulkAdministrator
 from support.sim.checks.queues import LimitsChecker, Operator
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.sizes import sizes_add_up
@@ -24,17 +23,24 @@ from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
-from support.sim.clients import SEPARATE, Client, Environment, Submitter, Worker
-from support.sim.debounce import Debouncer
+from support.sim.clients.administrator import Administrator, BulkAdministrator
+from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
+from support.sim.clients.debounce import Debouncer
+from support.sim.clients.outbox import RELEASED_KEPT, Relays
+from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
+from support.sim.clients.workflows import (
+    Composer,
+    Scheduler,
+    StepWorker,
+    WorkflowClient,
+    check_at_rest,
+)
 from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
-from support.sim.outbox import RELEASED_KEPT, Relays
-from support.sim.timekeeper import Closing, EarlyPauser, Timekeeper
-from support.sim.workflows import Composer, Scheduler, StepWorker, WorkflowClient, check_at_rest
 from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings

@@ -10,7 +10,7 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from support.sim.clients import Client, Environment
+from support.sim.clients.base import Client, Environment
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution

@@ -14,7 +14,7 @@ import asyncio
 import random
 from typing import Any
 
-from support.sim.clients import ADMINISTERED, BULK_QUEUES, Client, Environment
+from support.sim.clients.base import ADMINISTERED, BULK_QUEUES, Client, Environment
 from timeball.client import messages
 from timeball.cluster.api.bulk.runner import STEP_EXECUTIONS
 

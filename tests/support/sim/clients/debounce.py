@@ -10,7 +10,7 @@ import random
 from collections import defaultdict
 from collections.abc import Iterator
 
-from support.sim.clients import DEBOUNCED, Client, Environment
+from support.sim.clients.base import DEBOUNCED, Client, Environment
 from timeball.client import messages
 
 _SETTINGS = (messages.Debounce("a", 400, 1_500), messages.Debounce("b", 900, 60_000))

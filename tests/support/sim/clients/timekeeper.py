@@ -12,7 +12,7 @@ import random
 from typing import Any
 
 from support.sim.checks.timetable_events import QUEUE, Explained, Requested, Responded
-from support.sim.clients import Client, Environment
+from support.sim.clients.base import Client, Environment
 from support.sim.schedules import new_schedule
 from timeball.bench.verify.history import CancelAcknowledged
 from timeball.bench.verify.run import instant_ms

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from support.sim.clients import RELAYED, Client, Environment
+from support.sim.clients.base import RELAYED, Client, Environment
 from timeball.client import messages
 
 RELEASED_KEPT = 4

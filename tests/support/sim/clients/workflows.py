@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from support.sim.checks.workflows import QUEUES, SCHEDULED, Run, WorkflowChecker
-from support.sim.clients import Client, Environment
+from support.sim.clients.base import Client, Environment
 from timeball.client import messages
 
 MAX_DEPTH = 2
