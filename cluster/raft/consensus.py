@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import DiskState, MemberStatus, PeerStatus, Role, StateMachine
-from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
@@ -26,6 +27,10 @@ from timeball.cluster.raft.transport.tcp import TcpNetwork
 from timeball.cluster.raft.transport.tls import PeerTls
 
 _logger = logging.getLogger(__name__)
+
+
+def _wall_clock_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 class Consensus:
@@ -92,6 +97,7 @@ class Consensus:
         self._state_capacity = state_capacity
         self._clocks = clocks
         self._cluster_id = cluster_id or derive_cluster_id(settings.cluster, members.names)
+        self._id_is_derived = cluster_id is None
         self._network = network or TcpNetwork(
             node_name,
             addresses,
@@ -102,6 +108,7 @@ class Consensus:
             rng,
             founding=lambda: founding_id(self._storage.metadata.founders),
             tls=tls,
+            on_rival=self._on_rival,
         )
         self._storage = Storage(disk or RealDisk(), data_dir, settings)
         self._observers: list[Observer] = []
@@ -125,12 +132,15 @@ class Consensus:
 
         Raises:
             Corrupted, Misconfigured: The data directory must not be used.
+            Removed: This node was removed from the cluster.
             Halted: The data directory needs a newer release.
             OSError: A file cannot be read, or the Raft address cannot be bound.
         """
         loop = asyncio.get_running_loop()
         try:
-            self._storage.open(self._cluster_id, self._name, self._machine)
+            self._storage.open(
+                self._cluster_id, self._name, self._machine, derived=self._id_is_derived
+            )
             self._storage.identify(self._rng.randrange(1, MAX_INCARNATION))
         except Corrupted as corruption:
             _logger.critical("node %s: cannot start: %s", self._name, corruption)
@@ -139,9 +149,12 @@ class Consensus:
         except BaseException:
             self._storage.close()
             raise
+        self._cluster_id = self._storage.metadata.cluster_id
+        if isinstance(self._network, TcpNetwork):
+            self._network.cluster_id = self._cluster_id
         self._engine = Engine(
             self._name,
-            self._members.names,
+            self._members,
             self._storage,
             self._machine,
             self._settings,
@@ -152,11 +165,15 @@ class Consensus:
             self._observers,
             self.stats,
             self._clocks,
+            join=self._join,
         )
         self._engine.fsync_observers = self.observe_fsync
         self._engine.on_aside, self._engine.before_snapshot = self.on_aside, self.before_snapshot
         self._engine.level, self._engine.state_capacity = self._level, self._state_capacity
+        self._engine.history_caught_up = self._history_caught_up
+        self._engine.cluster_level = self._cluster_level
         try:
+            self._engine.roster.refresh()
             await self._network.start(self._engine.receiver)
         except BaseException:
             self._storage.close()
@@ -186,6 +203,7 @@ class Consensus:
             with engine.guard():  # separate, so that it also runs after DiskFull
                 engine.step_down(engine.term)
                 self._storage.mark()
+        engine.changes.end()
         engine.read_waiters.end()
         await engine.end_tasks()
         await self._network.stop()
@@ -193,7 +211,7 @@ class Consensus:
 
     async def _hand_over(self, engine: Engine) -> None:
         """Transfer leadership to a caught-up follower, within `transfer_timeout_s`."""
-        if engine.leadership is None or not engine.others:
+        if engine.leadership is None or len(engine.members.voters) == 1:
             return
         engine.handing_over = True
         deadline = self._clock() + self._settings.transfer_timeout_s
@@ -206,6 +224,13 @@ class Consensus:
         """Stop this node permanently, because continuing could violate a guarantee."""
         self._running.halt(reason)
 
+    def _on_rival(self, peer: str) -> None:
+        self.halt(
+            f"this node started a new cluster from an empty data directory, but node {peer} counts "
+            "it as a member of an existing one; to rejoin, empty the data directory and set "
+            f"`join = true`; to keep the new cluster, stop node {peer} and its peers"
+        )
+
     @property
     def _running(self) -> Engine:
         assert self._engine is not None, "the node has not started"
@@ -214,6 +239,8 @@ class Consensus:
     def append(self, entry: bytes) -> int:
         if not entry or len(entry) > self._settings.max_entry_bytes:
             raise ValueError(f"an entry has 1 to {self._settings.max_entry_bytes} bytes")
+        if entry.startswith(MEMBERS_PREFIX):
+            raise ValueError("an entry must not start like a change of the members")
         if not self._started:
             raise NotLeader(None)
         return self._running.append(entry)
@@ -224,38 +251,36 @@ class Consensus:
 
     @property
     def members(self) -> Members:
-        return self._members
+        return self._members if self._engine is None else self._engine.roster.newest
 
     @property
     def committed_members(self) -> Members:
-        return self._members
+        return self._members if self._engine is None else self._engine.roster.committed
 
-    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
+    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
+        if isinstance(self._network, TcpNetwork) and not self._network.can_authenticate:
+            reason = "nodes cannot authenticate each other: configure [tls] or a cluster secret"
+            refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
+            refused.set_exception(ChangeRefused(reason))
+            return refused
+        return self._running.changes.add(name, raft, http)
 
-    def remove_member(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
+    def remove_member(self, name: str) -> asyncio.Future[Members]:
+        now_ms = _wall_clock_ms if self._clocks is None else self._clocks.guarded.now_ms
+        return self._running.changes.remove(name, now_ms)
 
     def move_member(
-        self,
-        name: str,  # noqa: ARG002
-        raft: tuple[str, int] | None,  # noqa: ARG002
-        http: str | None,  # noqa: ARG002
+        self, name: str, raft: tuple[str, int] | None, http: str | None
     ) -> asyncio.Future[Members]:
-        return self._refuse_change()
+        return self._running.changes.move(name, raft, http)
 
-    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
-
-    def _refuse_change(self) -> asyncio.Future[Members]:
-        refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
-        refused.set_exception(ChangeRefused("the members of this cluster are fixed"))
-        return refused
+    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:
+        return self._running.changes.transfer(name)
 
     def aside_peers(self) -> dict[str, bool | None]:
         """Return whether each peer accepts `send_aside`; None for one that is not connected."""
         engine = self._running
-        return {peer: engine.membership.accepts_asides(peer) for peer in engine.others}
+        return {peer: engine.membership.accepts_asides(peer) for peer in self._peer_names()}
 
     def send_aside(self, peer: str, data: bytes) -> None:
         """Send bytes to a peer's `on_aside`, over the authenticated connection. They may be lost.
@@ -345,19 +370,25 @@ class Consensus:
             return engine.leadership.has_quorum(self._clock())
         return engine.leader is not None and engine.timer.hears_leader(self._clock())
 
+    def _peer_names(self) -> list[str]:
+        return [name for name in self.members.names if name != self._name]
+
     def peers(self) -> list[PeerStatus]:
         engine, now = self._running, self._clock()
         statuses = []
-        for peer in engine.others:
-            match_index = age = share = level = None
-            if engine.leadership is not None:
+        for peer in self._peer_names():
+            match_index = age = share = level = waiting_for = None
+            member = engine.members.get(peer)
+            if engine.leadership is not None and member is not None:
                 progress = engine.leadership.progress(peer)
                 match_index, age = progress.match, now - progress.last_response
                 share = progress.snapshot_share
                 level = progress.level if engine.connected(peer) else None
+                if not member.votes:
+                    waiting_for = engine.changes.promotion_obstacle(engine.leadership, member)
             standing, incarnation = engine.membership.of(peer)
             connected, skew = engine.connected(peer), engine.clocks.skew_ms(peer)
-            reported = (level, skew, engine.membership.state_capacity(peer))
+            reported = (level, skew, engine.membership.state_capacity(peer), waiting_for)
             statuses.append(
                 PeerStatus(
                     peer, connected, match_index, age, standing, incarnation, share, *reported

@@ -30,6 +30,9 @@ MemberStatus = Literal["blank", "joining", "voter"]
 DiskState = Literal["plenty", "low", "full"]
 """How much disk space a member has; see `storage.disk_space`."""
 
+PromotionObstacle = Literal["connection", "log", "history", "upgrade"]
+"""What a new member lacks before it may vote."""
+
 
 class Dump(Protocol):
     """An iterator over the chunks of a snapshot. Each step takes bounded time."""
@@ -106,7 +109,7 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """How far its wall clock is ahead of this node's time; None if that is not measured."""
     state_capacity: int = 0
     """The bytes of state that its memory can hold; 0 if unknown."""
-    waiting_for: Literal["connection", "log", "history", "upgrade"] | None = None
+    waiting_for: PromotionObstacle | None = None
     """Why the leader has not promoted this non-voter yet. Only the leader knows it."""
 
 
@@ -159,7 +162,8 @@ class Replica(Protocol):
     def members(self) -> Members:
         """The members in effect: the latest change in the log, committed or not, else the file's.
 
-        While a new node catches up, it passes through earlier values that do not list it.
+        A node that lags gives the newer members that its peers report. On a new node, they may not
+        list the node itself at first.
         """
 
     @property

@@ -62,22 +62,19 @@ class NodeTls:
 
     def peer_mismatch(self, certificate: bytes, peer: str) -> str | None:
         """Explain why a verified DER certificate does not belong to `peer`; None if it does."""
-        members = self.members()
-        member, removal = members.get(peer), members.removal(peer)
+        member = self.members().get(peer)
         # The file is ahead of the stored members while this node catches up.
         hosts = [] if member is None else [member.raft[0]]
         hosts += [node.raft.host for node in self._settings.nodes if node.name == peer]
         try:
             parsed = x509.load_der_x509_certificate(certificate)
-            # Consensus refuses a name that is still removed, and tells that node to stop.
-            if member and removal and issued_at(parsed).timestamp() < removal.at_ms // 1000:
-                return (
-                    "it was issued before an earlier node of that name was removed; issue a new "
-                    f"one, for example with `timeball cert issue --node {peer}`"
-                )
             return identity_mismatch(parsed, self._settings.name, peer, hosts)
         except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
             return f"it cannot be parsed: {error}"
+
+    def issued_at_s(self, certificate: bytes) -> int:
+        """Return when a verified DER certificate was issued, in seconds since the epoch."""
+        return int(issued_at(x509.load_der_x509_certificate(certificate)).timestamp())
 
     @property
     def expiry_s(self) -> dict[str, float]:

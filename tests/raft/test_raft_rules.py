@@ -290,6 +290,7 @@ def test_raft_message_tags_and_fields_do_not_change():
                 "incarnation",
                 "votes",
                 "level",
+                "has_history",
             ),
         ),
         7: ("SnapshotChunk", ("term", "index", "last_term", "size", "offset", "data")),
@@ -307,12 +308,16 @@ def test_raft_message_tags_and_fields_do_not_change():
                 "answers_clock_probes",
                 "accepts_asides",
                 "state_capacity",
+                "added_index",
+                "members",
             ),
         ),
-        13: ("Admission", ("term", "incarnation", "index", "founders")),
+        13: ("Admission", ("term", "incarnation", "index", "founders", "added_index")),
         14: ("ClockProbe", ("term", "number")),
         15: ("ClockReply", ("term", "number", "wall_ms", "confirmed_ms", "skewed")),
         16: ("Aside", ("term", "data")),
+        17: ("Welcome", ("term", "added_index")),
+        18: ("RemovalNotice", ("term", "index", "added_again")),
     }
 
 

@@ -23,6 +23,7 @@ from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.errors import Misconfigured
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
+from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
@@ -505,6 +506,9 @@ class Endpoint:
     async def stop(self) -> None:
         self._wire.leave(self)
 
+    def set_members(self, members: Members) -> None:
+        """The wire connects all running nodes, members or not."""
+
     def send(self, peer: str, message: Message) -> bool:
         return self._wire.send(self, peer, message)
 
@@ -515,6 +519,8 @@ class Recorder(Observer):
         self.leadership: list[int | None] = []
         self.installed: list[int] = []
         self.halts: list[str] = []
+        self.members: list[Members] = []
+        self.removals: list[str] = []
 
     def on_applied(self, index, term, entry, applied):
         self.applied.append((index, term, entry))
@@ -524,6 +530,12 @@ class Recorder(Observer):
 
     def on_installed(self, index):
         self.installed.append(index)
+
+    def on_members(self, members):
+        self.members.append(members)
+
+    def on_removed(self, reason):
+        self.removals.append(reason)
 
     def on_halt(self, reason):
         self.halts.append(reason)
@@ -536,6 +548,10 @@ class Member:
         self.name = name
         self.disk = SimDisk()
         self.up = False
+        self.file: str | None = None
+        """The names in its configuration file, if they are not the first members."""
+        self.options: dict[str, Any] = {}
+        """Further arguments of `Consensus`."""
         self.consensus: Consensus
         self.endpoint: Endpoint
         self.machine: ListMachine
@@ -559,6 +575,7 @@ class Cluster:
         self.settings = RaftSettings(**{"journal_step_bytes": 1024, **settings})
         self.wire = Wire(self.loop, self.rng)
         self.members = {name: Member(name) for name in names}
+        self.first_names = names
 
     def __getitem__(self, name: str) -> Member:
         return self.members[name]
@@ -578,7 +595,9 @@ class Cluster:
             member.recorder = Recorder()
             member.consensus = Consensus(
                 name,
-                Members.first(ClusterMember(one, (one, 1)) for one in self.members),
+                Members.first(
+                    ClusterMember(one, (one, 1)) for one in member.file or self.first_names
+                ),
                 Path("/data"),
                 b"s" * 32,
                 member.machine,
@@ -588,6 +607,7 @@ class Cluster:
                 level=getattr(member.machine, "supported_level", 1),
                 network=member.endpoint,
                 disk=member.disk,
+                **member.options,
             )
             for observer in (member.recorder, *observers):
                 member.consensus.add_observer(observer)
@@ -595,6 +615,29 @@ class Cluster:
             await member.consensus.start()
             member.up = True
         return self
+
+    def prepare(self, name: str, **options: Any) -> Member:
+        """Create a node with an empty disk, and a file that joins the cluster."""
+        member = self.members[name] = Member(name)
+        member.file = "".join({*self.first_names, name})
+        identity = cluster_id(self.settings.cluster, self.first_names)
+        member.options = {"join": True, "cluster_id": identity, **options}
+        return member
+
+    async def add(self, name: str) -> None:
+        """Start a new node, add it, and wait until its promotion is committed."""
+        self.prepare(name)
+        await self.start(name)
+        leader = await self.elected()
+        await leader.consensus.add_member(name, (name, 1), "")
+        await self.wait(lambda: name in leader.consensus.committed_members.voters)
+
+    async def remove(self, name: str) -> None:
+        """Remove a node that is not the leader. If it is running, wait until it has stopped."""
+        await (await self.elected()).consensus.remove_member(name)
+        if self[name].up:
+            await self.wait(lambda: self[name].recorder.removals)
+            self.kill(name)
 
     def kill(self, name: str, power_lost: bool = False) -> None:
         """Kill the process immediately, without any shutdown."""

@@ -17,6 +17,10 @@ Restore: a node that was restored from a backup is blank, but holds a snapshot a
 *origin*. It bootstraps only with, and joins only, nodes of the same origin. Their logs all begin
 with that snapshot.
 
+Joining: a node whose file says `join` takes no part in a bootstrap, unless it was restored. A node
+that is alone in its file first waits for an election timeout. If it was emptied after its cluster
+grew, the other members dial it meanwhile.
+
 Readmission: `Leadership._recognise` says what a joining disk must hold first. Decision 0014 has the
 proof and the alternatives.
 """
@@ -24,9 +28,11 @@ proof and the alternatives.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Protocol
 
-from timeball.cluster.raft.core.election import quorum
+from timeball.cluster.raft.core.context import Leading, Networked
+from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
 from timeball.cluster.raft.transport.messages import (
@@ -35,22 +41,35 @@ from timeball.cluster.raft.transport.messages import (
     Introduction,
     Message,
     SnapshotReply,
+    Welcome,
 )
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
-
 _logger = logging.getLogger(__name__)
+
+
+class Host(Networked, Protocol):
+    """What the member status needs from the engine."""
+
+    level: int
+    state_capacity: int
+    roster: Roster
+    answers_clock_probes: bool
+    on_aside: Callable[[str, bytes], None] | None
+    history_caught_up: Callable[[], bool]
+
+    @property
+    def leadership(self) -> Leading | None: ...
 
 
 class Membership:
     """Tracks the member status of this node and its peers."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
         """The latest introduction from each connected peer."""
+        self._started_at = engine.clock()
         self._sent_founders: dict[str, int] = {}
         self._introduced_at = float("-inf")
         self._obstacle: str | None = None
@@ -61,8 +80,30 @@ class Membership:
 
     @property
     def votes(self) -> bool:
-        """Whether this node may vote and lead, and its acknowledgements count."""
+        """Whether this node has a disk whose votes and acknowledgements can count.
+
+        Whether they do is decided by the members in the candidate's or the leader's log.
+        """
         return self._storage.metadata.standing == VOTER
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this node may run for election."""
+        engine = self._engine
+        return self.votes and engine.name in engine.members.voters and not self._file_is_ahead
+
+    @property
+    def _file_is_ahead(self) -> bool:
+        """Whether the members come from a file that lists others than the founders.
+
+        A majority of those need not overlap with a majority of the real members.
+        """
+        members, founders = self._engine.members, self._storage.metadata.founders.keys() - {ORIGIN}
+        return not members.index and bool(founders) and founders != set(members.names)
+
+    @property
+    def _joins(self) -> bool:
+        return self._engine.roster.join and self._origin is None
 
     @property
     def _origin(self) -> int | None:
@@ -72,7 +113,7 @@ class Membership:
     def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
         """Return a peer's member status and incarnation, or None for each if unknown."""
         leadership, seen = self._engine.leadership, self._seen.get(peer)
-        if leadership is not None:
+        if leadership is not None and peer in self._engine.members:
             progress = leadership.progress(peer)
             if progress.incarnation is not None:
                 return VOTER if progress.votes else JOINING, progress.incarnation
@@ -90,9 +131,18 @@ class Membership:
 
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
-        members, standing = self._engine.members, self._storage.metadata.standing
-        standings = {peer: self.of(peer)[0] for peer in self._engine.others}
-        standings[self._engine.name] = standing
+        engine, standing = self._engine, self._storage.metadata.standing
+        newest = engine.roster.newest
+        if engine.name not in newest or (standing == BLANK and self._joins):
+            if engine.leader is None:
+                return (
+                    "this node waits to be contacted by its cluster; check that it was added with "
+                    "`timeball cluster add`, and that the other nodes can reach it"
+                )
+            return "this node is new and cannot vote until it has caught up"
+        members = newest.voters
+        standings = {peer: self.of(peer)[0] for peer in members}
+        standings[engine.name] = standing
         without = [name for name in members if standings[name] in (BLANK, JOINING)]
         if standing == BLANK and (unrestored := self._restore_obstacle()):
             return unrestored
@@ -102,7 +152,7 @@ class Membership:
                 "this node's data directory is empty; it starts a new cluster once all nodes are "
                 f"up, or joins an existing one; waiting for nodes: {', '.join(missing)}"
             )
-        if len(members) - len(without) < quorum(len(members)):
+        if len(members) - len(without) < newest.quorum:
             listed = ", ".join(f"{name} ({standings[name]})" for name in without)
             return (
                 f"no leader can be elected: {len(without)} of {len(members)} nodes cannot vote "
@@ -111,13 +161,18 @@ class Membership:
             )
         if standing != VOTER:
             return "this node has a new data directory and cannot vote until it has caught up"
+        if self._file_is_ahead:
+            return (
+                "this node cannot lead: its configuration file lists other nodes than its data; "
+                "change the members with `timeball cluster add` and `remove`, not in the file"
+            )
         return None
 
     def _restore_obstacle(self) -> str | None:
         """Explain why a blank node cannot bootstrap, if a restore is involved."""
         if self._origin is not None:
             found = self._founders()
-            missing = [name for name in self._engine.members if name not in found]
+            missing = [name for name in self._engine.members.names if name not in found]
             return (
                 f"this node was restored from a backup (restore id {self._origin:012x}); the "
                 "cluster starts once all nodes run with that restore id; waiting for nodes: "
@@ -143,7 +198,11 @@ class Membership:
         """Build a reply that includes this node's incarnation, vote status and feature level."""
         engine = self._engine
         who = (self._storage.metadata.incarnation, self.votes, engine.level)
-        return AppendReply(engine.term, accepted, index, hint_index, hint_term, round_number, *who)
+        promoted = not engine.members.index or engine.name in engine.members.voters
+        history = promoted or engine.history_caught_up()
+        return AppendReply(
+            engine.term, accepted, index, hint_index, hint_term, round_number, *who, history
+        )
 
     def snapshot_reply(self, index: int, received: int, installed: bool) -> SnapshotReply:
         """Build a reply to a snapshot chunk, with this node's incarnation and vote status."""
@@ -153,26 +212,31 @@ class Membership:
     def _founders(self) -> dict[str, int]:
         """Return the founders or, on a blank disk, the blank disks of the same origin so far."""
         own = self._storage.metadata
-        if own.standing != BLANK:
+        if own.standing != BLANK or self._joins:
             return own.founders
         blank = {
             peer: seen.incarnation
             for peer, seen in self._seen.items()
             if seen.standing == BLANK and seen.founders.get(ORIGIN) == self._origin
+            if peer in self._engine.members
         }
         return {**own.founders, **blank, own.node: own.incarnation}
 
     def _introduce(self, *peers: str) -> None:
         engine, own = self._engine, self._storage.metadata
-        accepts = (engine.clocks.enabled, engine.on_aside is not None, engine.state_capacity)
-        word = Introduction(engine.term, own.incarnation, own.standing, self._founders(), *accepts)
+        accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
+        committed = engine.roster.committed
+        known = (own.added_index, committed if committed.index else None)
+        word = Introduction(
+            engine.term, own.incarnation, own.standing, self._founders(), *accepts, *known
+        )
         for peer in peers:
             if engine.connected(peer):
                 engine.send(peer, word)
 
     def _introduce_to_all(self) -> None:
         self._sent_founders, self._introduced_at = self._founders(), self._engine.clock()
-        self._introduce(*self._engine.others)
+        self._introduce(*dict.fromkeys([*self._engine.others, *self._seen]))
 
     def connected(self, peer: str) -> None:
         self._introduce(peer)
@@ -229,7 +293,10 @@ class Membership:
             peer in self._seen and self._seen[peer].founders == founders
             for peer in self._engine.others
         )
-        complete = all(name in founders for name in self._engine.members)
+        complete = all(name in founders for name in self._engine.members.names)
+        if not self._engine.others and self._origin is None:
+            waited_s = self._engine.clock() - self._started_at
+            complete = complete and waited_s >= self._engine.settings.election_min_s
         if own.standing == BLANK and complete and agreed:
             _logger.info("node %s: bootstrapped a new cluster", own.node)
             self._become_voter(founders)
@@ -241,7 +308,7 @@ class Membership:
             return
         if self._origin not in (None, founders.get(ORIGIN)):
             return
-        if founders.get(own.node) == own.incarnation:
+        if founders.get(own.node) == own.incarnation and not own.added_index:
             _logger.info("node %s: joined the new cluster as a founding member", own.node)
             self._become_voter(founders)
         elif own.standing == BLANK or own.founders != founders:
@@ -253,7 +320,11 @@ class Membership:
             self._storage.save_status(JOINING, {})
 
     def admitted(self, peer: str, message: Message) -> bool:
-        """Handle an admission for this disk and term. Return False for any other message."""
+        """Handle a welcome or an admission of this term. Return False for any other message."""
+        if isinstance(message, Welcome):
+            if not self.votes:
+                self._storage.save_added_index(message.added_index)
+            return True
         if not isinstance(message, Admission):
             return False
         engine = self._engine
@@ -261,6 +332,7 @@ class Membership:
         held = message.index <= self._storage.durable_index
         if peer == engine.leader and mine and held and not self.votes:
             _logger.info("node %s: caught up with leader %s, now a voter", engine.name, peer)
+            self._storage.save_added_index(message.added_index)
             self._become_voter(message.founders)
         return True
 

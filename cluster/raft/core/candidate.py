@@ -7,9 +7,13 @@ agrees, the node raises its term, votes for itself and requests votes.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from timeball.cluster.raft.core.election import Ballot, log_is_current
+from timeball.cluster.raft.core.bootstrap import Membership
+from timeball.cluster.raft.core.clock_monitor import ClockMonitor
+from timeball.cluster.raft.core.context import Networked
+from timeball.cluster.raft.core.election import Ballot, ElectionTimer, log_is_current
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.transport.messages import (
     Append,
     Message,
@@ -21,14 +25,44 @@ from timeball.cluster.raft.transport.messages import (
     VoteRequest,
 )
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
+
+class Host(Networked, Protocol):
+    """What elections need from the engine."""
+
+    timer: ElectionTimer
+    membership: Membership
+    clocks: ClockMonitor
+    space: DiskSpace
+
+    @property
+    def vote(self) -> str | None: ...
+
+    @property
+    def last_index(self) -> int: ...
+
+    @property
+    def last_term(self) -> int: ...
+
+    @property
+    def leadership(self) -> object | None: ...
+
+    def save_term(self, term: int, vote: str | None) -> None: ...
+
+    def become_candidate(self) -> None: ...
+
+    def become_leader(self) -> None: ...
+
+    def step_down(self, term: int) -> None: ...
+
+    def forget_leader(self) -> None: ...
+
+    def has_live_leader(self) -> bool: ...
 
 
 class Candidacy:
     """The part of the engine that runs for election and votes."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._ballot: Ballot | None = None
         self._asked_at = 0.0
@@ -40,7 +74,7 @@ class Candidacy:
     def tick(self, now: float) -> None:
         engine = self._engine
         if engine.timer.due(now):
-            if engine.membership.votes:
+            if engine.membership.may_lead:
                 self._start_pre_vote()
             else:
                 engine.forget_leader()
@@ -64,7 +98,7 @@ class Candidacy:
             self.abandon()
             return
         self._transfer = False
-        self._ballot = Ballot(engine.term, engine.members, engine.name, pre_vote=True)
+        self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=True)
         self._count()
         self._ask()
 
@@ -73,7 +107,7 @@ class Candidacy:
         engine = self._engine
         engine.become_candidate()
         engine.timer.reset(engine.clock())
-        self._ballot = Ballot(engine.term, engine.members, engine.name, pre_vote=False)
+        self._ballot = Ballot(engine.term, engine.members.voters, engine.name, pre_vote=False)
         self._count()
         self._ask()
 
@@ -147,7 +181,7 @@ class Candidacy:
                 asked = self._ballot is not None and not self._ballot.pre_vote
                 self._on_reply(peer, message.granted and asked)
             case TimeoutNow():
-                votes = self._engine.membership.votes and not self._engine.space.low
+                votes = self._engine.membership.may_lead and not self._engine.space.low
                 if not self._engine.clocks.fit:
                     return
                 if peer == self._engine.leader and votes:

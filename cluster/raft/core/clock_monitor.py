@@ -4,7 +4,7 @@ Twice a second, and at once after a step of its wall clock, a node probes every 
 one probe form a round. Only readings of one round are compared, so clocks that were wrong at
 different moments never add up to a majority. The node's time is the first of these that exists:
 
-1. a clock that a majority of the members agrees with;
+1. a clock that a majority of the voters agrees with;
 2. the time confirmed earlier, carried on by the monotonic clock (its own, else a peer's);
 3. the most cautious of a majority's clocks;
 4. its own clock as it was at the start, if the rest of the majority runs a release without probes.
@@ -18,15 +18,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from timeball.cluster.raft.clock_vote import MAX_SKEW_MS, Reading, cautious_clock, majority_clock
-from timeball.cluster.raft.core.election import quorum
+from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.guarded_clock import SETTLE_S, TOLERANCE_MS, GuardedClock
 from timeball.cluster.raft.transport.messages import ClockProbe, ClockReply, Introduction, Message
-
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
 
 _logger = logging.getLogger(__name__)
 
@@ -61,13 +58,23 @@ class _Round(NamedTuple):
     reports: dict[str, _Report]
 
 
+class Host(Networked, Protocol):
+    """What the clock monitor needs from the engine."""
+
+    @property
+    def leadership(self) -> Leading | None: ...
+
+    def introduce(self, peer: str) -> None: ...
+
+
 class ClockMonitor:
     """Compares the members' clocks. Without `clocks` it does nothing and allows everything."""
 
-    def __init__(self, engine: Engine, clocks: Clocks | None) -> None:
+    def __init__(self, engine: Host, clocks: Clocks | None) -> None:
         self._engine = engine
+        self._available = clocks
         self._clocks = clocks if engine.others else None
-        self._quorum = quorum(len(engine.members))
+        """None until this node has had a peer."""
         self._answers_probes: dict[str, bool] = {}
         """Whether each connected peer supports probes, if known. Older releases disconnect on one.
         """
@@ -83,10 +90,15 @@ class ClockMonitor:
         """When this leader last began to hand over."""
         self.handing_over = False
 
+    def members_changed(self) -> None:
+        """Begin to compare clocks when a single node gets its first peer."""
+        if self._engine.others:
+            self._clocks = self._available
+
     @property
-    def enabled(self) -> bool:
-        """Whether this node answers probes."""
-        return self._clocks is not None
+    def _quorum(self) -> int:
+        """A majority of the voters and this node: a non-voter's own clock never suffices."""
+        return len({self._engine.name, *self._engine.members.voters}) // 2 + 1
 
     def skew_ms(self, peer: str) -> int | None:
         """How far a peer's wall clock is ahead of this node's time; None if it is not measured."""
@@ -117,7 +129,8 @@ class ClockMonitor:
         if not self._has_time:
             return False
         engine = self._engine
-        if self.fit or not any(engine.connected(p) and self.peer_is_fit(p) for p in engine.others):
+        rivals = [peer for peer in engine.members.voters if engine.connected(peer)]
+        if self.fit or not any(self.peer_is_fit(peer) for peer in rivals):
             return True
         if self._leaderless_since is None:
             self._leaderless_since = now
@@ -137,7 +150,7 @@ class ClockMonitor:
             and self.peer_is_fit(peer)
             and leadership.progress(peer).votes
             and leadership.progress(peer).match >= engine.commit_index
-            for peer in engine.others
+            for peer in engine.members.voters
         ):
             self._hand_over_at = now
         self.handing_over = now - self._hand_over_at < engine.settings.transfer_timeout_s
@@ -174,13 +187,13 @@ class ClockMonitor:
     def _probe(self, clocks: Clocks, now: float) -> None:
         engine, number = self._engine, int(now * 1_000_000)
         self._probed_at = now
-        asked = [peer for peer, answers in self._answers_probes.items() if answers]
+        asked = [peer for peer in engine.others if self._answers_probes.get(peer)]
         self._rounds[number] = _Round(now, asked, {})
         for peer in engine.others:
             if peer in asked:
                 engine.send(peer, ClockProbe(engine.term, number))
             elif peer not in self._answers_probes:
-                engine.membership.connected(peer)  # the introductions may have been lost
+                engine.introduce(peer)  # the introductions may have been lost
         if not asked:
             self._decide(clocks, number, final=True)
 
@@ -194,9 +207,9 @@ class ClockMonitor:
         clocks = self._clocks
         if isinstance(message, Introduction):
             self._answers_probes[peer] = message.answers_clock_probes
-        elif isinstance(message, ClockProbe) and clocks is not None:
+        elif isinstance(message, ClockProbe) and self._available is not None:
             self._answers_probes[peer] = True
-            self._reply(clocks.guarded, peer, message)
+            self._reply(self._available.guarded, peer, message)
             return True
         elif isinstance(message, ClockReply) and clocks is not None:
             self._on_reply(clocks, peer, message)
@@ -229,7 +242,8 @@ class ClockMonitor:
 
     def _decide(self, clocks: Clocks, number: int, *, final: bool) -> None:
         """Set the node's time from a round; `final` if it gets no more replies."""
-        guarded, reports = clocks.guarded, list(self._rounds[number].reports.values())
+        guarded, voters = clocks.guarded, self._engine.members.voters
+        reports = [one for peer, one in self._rounds[number].reports.items() if peer in voters]
         offset_ms = guarded.wall_offset_ms()
         own = Reading(offset_ms, offset_ms)
         agreed = majority_clock(own, [report.wall for report in reports], self._quorum)

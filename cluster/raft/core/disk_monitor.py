@@ -7,30 +7,43 @@ failed on a full disk are retried once there is space again, so no restart is ne
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from timeball.cluster.raft.core.context import Leading, Local
+from timeball.cluster.raft.core.journal_sync import JournalSync
+from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull
 from timeball.cluster.raft.interface import DiskState
 from timeball.cluster.raft.storage.disk_space import DiskSpace
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
-
 _logger = logging.getLogger(__name__)
+
+
+class Host(Local, Protocol):
+    """What the disk monitor needs from the engine."""
+
+    journal_sync: JournalSync
+    snapshotter: Snapshotter
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leadership(self) -> Leading | None: ...
+
+    def step_down(self, term: int) -> None: ...
+
+    def tick(self) -> None: ...
 
 
 class DiskMonitor:
     """Checks free disk space and schedules the high-water mark."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._lead_until: float | None = None
-        self._written_at = self._marked_at = float("-inf")
+        self._marked_at = float("-inf")
         self.space = DiskSpace(engine.settings)
-
-    def wrote(self, now: float) -> None:
-        """Record that a journal sync has just finished."""
-        self._written_at = now
 
     def lost_leadership(self) -> None:
         self._lead_until = None
@@ -50,7 +63,7 @@ class DiskMonitor:
     def _mark(self, now: float) -> None:
         """Store the high-water mark when the log is idle, and periodically when it is not."""
         settings = self._engine.settings
-        rests = now - self._written_at >= settings.mark_after_s
+        rests = now - self._engine.journal_sync.synced_at >= settings.mark_after_s
         if rests or now - self._marked_at >= settings.mark_every_s:
             self._engine.journal_sync.mark_soon()
             self._marked_at = now

@@ -17,6 +17,7 @@ from typing import Any
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.candidate import Candidacy
+from timeball.cluster.raft.core.changes import Changes
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor, Clocks
 from timeball.cluster.raft.core.disk_monitor import DiskMonitor
 from timeball.cluster.raft.core.election import ElectionTimer
@@ -25,9 +26,11 @@ from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.leader import Leadership
 from timeball.cluster.raft.core.pysyncobj_adapter import PySyncObjAdapter
 from timeball.cluster.raft.core.read_waiters import ReadWaiters
+from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.interface import StateMachine
+from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
@@ -76,7 +79,7 @@ class Engine(PySyncObjAdapter):
     def __init__(
         self,
         name: str,
-        members: list[str],
+        members: Members,
         storage: Storage,
         machine: StateMachine,
         settings: RaftSettings,
@@ -87,10 +90,12 @@ class Engine(PySyncObjAdapter):
         observers: list[Observer],
         stats: Stats,
         clocks: Clocks | None = None,
+        *,
+        join: bool = False,
     ) -> None:
         self.name = name
-        self.members = sorted(members)
-        self.others = [member for member in self.members if member != name]
+        self.members = storage.members_at(storage.log.last_index) or members
+        """The latest members in the log, else the file's. Every quorum is a majority of these."""
         self.storage = storage
         self.machine = machine
         self.settings = settings
@@ -110,7 +115,11 @@ class Engine(PySyncObjAdapter):
         self.fsync_observers: list[Callable[[float], None]] = []
         self.on_aside: Callable[[str, bytes], None] | None = None
         self.before_snapshot: Callable[[], Awaitable[None]] | None = None
-        """See `Consensus`, for both."""
+        self.history_caught_up: Callable[[], bool] = lambda: True
+        self.cluster_level: Callable[[], int] = lambda: 1
+        """See `Consensus`, for these four."""
+        self.answers_clock_probes = clocks is not None
+        self._network = network
         self._loop = loop
         self._observers = observers
         self._connected: set[str] = set()
@@ -123,11 +132,14 @@ class Engine(PySyncObjAdapter):
         self.timer = ElectionTimer(settings, rng)
         self._candidacy = Candidacy(self)
         self._follower = Follower(self)
+        self.roster = Roster(self, members, join=join)
+        self.changes = Changes(self)
         self.membership = Membership(self)
         self.clocks = ClockMonitor(self, clocks)
         self.read_waiters = ReadWaiters(self, rng.getrandbits(48))
         self.snapshotter = Snapshotter(self)
-        super().__init__(name, self.others, storage, network, self._follower.receiving)
+        self.snapshotter.take_turn_among(self.members)
+        super().__init__(name, storage, network, self._follower.receiving)
         # The commit index is volatile: beyond the snapshot, it is learned from the next leader.
         self._set_commit_index(storage.position.index)
         self._set_applied_index(storage.position.index)
@@ -145,8 +157,38 @@ class Engine(PySyncObjAdapter):
     def log(self) -> MemoryLog:
         return self.storage.log
 
+    @property
+    def others(self) -> list[str]:
+        """The other members, voting or not."""
+        return [node.name for node in self.members.nodes if node.name != self.name]
+
     def connected(self, peer: str) -> bool:
         return peer in self._connected
+
+    def introduce(self, peer: str) -> None:
+        """Send a peer this node's member status."""
+        self.membership.connected(peer)
+
+    # Changes of the members.
+
+    def use_members(self, members: Members) -> None:
+        """Count by `members` from now on: a change was appended, truncated or installed."""
+        self.members = members
+        self._candidacy.abandon()
+        self.clocks.members_changed()
+        self.snapshotter.take_turn_among(members)
+        if self.leadership is not None:
+            self.leadership.track_members()
+
+    def publish_members(self, newest: Members, directory: Members) -> None:
+        """Pass `newest` to the observers, and `directory` to the network."""
+        self._notify(lambda observer: observer.on_members(newest))
+        self._network.set_members(directory)
+
+    def leave(self, reason: str) -> None:
+        """Halt, because this node was removed from the cluster."""
+        self._notify(lambda observer: observer.on_removed(reason))
+        self.halt(reason)
 
     # Role changes.
 
@@ -164,7 +206,7 @@ class Engine(PySyncObjAdapter):
     def become_leader(self) -> None:
         assert self.role == "candidate"
         assert self.vote == self.name
-        assert self.membership.votes
+        assert self.membership.may_lead
         self._set_role("leader", leader=self.name)
         self.stats.leaderships += 1
         _logger.info("node %s: elected leader in term %d", self.name, self.term)
@@ -226,6 +268,8 @@ class Engine(PySyncObjAdapter):
                 self.leadership.tick(now)
             else:
                 self._candidacy.tick(now)
+            if self.leadership is not None:
+                self.changes.tick(self.leadership, now)
             self.read_waiters.tick(now)
             self.journal_sync.tick(now)
 
@@ -244,10 +288,12 @@ class Engine(PySyncObjAdapter):
         if self.halted is not None:
             return
         if isinstance(message, Aside):
-            if self.on_aside is not None:
+            if self.on_aside is not None and not self.roster.screen(peer, message):
                 self.on_aside(peer, message.data)
             return
         with self.guard():
+            if self.roster.screen(peer, message):
+                return
             if self.clocks.receive(peer, message):
                 return
             if self.membership.introduced(peer, message):
@@ -276,6 +322,7 @@ class Engine(PySyncObjAdapter):
     def _on_disconnected(self, peer: str) -> None:
         self._connected.discard(peer)
         self.membership.disconnected(peer)
+        self.roster.disconnected(peer)
         self.clocks.disconnected(peer)
         if self.leader == peer:
             self._set_leader(None)
@@ -291,7 +338,7 @@ class Engine(PySyncObjAdapter):
         """
         if self.leadership is not None and self.space.low:
             raise DiskFull("the leader's disk is almost full")
-        if self.clocks.handing_over:
+        if self.clocks.handing_over or self.changes.transferring:
             raise NotLeader(None)
         if self.leadership is None or self.handing_over or self.halted is not None:
             raise NotLeader(None if self.leader == self.name else self.leader)
@@ -368,6 +415,9 @@ class Engine(PySyncObjAdapter):
     def _apply(self, entry: Entry) -> None:
         if not entry.data:
             self._set_applied_index(entry.index)
+        elif entry.data.startswith(MEMBERS_PREFIX):
+            self._set_applied_index(entry.index)
+            self.roster.refresh()
         else:
             began = self.clock()
             applied = self.machine.apply(entry.index, entry.data)
@@ -401,6 +451,7 @@ class Engine(PySyncObjAdapter):
         self.snapshotter.grown_bytes = 0
         self.stats.last_snapshot_index = index
         self.stats.snapshots_installed += 1
+        self.roster.refresh()
         self._notify(lambda observer: observer.on_installed(index))
         self.read_waiters.applied()
 
@@ -430,6 +481,7 @@ class Engine(PySyncObjAdapter):
             if leadership.announced:
                 self._notify(lambda observer: observer.on_leadership(None))
         self._notify(lambda observer: observer.on_halt(reason))
+        self.changes.end()
         self.read_waiters.end()
 
     def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine, Iterable
+from typing import Any, Protocol
 
+from timeball.cluster.raft.core.bootstrap import Membership
+from timeball.cluster.raft.core.context import Networked
+from timeball.cluster.raft.core.election import ElectionTimer
+from timeball.cluster.raft.core.journal_sync import JournalSync
+from timeball.cluster.raft.core.read_waiters import ReadWaiters
+from timeball.cluster.raft.core.roster import Roster
+from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
+from timeball.cluster.raft.interface import StateMachine
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.filesystem import raising_disk_full
-from timeball.cluster.raft.storage.memory_log import Entry
-from timeball.cluster.raft.storage.snapshots import SnapshotPosition
+from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
+from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition
 from timeball.cluster.raft.transport.messages import (
     Append,
     AppendReply,
@@ -22,10 +31,40 @@ from timeball.cluster.raft.transport.messages import (
     SnapshotChunk,
 )
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
-
 _logger = logging.getLogger(__name__)
+
+
+class Host(Networked, Protocol):
+    """What a follower needs from the engine."""
+
+    machine: StateMachine
+    known_commit_index: int
+    timer: ElectionTimer
+    membership: Membership
+    roster: Roster
+    space: DiskSpace
+    journal_sync: JournalSync
+    snapshotter: Snapshotter
+    read_waiters: ReadWaiters
+
+    @property
+    def log(self) -> MemoryLog: ...
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def leadership(self) -> object | None: ...
+
+    def follow(self, leader: str) -> None: ...
+
+    def write(self, entry: Entry) -> None: ...
+
+    def commit(self, index: int) -> None: ...
+
+    def install(self, snapshot: Snapshot) -> None: ...
+
+    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
 class _Acknowledgement:
@@ -43,7 +82,7 @@ class _Acknowledgement:
 class Follower:
     """The part of the engine that receives from a leader."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._pending: _Acknowledgement | None = None
         self._incoming: tuple[str, int, int, int] | None = None
@@ -91,6 +130,8 @@ class Follower:
             engine.send(peer, refusal)
             return
         self._take(message)
+        if message.entries and (engine.log.changes or engine.members.index):
+            engine.roster.refresh()
         matched = message.prev_index + len(message.entries)
         if not message.notice:
             self._acknowledge(peer, matched, message.round)

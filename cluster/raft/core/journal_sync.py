@@ -15,19 +15,30 @@ only up to the durable index.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from timeball.cluster.raft.core.context import Local
+from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.io_thread import Work
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
+
+class Host(Local, Protocol):
+    """What syncing needs from the engine."""
+
+    stats: Stats
+    space: DiskSpace
+    fsync_observers: list[Callable[[float], None]]
+
+    def acknowledge_durable(self) -> None: ...
 
 
 class JournalSync:
     """Schedules the work of the I/O thread."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._storage = engine.storage
         self._sync_wanted = self._mark_wanted = self._scheduled = False
@@ -35,6 +46,8 @@ class JournalSync:
         """When the task in flight started."""
         self._took_s = 0.0
         """The duration of the latest task, excluding the hand-off between threads."""
+        self.synced_at = float("-inf")
+        """When the latest sync finished."""
 
     @property
     def busy(self) -> bool:
@@ -125,7 +138,7 @@ class JournalSync:
     def _synced(self, size: int, took_s: float) -> None:
         engine = self._engine
         engine.stats.journal_bytes += size
-        engine.disk_monitor.wrote(engine.clock())
+        self.synced_at = engine.clock()
         for observe in engine.fsync_observers:
             observe(took_s)
 
@@ -133,7 +146,8 @@ class JournalSync:
 class LeaderSyncPolicy:
     """Decides when the leader of one term syncs its own journal."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Local, journal_sync: JournalSync) -> None:
+        self._journal_sync = journal_sync
         self._engine = engine
         self._written_at = float("-inf")
         self._synced_at = float("-inf")
@@ -172,7 +186,7 @@ class LeaderSyncPolicy:
         self._stop_waiting()
         self._synced_at, self._unsynced_bytes = self._engine.clock(), 0
         if self._engine.storage.unsynced:
-            self._engine.journal_sync.sync_soon()
+            self._journal_sync.sync_soon()
 
     def _stop_waiting(self) -> None:
         if self._fallback_timer is not None:

@@ -10,15 +10,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from timeball.cluster.raft.core.election import quorum
+from timeball.cluster.raft.core.clock_monitor import ClockMonitor
+from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.flow_control import SendWindow
-from timeball.cluster.raft.core.journal_sync import LeaderSyncPolicy
+from timeball.cluster.raft.core.journal_sync import JournalSync, LeaderSyncPolicy
 from timeball.cluster.raft.core.progress import INSTALLING, REPLICATING, FollowerProgress
 from timeball.cluster.raft.core.read_index import ReadIndex
+from timeball.cluster.raft.core.read_waiters import ReadWaiters
+from timeball.cluster.raft.core.roster import Roster
+from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, Halted
-from timeball.cluster.raft.storage.memory_log import Entry
+from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.transport.messages import (
     Admission,
     Append,
@@ -27,31 +33,54 @@ from timeball.cluster.raft.transport.messages import (
     SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
+    Welcome,
 )
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
-
 _logger = logging.getLogger(__name__)
+
+
+class Host(Networked, Protocol):
+    """What a leader needs from the engine."""
+
+    stats: Stats
+    handing_over: bool
+    clocks: ClockMonitor
+    roster: Roster
+    journal_sync: JournalSync
+    snapshotter: Snapshotter
+    read_waiters: ReadWaiters
+
+    @property
+    def log(self) -> MemoryLog: ...
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def last_index(self) -> int: ...
+
+    @property
+    def leadership(self) -> object | None: ...
+
+    def commit(self, index: int) -> None: ...
+
+    def step_down(self, term: int) -> None: ...
 
 
 class Leadership:
     """The leader's state for one term."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
-        now = engine.clock()
-        self._quorum = quorum(len(engine.members))
-        limits = engine.settings.min_inflight_bytes, engine.settings.max_inflight_bytes
-        self._progress = {
-            peer: FollowerProgress(engine.last_index + 1, now, SendWindow(*limits))
-            for peer in engine.others
-        }
+        self._progress: dict[str, FollowerProgress] = {}
+        self._voting: dict[str, FollowerProgress] = {}
+        """The part of `_progress` that is about voters."""
+        self.track_members()
         self.barrier_index = engine.last_index + 1
         self.announced = False
         """Whether the barrier entry is applied and observers have been notified."""
-        self.read_index = ReadIndex(engine, self, engine.others)
-        self._sync_policy = LeaderSyncPolicy(engine)
+        self.read_index = ReadIndex(engine, self, engine.read_waiters.respond)
+        self._sync_policy = LeaderSyncPolicy(engine, engine.journal_sync)
         self._place: tuple[int, int, int, int] | None = None
         self._message: tuple[Append, int]
         self._notice: asyncio.TimerHandle | None = None
@@ -70,6 +99,28 @@ class Leadership:
     def append(self, data: bytes) -> int:
         return self._write(data)
 
+    def change_members(self, members: Members) -> None:
+        """Append a change. It applies before it is sent, so a removed node never receives it."""
+        engine = self._engine
+        engine.storage.append(Entry(members.encode(), members.index, engine.term))
+        engine.roster.refresh()
+        self._sync_policy.catch_up()
+        self.broadcast()
+
+    def track_members(self) -> None:
+        """Replicate to exactly the other members."""
+        engine, before = self._engine, self._progress
+        limits = engine.settings.min_inflight_bytes, engine.settings.max_inflight_bytes
+        self._progress = {
+            peer: before.get(peer)
+            or FollowerProgress(engine.last_index + 1, engine.clock(), SendWindow(*limits))
+            for peer in engine.others
+        }
+        voters = engine.members.voters
+        self._voting = {peer: one for peer, one in self._progress.items() if peer in voters}
+        for peer in before.keys() - self._progress.keys():
+            before[peer].close()
+
     def _write(self, data: bytes) -> int:
         engine = self._engine
         index = engine.last_index + 1
@@ -82,10 +133,10 @@ class Leadership:
     def _followers_suffice(self) -> bool:
         """Return whether caught-up voters form a majority without this node."""
         engine, caught_up = self._engine, 0
-        for peer, progress in self._progress.items():
+        for peer, progress in self._voting.items():
             answers = progress.state is REPLICATING and engine.connected(peer)
             caught_up += answers and progress.votes and progress.match >= engine.commit_index
-        return caught_up >= self._quorum
+        return caught_up >= engine.members.quorum
 
     def progress(self, peer: str) -> FollowerProgress:
         return self._progress[peer]
@@ -94,7 +145,7 @@ class Leadership:
 
     def broadcast(self) -> None:
         """Send each follower the entries that it lacks, as far as flow control allows."""
-        for peer in self._engine.others:
+        for peer in self._progress:
             self._advance(peer)
 
     def _advance(self, peer: str) -> None:
@@ -235,6 +286,7 @@ class Leadership:
     def _beat(self, peer: str, progress: FollowerProgress, now: float) -> None:
         if not self._engine.connected(peer):
             return
+        self._welcome(peer, progress)
         if self._lacks_entries_for(progress):
             self._advance(peer)
         else:
@@ -256,18 +308,19 @@ class Leadership:
 
     def majority(self, counts: Callable[[str], bool]) -> bool:
         """Return whether this node and the voters for which `counts` is true form a majority."""
-        heard = sum(progress.votes and counts(peer) for peer, progress in self._progress.items())
-        return heard + 1 >= self._quorum
+        heard = sum(progress.votes and counts(peer) for peer, progress in self._voting.items())
+        return heard + 1 >= self._engine.members.quorum
 
     # Receiving.
 
     def connected(self, peer: str) -> None:
-        self._progress[peer].restart(self._engine.last_index + 1)
-        self._advance(peer)
+        if peer in self._progress:
+            self._progress[peer].restart(self._engine.last_index + 1)
+            self._advance(peer)
 
     def introduced(self, peer: str, incarnation: int, votes: bool) -> None:
         """Record the disk that a peer has announced on a new connection."""
-        if not self._progress[peer].returned(incarnation, votes):
+        if peer in self._progress and not self._progress[peer].returned(incarnation, votes):
             _logger.error(
                 "node %s: ignoring node %s: it was started with an old data directory that has "
                 "since been replaced; stop it, empty that directory and start it again",
@@ -277,6 +330,8 @@ class Leadership:
 
     def receive(self, peer: str, message: Message) -> bool:
         """Handle a reply to the leader. Return False for any other message."""
+        if peer not in self._progress:
+            return False
         match message:
             case AppendReply():
                 self._on_append_reply(peer, message)
@@ -291,7 +346,7 @@ class Leadership:
         if not self._recognise(progress, reply):
             return
         progress.last_response = engine.clock()
-        progress.level = reply.level
+        progress.level, progress.has_history = reply.level, reply.has_history
         self.read_index.heard(peer, reply.round)
         if not reply.accepted:
             if progress.refused(reply, self._next_try(reply)):
@@ -321,13 +376,23 @@ class Leadership:
             progress.join_index = self._write(b"")
         return True
 
+    def _added_index(self, peer: str) -> int:
+        member = self._engine.members.get(peer)
+        assert member is not None
+        return member.added_index
+
+    def _welcome(self, peer: str, progress: FollowerProgress) -> None:
+        """Send a joining disk the index of the change that added its node (see `roster`)."""
+        if not progress.votes and (added_index := self._added_index(peer)):
+            self._engine.send(peer, Welcome(self._engine.term, added_index))
+
     def _admit(self, peer: str, progress: FollowerProgress) -> None:
         """Make a joining disk a voter once it holds its join entry and that entry is committed."""
         engine, index = self._engine, progress.join_index
         if progress.admissible and index is not None and engine.commit_index >= index:
             assert progress.incarnation is not None
-            founders = engine.storage.metadata.founders
-            engine.send(peer, Admission(engine.term, progress.incarnation, index, founders))
+            known = engine.storage.metadata.founders, self._added_index(peer)
+            engine.send(peer, Admission(engine.term, progress.incarnation, index, *known))
 
     def _next_try(self, refusal: AppendReply) -> int:
         """Return the next index to probe, from the term that the follower reported (Raft, §5.3)."""
@@ -339,10 +404,10 @@ class Leadership:
 
     def count(self) -> None:
         """Commit the highest entry of this term that a majority of voters holds durably."""
-        engine = self._engine
-        held = [progress.match if progress.votes else 0 for progress in self._progress.values()]
-        index = sorted([*held, engine.storage.durable_index])[-self._quorum]
-        once_synced = sorted([*held, engine.last_index])[-self._quorum]
+        engine, quorum = self._engine, self._engine.members.quorum
+        held = [progress.match if progress.votes else 0 for progress in self._voting.values()]
+        index = sorted([*held, engine.storage.durable_index])[-quorum]
+        once_synced = sorted([*held, engine.last_index])[-quorum]
         self._sync_policy.counted(decisive=once_synced > index)
         if index > engine.commit_index and engine.log.term_at(index) == engine.term:
             self._expect_notice(index)
@@ -350,7 +415,7 @@ class Leadership:
 
     def _expect_notice(self, index: int) -> None:
         """Schedule a commit notice, in case no new entry carries the commit index first."""
-        if self._notice is None and self._engine.others:
+        if self._notice is None and self._progress:
             delay = self._engine.settings.commit_notice_s
             self._notice = self._engine.call_later(delay, lambda: self._send_notices(index))
 
@@ -484,7 +549,7 @@ class Leadership:
         This helps when the leader can send but not receive: followers that still hear it would
         otherwise start their election timeout only now.
         """
-        reached = [peer for peer in self._progress if self._engine.connected(peer)]
+        reached = [peer for peer in self._voting if self._engine.connected(peer)]
         if reached:
             furthest = max(reached, key=lambda peer: self._progress[peer].match)
             self._engine.send(furthest, TimeoutNow(self._engine.term))
@@ -492,7 +557,7 @@ class Leadership:
     def hand_over(self) -> bool:
         """Ask a fully caught-up follower to start an election. Return whether there was one."""
         engine = self._engine
-        for peer, progress in self._progress.items():
+        for peer, progress in self._voting.items():
             ready = progress.votes and progress.match == engine.last_index
             if ready and engine.connected(peer) and engine.clocks.peer_is_fit(peer):
                 engine.send(peer, TimeoutNow(engine.term))

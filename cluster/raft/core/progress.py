@@ -47,6 +47,8 @@ class FollowerProgress:
         self.last_response = now
         self.level: int | None = None
         """The feature level that the follower supports, or None until it reports one."""
+        self.has_history = False
+        """Whether a non-voter has reported that it has copied the history."""
         self.sent_at = float("-inf")
         """When the last message was sent."""
         self.commit_sent = 0

@@ -15,7 +15,7 @@ test pins the library's version, the hash of its source, and every private name 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from pysyncobj import SyncObj, SyncObjConf
@@ -46,6 +46,14 @@ else:
 
 _ROLES: tuple[Role, Role, Role] = ("follower", "candidate", "leader")
 """Indexed by the library's role numbers."""
+
+
+class _Nodes(dict[str, Node]):
+    """The library's handle for each name. The library itself is given no peers."""
+
+    def __missing__(self, name: str) -> Node:
+        node = self[name] = Node(name)
+        return node
 
 
 class _Link(LibraryTransport):  # type: ignore[misc]
@@ -112,18 +120,16 @@ class PySyncObjAdapter(_SyncObj, ABC):
     def __init__(
         self,
         name: str,
-        others: Sequence[str],
         storage: Storage,
         network: Network,
         on_receiving: Callable[[str], None],
     ) -> None:
-        self._nodes = {member: Node(member) for member in (name, *others)}
+        self._nodes = _Nodes()
         self._link = _Link(network, self._nodes, on_receiving)
         conf = SyncObjConf(
             autoTick=False, dynamicMembershipChange=False, fullDumpFile=None, journalFile=None
         )
-        peers = [self._nodes[other] for other in others]
-        super().__init__(self._nodes[name], peers, conf=conf, transport=self._link)
+        super().__init__(self._nodes[name], [], conf=conf, transport=self._link)
         self._poller = _NoPoller()
         self._SyncObj__needLoadDumpFile = False
         self._SyncObj__raftLog = _Log(storage)

@@ -17,23 +17,44 @@ messages are lost, the following heartbeats carry its number too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
-    from timeball.cluster.raft.core.leader import Leadership
+from timeball.cluster.raft.stats import Stats
+
+
+class Host(Protocol):
+    """What the rounds need from the engine."""
+
+    stats: Stats
+
+    @property
+    def commit_index(self) -> int: ...
+
+
+class Confirming(Protocol):
+    """What the rounds need from the leadership."""
+
+    announced: bool
+
+    def beat_all(self) -> None: ...
+
+    def majority(self, counts: Callable[[str], bool]) -> bool: ...
 
 
 class ReadIndex:
     """The confirmation rounds of one leader term."""
 
-    def __init__(self, engine: Engine, leadership: Leadership, peers: Iterable[str]) -> None:
+    def __init__(
+        self, engine: Host, leadership: Confirming, respond: Callable[[str, int, int], None]
+    ) -> None:
+        """`respond` takes a member, the number of its request, and the read index."""
+        self._respond = respond
         self._engine = engine
         self._leadership = leadership
         self.number = 1
         """The latest round. Leaders of earlier releases send no number, which reads as 0."""
-        self._heard = dict.fromkeys(peers, 0)
+        self._heard: dict[str, int] = {}
         """The highest round that each peer has echoed."""
         self._waiting: dict[str, int] = {}
         """The members waiting for the next round, with their latest request numbers."""
@@ -60,7 +81,7 @@ class ReadIndex:
     def heard(self, peer: str, number: int) -> None:
         """Record that a peer echoed this round number in the leader's term."""
         assert number <= self.number, f"{peer} echoed a round that was never sent"
-        if number > self._heard[peer]:
+        if number > self._heard.get(peer, 0):
             self._heard[peer] = number
             self._conclude()
 
@@ -70,8 +91,8 @@ class ReadIndex:
             return
         answered, self._in_flight = self._in_flight, {}
         for member, number in answered.items():
-            self._engine.read_waiters.respond(member, number, self._index)
+            self._respond(member, number, self._index)
         self.begin()
 
     def _has_answered(self, peer: str) -> bool:
-        return self._heard[peer] >= self.number
+        return self._heard.get(peer, 0) >= self.number

@@ -12,15 +12,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
+from timeball.cluster.raft.core.context import Networked
+from timeball.cluster.raft.core.read_index import ReadIndex
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.transport.messages import Message, ReadReply, ReadRequest
-
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
 
 Waiter = asyncio.Future[None]
 
@@ -36,10 +35,26 @@ class _Read(msgspec.Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
 
 
+class _Leading(Protocol):
+    read_index: ReadIndex
+
+
+class Host(Networked, Protocol):
+    """What waiting reads need from the engine."""
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def leadership(self) -> _Leading | None: ...
+
+    def create_future(self) -> Waiter: ...
+
+
 class ReadWaiters:
     """The waiting reads of one node."""
 
-    def __init__(self, engine: Engine, first_number: int) -> None:
+    def __init__(self, engine: Host, first_number: int) -> None:
         """Number the requests from `first_number`, which must differ after every restart.
 
         Otherwise a reply to the previous process could be mistaken for a current one.

@@ -11,15 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Protocol
 
+from timeball.cluster.raft.core.context import Leading, Local
+from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
-from timeball.cluster.raft.interface import Dump
+from timeball.cluster.raft.interface import Dump, StateMachine
+from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.storage.memory_log import MemoryLog
 from timeball.cluster.raft.storage.snapshots import SnapshotFileWriter, SnapshotPosition
-
-if TYPE_CHECKING:
-    from timeball.cluster.raft.core.engine import Engine
 
 _logger = logging.getLogger(__name__)
 
@@ -29,10 +31,32 @@ MAX_SLICE_S = 0.001
 MAX_SLICE_CHUNKS = 4
 
 
+class Host(Local, Protocol):
+    """What the snapshotter needs from the engine."""
+
+    machine: StateMachine
+    stats: Stats
+    journal_sync: JournalSync
+    before_snapshot: Callable[[], Awaitable[None]] | None
+
+    @property
+    def log(self) -> MemoryLog: ...
+
+    @property
+    def applied_index(self) -> int: ...
+
+    @property
+    def leadership(self) -> Leading | None: ...
+
+    def halt(self, reason: str) -> None: ...
+
+    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+
 class Snapshotter:
     """Takes the snapshots of one node, one at a time."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Host) -> None:
         self._engine = engine
         self._task: asyncio.Task[None] | None = None
         self._dump: Dump | None = None
@@ -46,9 +70,14 @@ class Snapshotter:
         """Bytes of the entries applied since the last snapshot."""
         self.publishing = False
         """True while another thread renames snapshot files. Nothing else may do so then."""
-        place, count = engine.members.index(engine.name), len(engine.members)
-        self._offset = engine.settings.snapshot_entries * place // count
+        self._offset = 0
         engine.stats.last_snapshot_index = engine.storage.position.index
+
+    def take_turn_among(self, members: Members) -> None:
+        """Choose this node's log offset by its position among the members."""
+        names, own = members.names, self._engine.name
+        place = names.index(own) if own in names else 0
+        self._offset = self._engine.settings.snapshot_entries * place // len(names)
 
     def consider(self) -> None:
         """Start a snapshot if one is due. Call it after applying entries."""
@@ -194,6 +223,9 @@ class Snapshotter:
         """Write the chunks of the dump, and pause after each slice of them."""
         engine = self._engine
         writing.open()
+        members = engine.storage.members_at(writing.position.index)
+        if members is not None:
+            writing.add(members.encode())
         rests_per_work = 1 / engine.settings.snapshot_share - 1
         paused = 0.0
         while True:

@@ -6,6 +6,8 @@ from bisect import bisect_right
 
 import msgspec
 
+from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
+
 _ENTRY_BYTES = 120
 """The approximate memory overhead of an entry."""
 
@@ -45,6 +47,8 @@ class MemoryLog:
     def reset(self, base_index: int, base_term: int) -> None:
         """Forget everything and continue after `base_index`."""
         self._entries: list[Entry] = []
+        self.changes: list[Members] = []
+        """The changes of the members among the entries, also among the forgotten ones."""
         self._size = 0
         self._base = self._held = self._last = base_index
         self._run_starts = [base_index]
@@ -117,6 +121,8 @@ class MemoryLog:
         self._entries.append(entry)
         self._size += len(entry.data) + _ENTRY_BYTES
         self._last = entry.index
+        if entry.data.startswith(MEMBERS_PREFIX):
+            self.changes.append(Members.decode(entry.data))
         if entry.term != self._run_terms[-1]:
             self._run_starts.append(entry.index)
             self._run_terms.append(entry.term)
@@ -149,6 +155,7 @@ class MemoryLog:
         del self._entries[kept:]
         self._held = min(self._held, index - 1)
         self._last = min(self._last, index - 1)
+        self.changes = [members for members in self.changes if members.index < index]
         while self._run_starts[-1] >= index:
             self._run_starts.pop()
             self._run_terms.pop()

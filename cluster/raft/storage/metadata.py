@@ -33,7 +33,7 @@ wrote. It travels with the founders, so nodes that join later learn it too."""
 
 
 def cluster_id(cluster: str, members: Iterable[str]) -> str:
-    """A hash of the cluster's name and its members' names.
+    """A hash of the cluster's name and its first members' names.
 
     Addresses are left out: a member that moves to another host stays the same member.
     """
@@ -57,12 +57,17 @@ def founding_id(founders: Mapping[str, int]) -> str:
     return f"{founders[ORIGIN]:012x}:{disks if len(founders) > 1 else ''}"
 
 
+def is_restored(founding: str) -> bool:
+    """Whether a result of `founding_id` belongs to a cluster that was restored from a backup."""
+    return ":" in founding
+
+
 def foundings_agree(one: str, other: str) -> bool:
     """Whether two results of `founding_id` can belong to the same cluster."""
     return one.startswith(other) or other.startswith(one)
 
 
-class Metadata(msgspec.Struct, frozen=True, array_like=True):
+class Metadata(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The content of the metadata file."""
 
     cluster_id: str
@@ -78,6 +83,10 @@ class Metadata(msgspec.Struct, frozen=True, array_like=True):
     """The high-water mark: the durable index when this was written. A shorter log has lost data."""
     truncating_from: int = 0
     """The log is being truncated from this index, and no entry has replaced it yet; or 0."""
+    added_index: int = 0
+    """The log index of the change that added this node; 0 for a first member, or if unknown."""
+    removed: bool = False
+    """Whether this node has learned that it was removed from the cluster."""
 
 
 class MetadataStore:
@@ -93,7 +102,7 @@ class MetadataStore:
 
         Raises:
             Corrupted: The file is invalid, or missing although other files exist.
-            Misconfigured: The directory belongs to another node or member list.
+            Misconfigured: The directory belongs to another node.
         """
         names = self._disk.names(self._directory)
         if _FILE not in names:
@@ -111,11 +120,6 @@ class MetadataStore:
         if stored.node != node:
             raise Misconfigured(
                 f"{self._directory} belongs to node {stored.node!r}, this node is {node!r}"
-            )
-        if stored.cluster_id != cluster:
-            raise Misconfigured(
-                f"{self._directory} belongs to another cluster or another list of members; "
-                "the names of the cluster and of its members must stay as they were"
             )
         return stored
 

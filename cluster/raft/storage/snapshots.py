@@ -10,6 +10,8 @@ rest of the trailer. A snapshot appears atomically: it is written under a tempor
 renamed, and then the directory is synced. The previous snapshot is kept as a fallback, with the
 journal between the two. A leader sends the file unchanged, in pieces, and the receiver verifies all
 of it.
+
+If the cluster's members have ever changed, the first chunk holds them.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ import msgspec
 
 from timeball.cluster.raft.errors import Corrupted
 from timeball.cluster.raft.interface import MAX_CHUNK_BYTES
+from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
 from timeball.cluster.raft.storage.filesystem import Disk, DiskFile
 
 MAGIC = b"TBSNAP01"
@@ -110,10 +113,16 @@ class Snapshot:
         self._file = file
         self.position = _read_head(path, file)
         self.size = file.size()
+        self.members: Members | None = None
+        """The members, if they have ever changed. `chunks` sets this."""
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the verified chunks of `StateMachine.dump`, or raise Corrupted."""
-        return _read_chunks(self.path, self._file)
+        for number, chunk in enumerate(_read_chunks(self.path, self._file)):
+            if number == 0 and chunk.startswith(MEMBERS_PREFIX):
+                self.members = Members.decode(chunk)
+            else:
+                yield chunk
 
     def verify(self) -> None:
         """Read all of it; Corrupted if it is not whole."""

@@ -18,8 +18,9 @@ from pathlib import Path
 import msgspec
 
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured, Removed
 from timeball.cluster.raft.interface import MemberStatus, StateMachine
+from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.filesystem import Disk, Lock
 from timeball.cluster.raft.storage.journal import Batch, Journal, segment_name
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
@@ -53,18 +54,29 @@ class Storage:
         """Entries read ahead from the journal for applying, in reverse order."""
         self.position = NOTHING
         """The last entry that the newest snapshot covers."""
+        self._loaded_members: Members | None = None
+        """The members in the snapshot that was last loaded or installed."""
         self.metadata = Metadata("", "")
         self.durable_index = 0
         """The last index that may be acknowledged: a restart finds it or detects its loss."""
 
-    def open(self, cluster_id: str, node: str, machine: StateMachine) -> None:
+    def open(
+        self, cluster_id: str, node: str, machine: StateMachine, *, derived: bool = False
+    ) -> None:
         """Load the directory into the state machine and the log.
+
+        `derived` says that `cluster_id` was derived from the names in the configuration file. The
+        stored id then wins if the members have changed.
 
         Raises Corrupted, Misconfigured or Halted if the node must not start.
         """
         self._lock = self._disk.lock(self._directory)
         self.snapshots.clean()
         self.metadata = self._metadata_store.load(cluster_id, node)
+        if self.metadata.removed:
+            raise Removed(node)
+        if not derived:
+            self._check_cluster(cluster_id)
         self.journal.open(self.log, self.metadata.acked_index, self.metadata.truncating_from)
         corruptions = self._load_snapshot(machine)
         self._check_fallback(corruptions)
@@ -74,9 +86,26 @@ class Storage:
         self.durable_index = self.journal.durable_index
         if self.log.last_term > self.metadata.term:
             raise Corrupted(self._directory / "metadata", "it is older than the journal")
+        if self.members_at(self.log.last_index) is None:
+            self._check_cluster(cluster_id)
         for corruption in corruptions:
             _logger.error("%s; using an older snapshot and the journal", corruption)
             self.snapshots.quarantine(corruption.path)
+
+    def _check_cluster(self, cluster_id: str) -> None:
+        if self.metadata.cluster_id != cluster_id:
+            raise Misconfigured(
+                f"{self._directory} belongs to another cluster or another list of members (cluster "
+                f"id {self.metadata.cluster_id}); the cluster's name and id must stay as they were,"
+                " and members are changed with `timeball cluster add` and `remove`"
+            )
+
+    def members_at(self, index: int) -> Members | None:
+        """Return the members as of a log index, or None if they had never changed by then."""
+        for members in reversed(self.log.changes):
+            if members.index <= index:
+                return members
+        return self._loaded_members
 
     def _load_snapshot(self, machine: StateMachine) -> list[Corrupted]:
         """Load the newest valid snapshot. Return the errors of any newer, corrupted ones."""
@@ -94,7 +123,7 @@ class Storage:
                 continue
             finally:
                 found.close()
-            self.position = found.position
+            self.position, self._loaded_members = found.position, found.members
             break
         return corruptions
 
@@ -167,6 +196,17 @@ class Storage:
         assert before.standing != VOTER or standing == VOTER
         known = dict(founders) or before.founders
         self._save(msgspec.structs.replace(before, standing=standing, founders=known))
+
+    def save_added_index(self, index: int) -> None:
+        """Store durably which change added this node."""
+        if index != self.metadata.added_index:
+            self.wait()
+            self._save(msgspec.structs.replace(self.metadata, added_index=index))
+
+    def save_removal(self) -> None:
+        """Store durably that this node was removed, so that the directory is never opened again."""
+        self.wait()
+        self._save(msgspec.structs.replace(self.metadata, removed=True))
 
     @property
     def unmarked(self) -> bool:
@@ -321,6 +361,7 @@ class Storage:
         self.lower_mark(position.index)
         self.snapshots.incoming_publish(position.index)
         self.position = position
+        self._loaded_members = snapshot.members
         self._restart_log_after(position)
 
     def close(self) -> None:

@@ -40,6 +40,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     sender: str
     receiver: str
     nonce: bytes
+    members_changed: bool = False
+    """Whether the sender knows of a change, so that it may be a member that the receiver has
+    missed. It only lets the handshake proceed, and so is not in the transcript."""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True):

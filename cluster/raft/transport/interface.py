@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.transport.messages import Message
 
 
@@ -31,6 +32,9 @@ class Network(Protocol):
     async def start(self, receiver: Receiver) -> None: ...
 
     async def stop(self) -> None: ...
+
+    def set_members(self, members: Members) -> None:
+        """Connect to `members` from now on. It may be called before `start`."""
 
     def send(self, peer: str, message: Message) -> bool:
         """Send a message. Return False if it was dropped."""

@@ -10,6 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 from timeball.cluster.raft.interface import MemberStatus
+from timeball.cluster.raft.members import Members
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -82,6 +83,8 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
     votes: bool = True
     level: int = 1
     """The highest feature level that the sender's release supports."""
+    has_history: bool = True
+    """False from a non-voter that has not copied the history yet."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -142,6 +145,10 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     accepts_asides: bool = False
     state_capacity: int = 0
     """The bytes of state that the sender's memory can hold; 0 if unknown."""
+    added_index: int = 0
+    """The log index of the change that added the sender, as stored on its disk."""
+    members: Members | None = None
+    """The newest members that the sender knows to be committed, if they have ever changed."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -151,6 +158,7 @@ class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):
     incarnation: int
     index: int
     founders: dict[str, int]
+    added_index: int = 0
 
 
 class ClockProbe(msgspec.Struct, frozen=True, array_like=True, tag=14):
@@ -179,6 +187,21 @@ class Aside(msgspec.Struct, frozen=True, array_like=True, tag=16):
     data: bytes
 
 
+class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=17):
+    """From the leader to a joining disk: the change at `added_index` added its node."""
+
+    term: int
+    added_index: int
+
+
+class RemovalNotice(msgspec.Struct, frozen=True, array_like=True, tag=18):
+    """The committed change at `index` removed the receiver's name. It claims no term."""
+
+    term: int
+    index: int
+    added_again: bool
+
+
 Message: TypeAlias = (
     PreVoteRequest
     | PreVoteReply
@@ -196,4 +219,6 @@ Message: TypeAlias = (
     | ClockProbe
     | ClockReply
     | Aside
+    | Welcome
+    | RemovalNotice
 )

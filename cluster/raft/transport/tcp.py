@@ -9,6 +9,10 @@ While two nodes have no connection, both dial with a short, jittered backoff, so
 direction does no harm. A connection carries both directions. If there are two, both nodes prefer
 the one dialled by the higher name. A new connection from the same dialler replaces the old one,
 whose other end must be gone.
+
+A node dials the members that it knows. It also accepts an authenticated node that it does not know,
+since it may have missed that node's addition. A certificate from before its name's removal gets a
+`RemovalNotice` and nothing else.
 """
 
 from __future__ import annotations
@@ -17,13 +21,15 @@ import asyncio
 import logging
 import random
 import secrets
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import TypeVar, cast
 
 import msgspec
 
 from timeball.cluster.raft.config import MIN_SECRET_BYTES, RaftSettings
-from timeball.cluster.raft.storage.metadata import foundings_agree
+from timeball.cluster.raft.members import ClusterMember, Members
+from timeball.cluster.raft.storage.metadata import foundings_agree, is_restored
 from timeball.cluster.raft.transport.handshake import (
     MAC_BYTES,
     MAX_HANDSHAKE_FRAME,
@@ -38,7 +44,7 @@ from timeball.cluster.raft.transport.handshake import (
     digest_of,
 )
 from timeball.cluster.raft.transport.interface import Receiver
-from timeball.cluster.raft.transport.messages import Message
+from timeball.cluster.raft.transport.messages import Message, RemovalNotice
 from timeball.cluster.raft.transport.tls import FIRST_BYTE, PeerTls, TlsStream
 
 _logger = logging.getLogger(__name__)
@@ -89,6 +95,8 @@ class Connection(asyncio.Protocol):
         self._tls: TlsStream | None = None
         self._buffer = bytearray()
         self._hello: Hello | None = None
+        self.founding = ""
+        """The founding id that the peer has sent, if any."""
         self._transcript: Transcript | None = None
         self._send_mac: FrameMac | None = None
         self._receive_mac: FrameMac | None = None
@@ -128,6 +136,17 @@ class Connection(asyncio.Protocol):
         self.closed = True
         if self._transport is not None:
             self._transport.abort()
+
+    def certified_before(self, time_ms: int) -> bool:
+        """Return whether the peer has shown a certificate that was issued before a time."""
+        return self._tls is not None and self._tls.peer_issued_at_s() < time_ms // 1000
+
+    def close_with(self, message: Message) -> None:
+        """Send a last message, and read nothing more."""
+        assert self._transport is not None
+        self.send(_Encoded(_encoder.encode(message)))
+        self.closed = True
+        self._transport.close()
 
     def _send_hello(self, peer: str) -> None:
         self._hello = self._network.hello(peer)
@@ -220,6 +239,7 @@ class Connection(asyncio.Protocol):
 
     def _on_tls_hello(self, tls: TlsStream, content: bytes) -> None:
         hello = self._network.check_hello(_decode(content, Hello))
+        self.founding = hello.founding
         if self._dialled is None:
             tls.check_peer(hello.sender)
             self._send_hello(hello.sender)
@@ -230,7 +250,7 @@ class Connection(asyncio.Protocol):
         if self._dialled is None and self._hello is None:
             hello = self._network.check_hello(_decode(content, Hello))
             challenge = Challenge(secrets.token_bytes(NONCE_BYTES))
-            self._hello = hello
+            self._hello, self.founding = hello, hello.founding
             self._transcript = self._network.transcript(hello, challenge)
             self._send_handshake(challenge)
         elif self._dialled is None:
@@ -282,7 +302,13 @@ _MAX_LOGGED_REASONS = 5
 
 
 class TcpNetwork:
-    """The `Network` of real clusters."""
+    """The `Network` of real clusters.
+
+    Args:
+        members: The addresses in the configuration file; this node listens on its own.
+        on_rival: Called with the name of a peer from a grown cluster with this cluster's id and
+            credentials. This node was then probably emptied, and has started a second cluster.
+    """
 
     def __init__(
         self,
@@ -295,16 +321,20 @@ class TcpNetwork:
         rng: random.Random,
         founding: Callable[[], str] = lambda: "",
         tls: PeerTls | None = None,
+        on_rival: Callable[[str], None] = lambda _peer: None,
     ) -> None:
-        uses_secret = len(members) > 1 and (tls is None or tls.accepts_plain)
-        if uses_secret and len(secret) < MIN_SECRET_BYTES:
+        uses_secret = tls is None or tls.accepts_plain
+        self.can_authenticate = not uses_secret or len(secret) >= MIN_SECRET_BYTES
+        if len(members) > 1 and not self.can_authenticate:
             raise ValueError(f"the cluster's secret must have at least {MIN_SECRET_BYTES} bytes")
         self.name = name
         self.settings = settings
         self.clock = clock
         self.tls = tls
-        self._members = dict(members)
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
+        self._configured = dict(members)
+        self._members = Members.first(ClusterMember(*member) for member in members.items())
+        self._on_rival = on_rival
         self._secret = secret
         self._founding = founding
         self._rng = rng
@@ -312,9 +342,10 @@ class TcpNetwork:
         self._server: asyncio.Server | None = None
         self._unauthenticated: dict[Connection, None] = {}
         """Connections that are still in the handshake, oldest first."""
-        self._connections: dict[str, dict[str, Connection]] = {}
+        self._connections: dict[str, dict[str, Connection]] = defaultdict(dict)
         """Authenticated connections by peer, then by dialler."""
-        self._disconnected = {peer: asyncio.Event() for peer in members}
+        self._disconnected: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
+        self._diallers: dict[str, asyncio.Task[None]] = {}
         self._message: Message | None = None
         """The last message sent. `_encoded` caches its encoding."""
         self._encoded = _PING
@@ -329,13 +360,29 @@ class TcpNetwork:
 
     async def start(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        host, port = self._members[self.name]
+        host, port = self._configured[self.name]
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: Connection(self, None), host, port)
-        peers = sorted(set(self._members) - {self.name})
-        self._connections = {peer: {} for peer in peers}
-        self._tasks = [loop.create_task(self._keep_dialling(peer)) for peer in peers]
         self._tasks.append(loop.create_task(self._keep_alive()))
+        self._dial_members()
+
+    def set_members(self, members: Members) -> None:
+        self._members = members
+        if self._tasks:
+            self._dial_members()
+        for connection in self._all():
+            if not connection.closed:
+                self._turns_away(connection)
+
+    def _dial_members(self) -> None:
+        """Dial exactly the other members. Connections to former members are left to them."""
+        peers = set(self._members.names) - {self.name}
+        for peer in self._diallers.keys() - peers:
+            self._diallers.pop(peer).cancel()
+        self._tasks = [task for task in self._tasks if not task.done()]
+        for peer in sorted(peers - self._diallers.keys()):
+            self._diallers[peer] = asyncio.create_task(self._keep_dialling(peer))
+            self._tasks.append(self._diallers[peer])
 
     async def stop(self) -> None:
         self._receiver = None
@@ -343,6 +390,7 @@ class TcpNetwork:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
+        self._diallers.clear()
         if self._server is not None:
             self._server.close()
         for connection in self._all():
@@ -390,27 +438,59 @@ class TcpNetwork:
 
     def hello(self, peer: str) -> Hello:
         nonce = secrets.token_bytes(NONCE_BYTES)
-        return Hello(VERSION, self._cluster_id, self._founding(), self.name, peer, nonce)
+        changed = self._members.index > 0
+        return Hello(VERSION, self.cluster_id, self._founding(), self.name, peer, nonce, changed)
 
     def check_hello(self, hello: Hello) -> Hello:
         if hello.version != VERSION:
             raise PeerRejected(f"it uses protocol version {hello.version}, not {VERSION}")
-        if hello.cluster_id != self._cluster_id:
+        if hello.cluster_id != self.cluster_id:
             raise PeerRejected("its cluster name or node names differ from this configuration")
-        if not foundings_agree(self._founding(), hello.founding):
+        if not foundings_agree(self._founding(), hello.founding) and not self._is_rival(hello):
             raise PeerRejected(
                 f"the data of node {hello.sender!r} is from a different cluster with the same "
                 "name, or was restored from a different backup; empty the data directory that "
                 "does not belong to this cluster"
             )
-        if hello.receiver != self.name or hello.sender not in self._connections:
+        if hello.receiver != self.name or not self._may_be_member(hello):
             raise PeerRejected("it is not a member, or it dialled the address of another node")
         return hello
 
+    def _may_be_member(self, hello: Hello) -> bool:
+        name, members = hello.sender, self._members
+        known = name in members or members.removal(name) is not None
+        return name != self.name and (known or hello.members_changed)
+
+    def _is_rival(self, hello: Hello) -> bool:
+        """Return whether a grown cluster counts this node, which has founded another, as its own.
+
+        A restore founds another cluster on purpose.
+        """
+        founded_by_itself = not self._members.index and not is_restored(self._founding())
+        return founded_by_itself and hello.members_changed and hello.sender not in self._members
+
+    def _turns_away(self, connection: Connection) -> bool:
+        """Close a connection whose certificate is older than its name's removal."""
+        removal = None if connection.peer is None else self._members.removal(connection.peer)
+        if removal is None or not connection.certified_before(removal.at_ms):
+            return False
+        self.refused(connection, "its certificate was issued before the node was removed")
+        connection.close_with(RemovalNotice(0, removal.index, added_again=False))
+        return True
+
     def transcript(self, hello: Hello, challenge: Challenge) -> Transcript:
+        if len(self._secret) < MIN_SECRET_BYTES:
+            raise PeerRejected("this node's configuration has no cluster secret")
         return Transcript(self._secret, hello, challenge.nonce)
 
     def authenticated(self, connection: Connection, peer: str) -> None:
+        if self._turns_away(connection):
+            return
+        if not foundings_agree(self._founding(), connection.founding):
+            connection.abort()
+            if not self._members.index and peer not in self._members:
+                self._on_rival(peer)
+            return
         self._unauthenticated.pop(connection, None)
         by_dialler = self._connections[peer]
         dialler = connection.dialler
@@ -470,17 +550,24 @@ class TcpNetwork:
     # Keeping connections.
 
     async def _keep_dialling(self, peer: str) -> None:
-        """Dial the peer whenever there is no connection, resolving its host name each time."""
-        low, high = self.settings.redial_min_s, self.settings.redial_max_s
-        wait = low
+        """Dial the peer whenever there is no connection, resolving its host name each time.
+
+        If the file gives another address than the members, the two are tried in turn. That lets a
+        cluster find itself after a majority has moved while it was down.
+        """
+        low = wait = self.settings.redial_min_s
         loop = asyncio.get_running_loop()
+        use_file = False
         while True:
             if self._connections[peer]:
-                wait = low
+                wait, use_file = low, False
                 self._disconnected[peer].clear()
                 await self._disconnected[peer].wait()
             else:
-                host, port = self._members[peer]
+                member = self._members.get(peer)
+                assert member is not None
+                host, port = self._configured.get(peer, member.raft) if use_file else member.raft
+                use_file = not use_file
                 try:
                     # Not wait_for, which may lose a cancellation (Python 3.11).
                     async with asyncio.timeout(self.settings.handshake_timeout_s):
@@ -489,7 +576,9 @@ class TcpNetwork:
                     _logger.debug("node %s: cannot connect to node %s: %s", self.name, peer, error)
                 else:
                     await asyncio.sleep(low)
-                wait = min(high, wait * 2)
+                # An emptied first member must be reached before it starts a cluster of its own.
+                eager = self._members.index and not member.added_index
+                wait = min(2 * low if eager else self.settings.redial_max_s, wait * 2)
             await asyncio.sleep(wait * self._rng.uniform(0.5, 1.0))
 
     async def _keep_alive(self) -> None:

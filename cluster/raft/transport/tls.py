@@ -37,6 +37,9 @@ class PeerTls(Protocol):
     def peer_mismatch(self, certificate: bytes, peer: str) -> str | None:
         """Explain why a DER certificate does not belong to `peer`; None if it does."""
 
+    def issued_at_s(self, certificate: bytes) -> int:
+        """Return when a DER certificate was issued, in seconds since the epoch."""
+
 
 class TlsStream:
     """One end of a TLS connection. It passes encrypted bytes to `write`."""
@@ -83,6 +86,12 @@ class TlsStream:
         mismatch = self._tls.peer_mismatch(certificate, peer)
         if mismatch is not None:
             raise PeerRejected(f"its certificate does not belong to node {peer}: {mismatch}")
+
+    def peer_issued_at_s(self) -> int:
+        """Return when the other side's certificate was issued, in seconds since the epoch."""
+        certificate = self._ssl.getpeercert(binary_form=True)
+        assert certificate is not None, "the context requires a certificate"
+        return self._tls.issued_at_s(certificate)
 
 
 def _explain(error: ssl.SSLError) -> str:

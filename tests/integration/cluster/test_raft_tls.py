@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import ssl
+import time
 
 import msgspec
 import pytest
@@ -11,8 +12,9 @@ import pytest
 from support.certificates import authority_of, hosts, install, sign, tls_settings
 from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.members import ClusterMember, Members, Removal
 from timeball.cluster.raft.transport.handshake import VERSION, Hello
-from timeball.cluster.raft.transport.messages import Append
+from timeball.cluster.raft.transport.messages import Append, RemovalNotice
 from timeball.cluster.raft.transport.tcp import TcpNetwork
 from timeball.cluster.tls import NodeTls, pem
 
@@ -92,6 +94,32 @@ async def test_peers_in_adjacent_tls_modes_connect_in_either_direction(
         for name, mode in zip("ab", modes, strict=True)
     )
     await assert_talk(await start("a", first, dials=False), await start("b", second))
+
+
+def after_removal_of_b(start, at_s):
+    nodes = tuple(ClusterMember(name, address) for name, address in start.members.items())
+    return Members(nodes, (Removal("b", 5, int(at_s * 1000)),), 9)
+
+
+async def test_certificate_from_before_a_removal_is_refused_when_the_name_returns(start, settings):
+    a = await start("a", NodeTls(settings, "a"))
+    a.network.set_members(after_removal_of_b(start, time.time() + 60))
+    b = await start("b", NodeTls(settings, "b"))
+    await until(lambda: a.connected or b.messages)
+    assert a.connected == []
+    assert b.messages[0] == ("a", RemovalNotice(0, 5, added_again=False))
+    a.network.set_members(after_removal_of_b(start, time.time() - 3600))
+    await until(lambda: a.connected)
+
+
+async def test_removal_closes_the_connection_of_a_certificate(start, settings):
+    a = await start("a", NodeTls(settings, "a"), dials=False)
+    b = await start("b", NodeTls(settings, "b"))
+    await until(lambda: a.connected and b.connected)
+    a.network.set_members(after_removal_of_b(start, time.time() + 60))
+    b.network.send("a", Append(1, 0, 0, 0, []))
+    await until(lambda: a.messages or b.messages)
+    assert a.messages == []
 
 
 async def test_tls_peers_need_no_secret_and_may_be_identified_by_host(start, settings):

@@ -86,8 +86,8 @@ RULES = (
         "readings-of-different-rounds-count",
         "Only readings of one round make a majority.",
         f"{MONITOR}::ClockMonitor._decide",
-        "self._rounds[number].reports.values()",
-        "self._latest.values()",
+        "self._rounds[number].reports.items()",
+        "self._latest.items()",
         ["test_clocks_that_were_wrong_at_different_moments_make_no_majority"],
     ),
     Mutant(

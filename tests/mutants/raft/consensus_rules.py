@@ -69,7 +69,7 @@ LOG = (
         "one-member-commits",
         "An entry is committed when a majority holds it.",
         f"{LEADING}::Leadership.count",
-        "durable_index])[-self._quorum]",
+        "durable_index])[-quorum]",
         "durable_index])[-1]",
         ["test_restarted_leader_does_not_commit_entries_that_only_it_holds"],
     ),

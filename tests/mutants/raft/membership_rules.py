@@ -23,7 +23,7 @@ RULES = (
         "joining-disk-stands",
         "A joining node never starts an election.",
         f"{CANDIDACY}::Candidacy.tick",
-        "if engine.membership.votes:",
+        "if engine.membership.may_lead:",
         "if True:",
         ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
@@ -31,7 +31,7 @@ RULES = (
         "joining-disk-takes-over",
         "A joining node rejects a leadership transfer.",
         f"{CANDIDACY}::Candidacy.receive",
-        "votes = self._engine.membership.votes and not",
+        "votes = self._engine.membership.may_lead and not",
         "votes = not",
         ["test_joining_node_neither_votes_nor_starts_an_election"],
     ),
@@ -75,9 +75,9 @@ RULES = (
         "            peer in self._seen and self._seen[peer].founders == founders\n"
         "            for peer in self._engine.others\n"
         "        )\n"
-        "        complete = all(name in founders for name in self._engine.members)",
+        "        complete = all(name in founders for name in self._engine.members.names)",
         "agreed = all(word.founders == founders for word in self._seen.values())\n"
-        "        complete = len(founders) > len(self._engine.members) // 2",
+        "        complete = len(founders) >= self._engine.members.quorum",
         ["test_majority_of_blank_members_does_not_bootstrap_a_cluster"],
     ),
     Mutant(
@@ -308,8 +308,8 @@ RULES = (
         "foundings-meet",
         "Disks of two bootstraps do not connect to each other.",
         f"{TRANSPORT}::TcpNetwork.check_hello",
-        "not foundings_agree(self._founding(), hello.founding):",
-        "False:",
+        "not foundings_agree(self._founding(), hello.founding) and",
+        "False and",
         ["test_nodes_of_separately_bootstrapped_clusters_do_not_connect"],
     ),
 )

@@ -21,7 +21,7 @@ RULES = (
         "strangers-may-say-who-they-are",
         "Only a peer whose name is in the member list is admitted (F5).",
         f"{TRANSPORT}::TcpNetwork.check_hello",
-        "if hello.receiver != self.name or hello.sender not in self._connections:",
+        "if hello.receiver != self.name or not self._may_be_member(hello):",
         "if False:",
         ["test_invalid_hello_is_disconnected_at_once_without_a_challenge"],
     ),

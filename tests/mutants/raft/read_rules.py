@@ -85,8 +85,8 @@ RULES = (
         "majority-lacks-a-voter",
         "A majority of voters, this node among them, is more than half.",
         f"{LEADING}::Leadership.majority",
-        "heard + 1 >= self._quorum",
-        "heard + 2 >= self._quorum",
+        "heard + 1 >= self._engine.members.quorum",
+        "heard + 2 >= self._engine.members.quorum",
         ["test_member_counts_only_once_in_a_read_round"],
     ),
     Mutant(

@@ -67,9 +67,9 @@ RULES = (
     Mutant(
         "certificate-of-a-removed-node-admits-its-successor",
         "When a removed name is added again, its earlier certificate stays refused.",
-        "cluster/tls/node_tls.py::NodeTls.peer_mismatch",
-        "if member and removal and ",
-        "if False and ",
+        "cluster/raft/transport/tcp.py::TcpNetwork.authenticated",
+        "if self._turns_away(connection):",
+        "if False:",
         ["test_certificate_from_before_a_removal_is_refused_when_the_name_returns"],
     ),
     Mutant(

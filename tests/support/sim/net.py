@@ -261,6 +261,9 @@ class Endpoint:
         self.knows[peer] = epoch
         self.receiver.on_connected(peer)
 
+    def set_members(self, members: object) -> None:
+        """The simulated network connects all running nodes, members or not."""
+
     def send(self, peer: str, message: Any) -> bool:
         self.process.call_now(self._network.send, self, peer, message)
         return True

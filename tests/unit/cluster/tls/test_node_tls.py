@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from support.certificates import authority_of, hosts, install, presented, sign, tls_settings
 from timeball.cluster.config import ConfigError, parse_settings
-from timeball.cluster.raft.members import ClusterMember, Members, Removal
+from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.tls import NodeTls, pem
 from timeball.cluster.tls.authority import Authority
 
@@ -58,15 +58,10 @@ def test_peer_that_the_file_lacks_is_identified_by_its_uri_or_its_stored_address
     assert tls.peer_mismatch(der(by_host), "d") is None
 
 
-def test_certificate_from_before_a_removal_is_refused_when_the_name_returns(settings):
-    tls, authority = NodeTls(settings, "a"), authority_of(settings)
-    nodes, now_ms = (ClusterMember("b", ("b.test", 7101)),), int(time.time() * 1000)
-    issued = der(authority.issue("test", settings.node("b"))[0])
-    tls.members = lambda: Members(nodes, (Removal("b", 9, now_ms),))
-    assert tls.peer_mismatch(issued, "b") is None, "its validity is backdated, but it is new"
-    assert "was removed" in tls.peer_mismatch(der(sign(authority, hosts("b.test"))[0]), "b")
-    tls.members = lambda: Members(nodes, (Removal("b", 9, now_ms + 3_600_000),))
-    assert "was removed" in tls.peer_mismatch(issued, "b")
+def test_issue_time_of_a_certificate_excludes_the_backdating_by_the_own_ca(settings):
+    tls, authority, now_s = NodeTls(settings, "a"), authority_of(settings), int(time.time())
+    assert tls.issued_at_s(der(authority.issue("test", settings.node("b"))[0])) >= now_s
+    assert tls.issued_at_s(der(sign(authority, hosts("b.test"))[0])) < now_s
 
 
 def own(*extensions, **options):

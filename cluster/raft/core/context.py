@@ -1,0 +1,68 @@
+"""What the parts of the engine share.
+
+No part imports `Engine`. Each declares a `Host` protocol with exactly what it uses, and extends one
+of the protocols here. The engine satisfies them all, so the interfaces cost nothing at run time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Protocol
+
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.core.progress import FollowerProgress
+from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.storage.storage import Storage
+from timeball.cluster.raft.transport.messages import Message
+
+
+class Local(Protocol):
+    """A node without its peers: settings, time, storage, and the guard around state changes."""
+
+    name: str
+    settings: RaftSettings
+    clock: Callable[[], float]
+    storage: Storage
+    halted: str | None
+
+    def guard(self) -> AbstractContextManager[None, bool]: ...
+
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle: ...
+
+
+class Networked(Local, Protocol):
+    """A node among its peers."""
+
+    members: Members
+
+    @property
+    def others(self) -> list[str]: ...
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leader(self) -> str | None: ...
+
+    @property
+    def commit_index(self) -> int: ...
+
+    def connected(self, peer: str) -> bool: ...
+
+    def send(self, peer: str, message: Message) -> None: ...
+
+
+class Leading(Protocol):
+    """A `Leadership`, as seen by the parts that it is built on."""
+
+    def progress(self, peer: str) -> FollowerProgress: ...
+
+    def introduced(self, peer: str, incarnation: int, votes: bool) -> None: ...
+
+    def retained_index(self) -> int | None: ...
+
+    def hand_over(self) -> bool: ...
