@@ -169,7 +169,7 @@ class ExecutionCalls(BaseClient):
         Args:
             queue: Only executions of this queue.
             job: Only executions of the job with this id.
-            state: Only executions in this state, such as "running".
+            state: Only executions in this state, such as "running" or "suspended".
             tag: Only executions of jobs with this tag.
             task: Only executions of this task.
             due_after: Inclusive lower bound on the due time. For an execution that has ended, this

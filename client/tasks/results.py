@@ -61,9 +61,10 @@ class TaskFailed(Exception):
 def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
     """Return an execution's decoded result. Raises `TaskFailed`, or TimeoutError if unfinished."""
     if execution.state not in ENDED:
+        state = "suspended" if execution.waiting_for else execution.state
         raise TimeoutError(
             f"task {task!r} ({execution.execution_id}) has not finished: its state is "
-            f"{execution.state!r} in queue {execution.queue!r}, with "
+            f"{state!r} in queue {execution.queue!r}, with "
             f"{execution.attempts_used} of {execution.max_attempts} attempts used"
         )
     if execution.state != "succeeded":

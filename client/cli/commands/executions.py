@@ -71,7 +71,8 @@ def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_opti
 
 
 def _format_output(attempt: AttemptView) -> str:
-    heading = printable(f"attempt {attempt.number} on {attempt.worker}: {attempt.outcome}")
+    outcome = "suspended" if attempt.suspended else attempt.outcome
+    heading = printable(f"attempt {attempt.number} on {attempt.worker}: {outcome}")
     if not attempt.output:
         return f"{heading}, no output" + (" yet" if attempt.outcome == "open" else "")
     lines = attempt.output.replace("\r\n", "\n").removesuffix("\n").split("\n")
@@ -157,7 +158,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
                 attempt.number,
                 attempt.worker,
                 attempt.token,
-                attempt.outcome,
+                "suspended" if attempt.suspended else attempt.outcome,
                 attempt.claimed_at,
                 attempt.finished_at,
                 None if attempt.progress is None else output.compact(attempt.progress),

@@ -32,10 +32,11 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
             detail = f"checkpoint {stored.name!r} is already a {what}: use another name"
             return conflict_at("name", detail)
         case WriteStatus.TABLE_FULL:
-            return TooLarge(
+            return TooLarge.at(
+                "value",
                 f"an execution has at most {durable.MAX_CHECKPOINTS:,} checkpoints, of"
                 f" {durable.MAX_TABLE_BYTES >> 20} MiB in total: store references to large values,"
-                " and restart a long loop"
+                " and restart a long loop",
             )
         case WriteStatus.MAILBOX_FULL:
             return Conflict(
@@ -47,4 +48,4 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
             assert written.refusal is not None
             return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])
         case _:
-            return InvalidRequest(BEYOND_LIMITS)
+            return InvalidRequest.at("body", BEYOND_LIMITS)

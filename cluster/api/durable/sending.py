@@ -84,7 +84,7 @@ async def _recipient(call: Call, body: messages.NewMessage) -> Execution:
         raise InvalidRequest.at("execution_id", "give either `execution_id` or `idempotency_key`")
     if key is None:
         if body.queue is not None:
-            raise InvalidRequest.at("queue", "allowed only with `idempotency_key`")
+            raise InvalidRequest.at("idempotency_key", "required with `queue`")
         return await require_execution(call, body.execution_id or "")
     if body.queue is not None:
         check_queue_name(body.queue)

@@ -296,6 +296,13 @@ class Fuzzed:
                 case.body |= {"filter": {"queue": "unused"}, "to_queue": to_queue}
             if case.path.startswith("/v1/notification-rules"):
                 case.body |= RULE | {"ui_url": "", "include_output": False}
+            if case.path == "/v1/messages":
+                case.body = {"name": "m", "execution_id": next(self.held)["execution_id"]}
+            if case.path.endswith("/end-sleep"):
+                hold, case.body = next(self.held), {}
+                sleep = {"name": f"s{self.counts.total()}", "kind": "sleep", "delay_ms": 3_600_000}
+                self._post("/v1/executions/checkpoint", {"items": [hold | sleep]})
+                case.path_parameters["execution_id"] = hold["execution_id"]
             if "execution_ids" in case.body:
                 case.body["execution_ids"] = self.dead
             if "token" in case.body:
