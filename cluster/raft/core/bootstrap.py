@@ -113,7 +113,7 @@ class Membership:
     def of(self, peer: str) -> tuple[MemberStatus | None, int | None]:
         """Return a peer's member status and incarnation, or None for each if unknown."""
         leadership, seen = self._engine.leadership, self._seen.get(peer)
-        if leadership is not None and peer in self._engine.members:
+        if leadership is not None and peer in self._engine.others:
             progress = leadership.progress(peer)
             if progress.incarnation is not None:
                 return VOTER if progress.votes else JOINING, progress.incarnation
