@@ -15,9 +15,11 @@ from timeball.cluster.log_time import format_duration
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
+    Attempt,
     Execution,
     ExecutionState,
     Job,
+    Outcome,
     OutcomeKind,
     Recurrence,
 )
@@ -132,14 +134,16 @@ class ScheduleJudge:
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
         live = list(islice(recurrence.live.values(), _EXAMINED))
-        running = next((each for each in live if each.state is not ExecutionState.SCHEDULED), None)
+        begun = (one for one in live if one.state is not ExecutionState.SCHEDULED or one.suspended)
+        running = next(begun, None)
         if running is None or (took_ms := self._now_ms - running.latest.claimed_ms) < LATE_MS:
             return ""
         last = _last_outcome(job, recurrence)
         skips = last is not None and last.reason == "overlap" and last.last_ms > running.nominal_ms
         delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
         if skips or any(each is not running and waits(each) for each in delayed):
-            return f"A run has been running for {format_duration(took_ms)}, and holds up later ones"
+            what = "suspended" if running.suspended else "running"
+            return f"A run has been {what} for {format_duration(took_ms)}, and holds up later ones"
         return ""
 
 
@@ -164,13 +168,20 @@ def _failure(job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
         return what + _error_of(max(dead, key=lambda each: each.finished_ms)) if dead else what
     for run in islice(recurrence.live.values(), _EXAMINED):
         failed = run.attempts_used - (run.state is not ExecutionState.SCHEDULED)
+        last = _last_ended(run)
+        if last is not None and last.outcome is Outcome.SUSPENDED:
+            continue  # it has made progress since
         if failed > 0 and max(each.finished_ms for each in run.attempts) > succeeded_ms:
             return f"A run is being retried after attempt {failed} failed{_error_of(run)}"
     return ""
 
 
+def _last_ended(run: Execution) -> Attempt | None:
+    return next((each for each in reversed(run.attempts) if each.finished_ms), None)
+
+
 def _error_of(run: Execution) -> str:
-    attempt = next((each for each in reversed(run.attempts) if each.finished_ms), None)
+    attempt = _last_ended(run)
     if attempt is None:
         return ""
     if attempt.error is None or not attempt.error.error_type:

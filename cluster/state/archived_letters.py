@@ -5,10 +5,16 @@ operation. A letter stops being one only by a replay or a purge, and the state c
 operation carries that count as it was before the read. If it is unchanged, the letter is still
 dead. Otherwise nothing is applied and the leader reads again, so no letter runs twice.
 
+A record with many checkpoints exceeds an entry. The leader stages it in parts, and the operation
+carries only its hash. Only one record is staged at a time, so a wrong hash also means: read again.
+
 Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
 """
 
 from __future__ import annotations
+
+import hashlib
+from typing import Final
 
 from timeball.cluster.state.apply import budget, dead_letters
 from timeball.cluster.state.apply.durable import replays
@@ -19,6 +25,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import NEVER_MS, expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
 from timeball.cluster.state.model.sizes import Usage, add_usage, kept_bytes
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.limits import max_queues
 from timeball.cluster.state.schema.operations import (
@@ -26,6 +33,7 @@ from timeball.cluster.state.schema.operations import (
     PurgeDead,
     Replay,
     ReplayArchived,
+    StageLetter,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.snapshot.dead_letter import DeadLetter, decode_letter
@@ -33,6 +41,42 @@ from timeball.cluster.state.store import EndedJob, Store
 
 LettersMoved = list[ItemResult] | ChangeStatus
 """One result per letter; or `OUTDATED` or one of `NO_ROOM`, which change nothing."""
+
+PART_BYTES: Final = 256 * 1024
+MAX_PARTS: Final = 64
+_STAGED: Final = b"\xc1"
+"""Starts a hash. MessagePack never uses this byte, so no record starts with it."""
+
+
+def staging(record: bytes) -> tuple[list[StageLetter], bytes]:
+    """Return the operations that stage a large record, and what then stands for the record."""
+    starts = range(0, len(record), PART_BYTES)
+    parts = [StageLetter(at // PART_BYTES, record[at : at + PART_BYTES]) for at in starts]
+    return parts, _reference_to(record)
+
+
+def _reference_to(record: bytes) -> bytes:
+    return _STAGED + hashlib.blake2b(record, digest_size=16).digest()
+
+
+def stage_letter(store: Store, operation: StageLetter) -> bool:
+    """Add a part, if it is the first or the next."""
+    number, staged = operation.number, store.staged_letter
+    if number not in (0, len(staged)) or number >= MAX_PARTS or len(operation.part) > PART_BYTES:
+        return False
+    store.staged_letter = (*staged[:number], operation.part)
+    return True
+
+
+def _take_staged(store: Store, record: bytes) -> bytes:
+    """Replace a reference with the staged record, or with b"" if another one is staged."""
+    if not (record.startswith(_STAGED) and store.level >= feature_levels.DURABLE_TASKS):
+        return record
+    staged = b"".join(store.staged_letter)
+    if _reference_to(staged) != record:
+        return b""
+    store.staged_letter = ()
+    return staged
 
 
 def letters_moved(counters: Counters) -> int:
@@ -66,7 +110,8 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     if operation.moved != letters_moved(store.counters):
         return ChangeStatus.OUTDATED
     letters: dict[tuple[int, int], DeadLetter] = {}
-    for job_id, nominal_ms, token, record in operation.executions:
+    for job_id, nominal_ms, token, carried in operation.executions:
+        record = _take_staged(store, carried)
         if token and store.execution(job_id, nominal_ms) is None:
             if not record:
                 return ChangeStatus.OUTDATED  # it has left memory since it was read there

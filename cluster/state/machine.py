@@ -93,6 +93,7 @@ class ApplyResult:
 
 
 def _lead(store: Store, operation: operations.Lead) -> str | None:
+    store.staged_letter = ()  # the request that staged it has ended with its leader's term
     settings = operation.settings
     for name in ClusterSettings.__struct_fields__:
         if not 0 <= getattr(settings, name) <= limits.MAX_SETTING:
@@ -157,6 +158,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,
     operations.ReplayArchived: archived_letters.replay_archived,
     operations.PurgeArchived: archived_letters.purge_archived,
+    operations.StageLetter: archived_letters.stage_letter,
     operations.SendRow: outbox.send_row,
     operations.ReleaseRows: outbox.release_rows,
     operations.StartBulk: bulk_steps.start,
@@ -327,10 +329,6 @@ class StateMachine:
     def durable(self) -> DurableIndex:
         """What is derived from the tables of executions. A table itself is `Execution.table`."""
         return self._store.durable
-
-    def keyed_job(self, key: str, queue: str = "") -> Job | None:
-        """Return the job to which a message for this idempotency key goes. `queue` is its scope."""
-        return queries.keyed_job(self._store, key, queue)
 
     @property
     def backlog(self) -> int:

@@ -231,15 +231,3 @@ def _page(found: Iterable[tuple[R, C, bool]], limit: int) -> Page[R, C]:
         if wanted:
             items.append(record)
     return Page(items, None)
-
-
-def keyed_job(store: Store, key: str, queue: str) -> Job | None:
-    """Return the job that holds a key, or else an unfinished durable one whose window has passed.
-
-    With a `queue`, a key that is unique within it comes first.
-    """
-    held = store.keys.find((queue, key), store.log_time_ms) if queue else None
-    if held is None:
-        held = store.keys.find(key, store.log_time_ms)
-    job = None if held is None else store.jobs.get(held.covering_job())
-    return job if job is not None else store.durable.with_key(key, queue)

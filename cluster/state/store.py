@@ -128,6 +128,8 @@ class Store:
         self.outbox = RowReceipts()
         self.bulk_actions = BulkActions()
         self.notification_rules: dict[str, NotificationRule] = {}
+        self.staged_letter: tuple[bytes, ...] = ()
+        """The parts of a dead letter that is about to be replayed from the archive."""
         self.memory = MemoryAccount()
         self.workflows = Workflows(self.memory)
         # Derived from the records:
@@ -258,6 +260,8 @@ class Store:
         )
         if self.notification_rules:
             self.memory.other += RULE_BYTES * len(self.notification_rules)
+        for part in self.staged_letter:
+            self.memory.other += len(part)
 
     def charge(self, execution: Execution) -> None:
         """Measure an execution, and add it to the total for its state."""

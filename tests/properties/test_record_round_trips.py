@@ -29,10 +29,15 @@ from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.durable import CheckpointWrite
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     InstructWorker,
     RewindLogTime,
+    SetBudget,
+    StageLetter,
+    WriteCheckpoints,
     encode_entry,
 )
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
@@ -358,6 +363,11 @@ def durable_state():
             driver.fail(run)
         else:
             driver.suspend(run, "second")
+    run = driver.submit()
+    hold = driver.lease(run)
+    write = WriteCheckpoints([CheckpointWrite(*hold, "overdrawn")])
+    driver.apply(SetBudget(Budget(1)), write, SetBudget(Budget()))
+    driver.apply(StageLetter(0, b"part"))
     return driver.machine
 
 

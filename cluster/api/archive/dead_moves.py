@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
+from timeball.cluster.api.archive.letter_records import record_of
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
@@ -20,7 +21,7 @@ from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.services import PARTLY_APPLIED
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.raft.errors import ConsensusError
-from timeball.cluster.state.archived_letters import LettersMoved, letters_moved
+from timeball.cluster.state.archived_letters import PART_BYTES, LettersMoved, letters_moved
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.queries import DeadFilter
@@ -33,12 +34,11 @@ from timeball.cluster.state.schema.operations import (
     ReplayArchived,
 )
 from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
-from timeball.cluster.state.snapshot.dead_letter import encode_letter
 
 Action = type[Replay] | type[PurgeDead]
 MAX_ARCHIVED: Final = 100
 """How many letters one operation takes from the archive. Every node decodes them in one step."""
-MAX_RECORD_BYTES: Final = 256 * 1024
+MAX_RECORD_BYTES: Final = PART_BYTES
 """An operation ends with the letter whose record makes it this large."""
 _READS: Final = 5
 """How often a request reads again after its operation was out of date."""
@@ -255,9 +255,9 @@ async def _operation(
         if target.archived is not None and target.archived.step is not None:
             letters.append((target.job_id, target.nominal_ms, 0, b""))  # it cannot run on its own
             continue
-        record = b"" if target.archived is None else await _record(call, target.archived)
+        record, length = await record_of(call, target.archived) if target.archived else (b"", 0)
         letters.append((*_death(target), record))
-        size += len(record)
+        size += length
         if size >= MAX_RECORD_BYTES:
             break
     return ReplayArchived(moved, letters), len(letters)
@@ -294,13 +294,6 @@ async def _may_replay(call: Call, dead: Execution | None) -> bool:
         return False
     job = services.state.job(dead.job.id) or await required(services.archive.job(dead.job.id))
     return may_see(call, job or dead.job)
-
-
-async def _record(call: Call, archived: Archived) -> bytes:
-    job, ended = archived.execution.job, None
-    if job.recurrence is not None and call.services.state.job(job.id) is None:
-        ended = await required(call.services.archive.job(job.id)) or job
-    return encode_letter(archived.record, archived.execution, ended)
 
 
 def _require_complete(call: Call) -> None:

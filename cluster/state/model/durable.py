@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
+    MAX_MAILBOX_BYTES,
     MAX_TABLE_BYTES,
     PAST_MESSAGE_IDS,
     Checkpoint,
@@ -141,9 +142,14 @@ class Table:
         deadlines = [self.checkpoints[name].until_ms or FOREVER_MS for name in names]
         return min(deadlines, default=FOREVER_MS)
 
-    def fits(self, size: int) -> bool:
-        """Return whether the checkpoints may grow by this many bytes."""
-        return self.checkpoint_bytes + size <= MAX_TABLE_BYTES
+    def fits(self, size: int, from_mailbox: int = 0) -> bool:
+        """Return whether the checkpoints may grow by `size` bytes, some of which are a message's.
+
+        The total is limited too, because a replay may return more messages than a mailbox accepts.
+        """
+        grown = self.checkpoint_bytes + size
+        total = grown + self.mailbox_bytes - from_mailbox
+        return grown <= MAX_TABLE_BYTES and total <= MAX_TABLE_BYTES + MAX_MAILBOX_BYTES
 
     def put(self, checkpoint: Checkpoint) -> None:
         """Add a checkpoint, or replace the one that has its name."""
@@ -223,8 +229,8 @@ class Table:
 
 
 def checkpoint_bytes(checkpoint: Checkpoint) -> int:
-    """Return what a checkpoint counts toward `MAX_TABLE_BYTES`."""
-    texts = checkpoint.name + checkpoint.message + checkpoint.message_id
+    """Return what a checkpoint counts toward `MAX_TABLE_BYTES`. A list may repeat its name."""
+    texts = 2 * checkpoint.name + checkpoint.message + checkpoint.message_id
     error = checkpoint.error
     if error is not None:
         texts += error.error_type + error.message + error.backtrace

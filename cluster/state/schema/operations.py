@@ -860,6 +860,19 @@ class EndSleep(AdminOperation, frozen=True, tag=64):
     name: str = ""
 
 
+class StageLetter(Operation, frozen=True, tag=65):
+    """Store part `number` of a dead letter's record that exceeds one entry. Result: a bool.
+
+    Part 0 replaces whatever is staged. See `archived_letters.staging`.
+    """
+
+    LEVEL = feature_levels.DURABLE_TASKS
+    NEW_WORK = True
+
+    number: int
+    part: bytes
+
+
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:
     """Yield the operations that derive from `base`."""
     for kind in base.__subclasses__():

@@ -151,6 +151,7 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.OUTBOX, list[RowReceipt]),
         (sections.BULK_ACTIONS, list[BulkAction]),
         (sections.NOTIFICATION_RULES, list[NotificationRule]),
+        (sections.STAGED_LETTER, list[bytes]),
         (sections.END, list[int]),
     )
 }

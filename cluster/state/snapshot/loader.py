@@ -173,6 +173,8 @@ class SnapshotLoader(JobLoader):
         elif kind == sections.NOTIFICATION_RULES:
             for rule in content:
                 self._notification_rule(rule)
+        elif kind == sections.STAGED_LETTER:
+            store.staged_letter = (*store.staged_letter, *content)
         elif kind == sections.REQUESTS:
             for request in content:
                 self._past(request.since_ms)

@@ -25,6 +25,7 @@ DECLARATIONS = 15
 OUTBOX = 16
 BULK_ACTIONS = 17
 NOTIFICATION_RULES = 18
+STAGED_LETTER = 19
 
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
@@ -35,6 +36,7 @@ LEVELS: Final[dict[int, int]] = {
     OUTBOX: feature_levels.OUTBOX,
     BULK_ACTIONS: feature_levels.BULK_ACTIONS,
     NOTIFICATION_RULES: feature_levels.NOTIFICATIONS,
+    STAGED_LETTER: feature_levels.DURABLE_TASKS,
 }
 """The feature level that introduced each kind of record, in stream order.
 

@@ -153,6 +153,7 @@ class SnapshotWriter(ChangeListener):
         self._row_receipts = store.outbox.all()
         self._bulk_actions = iter(store.bulk_actions)
         self._notification_rules = list(store.notification_rules.values())
+        self._staged_letter = store.staged_letter
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -281,6 +282,8 @@ class SnapshotWriter(ChangeListener):
             yield sections.BULK_ACTIONS, _encode(action)
         for rule in self._notification_rules:
             yield sections.NOTIFICATION_RULES, _encode(rule)
+        for letter_part in self._staged_letter:
+            yield sections.STAGED_LETTER, _encode(letter_part)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

@@ -280,6 +280,8 @@ class Recorder:
             case 8:
                 name = rng.choice(["", "", *names])
                 return operations.EndSleep(target.job.id, target.nominal_ms, name)
+            case 9 if rng.random() < 0.2:
+                return operations.StageLetter(rng.randrange(3), blob(rng, 9, 900))
             case 9:
                 return Replay(self.letters(), rng.choice(["", "", "0a", "3a"]))
             case _:

@@ -71,5 +71,4 @@ class DurableDriver(Driver):
 def _derived(machine):
     store = machine._store
     by_queue = {name: counts.suspended for name, counts in machine.queues.items()}
-    keyed = {key: sorted(jobs) for key, jobs in store.durable._by_key.items()}
-    return by_queue, keyed, store.durable.suspended, store.dead_bytes, store.finished_bytes
+    return by_queue, store.durable.suspended, store.dead_bytes, store.finished_bytes

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from prometheus_client import generate_latest
 
+from support.archive.durable_runs import Run
 from timeball.client import Cron, Every, NewJob, Retry, Worker, Workflow, task
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.monitoring import schedule_metrics
@@ -88,6 +89,25 @@ async def test_pause_by_a_failure_counts_as_failing(cluster, digest):
     async with Worker(cluster.client(), tasks=[digest]):
         cause = "It was paused by a failure. Its last run failed: OSError"
         assert await health(cluster, seconds=15) == ("failing", cause)
+
+
+@pytest.mark.parametrize("overlap", ["allow", "skip"])
+async def test_suspended_run_is_healthy_unless_it_displaces_later_ones(cluster, overlap):
+    await cluster.api.put_job("sync", schedule=Cron("* * * * *", overlap=overlap))
+    await cluster.advance(seconds=11)
+    run = await Run.claim(cluster.api, "default")
+    await run.fail()
+    run = await Run.claim(cluster.api, "default")
+    await run.wait_for("approval", "receive")
+
+    async def handle(_execution):
+        return None
+
+    async with Worker(cluster.client(), queue="default", handler=handle):
+        assert await health(cluster, seconds=40) == ("healthy", "")
+        status, cause = await health(cluster, seconds=30)
+    assert status == ("late" if overlap == "skip" else "healthy")
+    assert ("has been suspended" in cause) is (overlap == "skip")
 
 
 @pytest.mark.parametrize(

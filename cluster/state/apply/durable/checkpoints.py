@@ -79,7 +79,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     if message is not None:
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     size = checkpoint_bytes(checkpoint)
-    if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not table.fits(size):
+    from_mailbox = 0 if message is None else message_bytes(message)
+    if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not table.fits(size, from_mailbox):
         return Written(WriteStatus.TABLE_FULL)
     if item.child is not None:
         refusal = room.refusal_of_child(store, execution, item.child)

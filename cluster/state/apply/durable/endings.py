@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.tables import settle
-from timeball.cluster.state.model.durable import checkpoint_bytes
+from timeball.cluster.state.model.durable import Table, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable
@@ -22,7 +22,8 @@ from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
 from timeball.cluster.state.store import Store
 
 _STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
-_MESSAGE_KEPT: Final = 80
+_SUMMARY_BYTES: Final = 100
+"""Of an error's type and of its message. A failure is stored even if the table is full."""
 _TOO_LARGE: Final = AttemptError(
     durable.CHILD_RESULT_TOO_LARGE,
     f"with this result, the checkpoints would exceed {durable.MAX_TABLE_BYTES} bytes",
@@ -36,7 +37,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     """
     table = execution.table
     assert table is not None
-    store.durable.remove(execution)
+    if table.overdraws:
+        store.durable.overdrawing = None
     table.abandoned = table.overdraws = False
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values())
@@ -55,21 +57,29 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     """Store the outcome of a child that has ended in its parent's pending checkpoint."""
     table = parent.table
     assert table is not None
+    call = call_outcome(table, name, child, has_memory=store.memory.fits(0))
+    return settle(store, parent, call)
+
+
+def call_outcome(table: Table, name: str, child: Execution, *, has_memory: bool) -> Checkpoint:
+    """Return a pending call as it is once its child has ended."""
     # The nominal time changes if the child is rescheduled.
     call = replace(table.checkpoints[name], child=(child.job.id, child.nominal_ms))
     if child.state is not ExecutionState.SUCCEEDED:
         error = _error_of(child)
     elif table.fits(len(child.result)):
-        done = replace(call, status=CheckpointStatus.DONE, value=child.result)
-        return settle(store, parent, done)
+        return replace(call, status=CheckpointStatus.DONE, value=child.result)
     else:
         error = _TOO_LARGE
     failed = replace(call, status=CheckpointStatus.FAILED, error=error)
-    size = checkpoint_bytes(failed)
-    if not (table.fits(size) and store.memory.fits(size)):
-        summary = AttemptError(error.error_type, error.message[:_MESSAGE_KEPT])
-        failed = replace(failed, error=summary)
-    return settle(store, parent, failed)
+    if has_memory and table.fits(checkpoint_bytes(failed)):
+        return failed
+    summary = AttemptError(_start_of(error.error_type), _start_of(error.message))
+    return replace(failed, error=summary)
+
+
+def _start_of(text: str) -> str:
+    return text.encode()[:_SUMMARY_BYTES].decode(errors="ignore")
 
 
 def _error_of(child: Execution) -> AttemptError:

@@ -60,7 +60,6 @@ def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Re
     replayed = [execution]
     while replayed:
         parent = replayed.pop()
-        store.durable.add(parent)
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
         store.recharge(parent)

@@ -22,7 +22,6 @@ def table_of(store: Store, execution: Execution) -> Table:
     table = execution.table
     if table is None:
         table = execution.table = Table()
-        store.durable.add(execution)
         store.recharge(execution)
     return table
 
