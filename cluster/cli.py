@@ -29,7 +29,7 @@ from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, EXIT_R
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured, Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
-from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, cluster_id
+from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
@@ -103,6 +103,9 @@ def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> 
     """Run one node of a cluster."""
     try:
         settings = load_settings(config)
+        # Before the next check, because an updated file no longer lists a removed node.
+        if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
+            raise NoLongerMember(str(Removed(name)))
         settings.node(name)
     except ConfigError as error:
         raise WrongConfiguration(str(error)) from error
@@ -144,8 +147,6 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         await node.start()
     except (Corrupted, DiskFull, Misconfigured) as error:
         raise UnusableFiles(str(error)) from error
-    except Removed as error:
-        raise NoLongerMember(str(error)) from error
     except Halted as error:
         raise Stopped(str(error)) from error
     except OSError as error:

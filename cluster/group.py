@@ -90,6 +90,7 @@ class RaftGroup(Observer):
         self._settings = settings
         self._name = name
         self._halted = halted
+        self._guarded_clock = guarded_clock
         self.halt_reason: str | None = None
         self.removed = False
         """Whether it has halted because it is no longer a member."""
@@ -309,6 +310,11 @@ class RaftGroup(Observer):
             if self.state.notification_rules:
                 self._notifier.wake()
             self._bulk.check()
+
+    def on_members(self, members: Members) -> None:
+        """Let the other nodes' clocks outvote this one, once there are any."""
+        if len(members.nodes) > 1:
+            self._guarded_clock.expect_peers()
 
     def on_removed(self, reason: str) -> None:  # noqa: ARG002
         """Note that the halt which follows is no failure."""

@@ -27,13 +27,19 @@ class GuardedClock:
         """A node that is `alone` in its cluster is its own majority: it follows every step."""
         self.wall_clock_ms: Final = wall_clock_ms
         self._monotonic: Final = monotonic
-        self._alone: Final = alone
+        self._alone = alone
         self.offset_ms = self._seen_offset_ms = self.wall_offset_ms()
         self._settling_until = float("-inf")
         self.confirmed = alone
         """Whether a majority of the clocks has agreed with this time since the node started."""
         self.steps = 0
         """Steps of the wall clock that `settling` has noticed."""
+
+    def expect_peers(self) -> None:
+        """Stop following every step, because the cluster has more than one node now."""
+        if self._alone:
+            self._alone = self.confirmed = False
+            self.offset_ms = self._seen_offset_ms = self.wall_offset_ms()
 
     def now_ms(self) -> int:
         """The node's time in epoch milliseconds."""

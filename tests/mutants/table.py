@@ -8,6 +8,7 @@ from mutants.api import (
     hook_rules,
     http_rules,
     https_rules,
+    member_rules,
     monitoring_rules,
     prefetch_rules,
     rerun_rules,
@@ -66,6 +67,7 @@ from mutants.state import (
 MUTANTS = (
     *https_rules.RULES,
     *durable_api_rules.RULES,
+    *member_rules.RULES,
     *testing_rules.RULES,
     *monitoring_rules.RULES,
     *storage_rules.RULES,

@@ -90,8 +90,7 @@ def _check_node(view: ClusterView) -> Iterator[Finding]:
     if view.clock_warning:
         yield _of_cluster("warning", "The clocks disagree", view.clock_warning)
     if view.config_warning:
-        title = f"The configuration of node {name} is out of date"
-        yield _of_cluster("warning", title, view.config_warning)
+        yield _of_cluster("warning", f"Check the configuration of node {name}", view.config_warning)
     if view.security_warning:
         yield _of_cluster("warning", "No API key is required", view.security_warning)
 

@@ -234,9 +234,13 @@ async def node_statuses(call: Call) -> messages.NodeStatusList:
 async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
     """Ask a node for its view with the caller's key. Nodes of every release can respond."""
     status = partial(messages.NodeStatus, name=node.name, http_url=node.http_url)
-    ask_node = call.services.ask_node
-    if node.name == call.services.me.name:
+    services, ask_node = call.services, call.services.ask_node
+    if node.name == services.me.name:
         return status(view=_cluster_view(call, with_queues=False))
+    connected = any(peer.name == node.name and peer.connected for peer in services.replica.peers())
+    if not connected and not services.roster.votes(node.name):
+        # Its address may be a mistake, and must not get the caller's key.
+        return status(view=None, problem=f"node {node.name} is new, and is not connected")
     assert ask_node is not None, "a node of a cluster can reach its peers"
     headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}
     try:

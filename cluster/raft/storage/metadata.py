@@ -123,6 +123,13 @@ class MetadataStore:
             )
         return stored
 
+    def is_of_removed(self, node: str) -> bool:
+        """Whether this is the readable directory of `node`, and it was removed. Changes nothing."""
+        try:
+            return _FILE in self._disk.names(self._directory) and self.load("", node).removed
+        except (OSError, Corrupted, Misconfigured):
+            return False
+
     def _decode(self, raw: bytes) -> Metadata:
         head = len(MAGIC) + 4
         if raw[: len(MAGIC)] != MAGIC:

@@ -11,7 +11,7 @@ import { usePoll } from "../../lib/polling.js";
 import { can, canOnCluster } from "../../lib/session.js";
 import { dateTime } from "../../lib/time.js";
 import { ApiKeys } from "./api-keys.js";
-import { memberControls, vote } from "./members.js";
+import { membersCard } from "./members.js";
 
 export function ClusterPage() {
   return html`
@@ -49,17 +49,15 @@ function Nodes() {
     const seen = (/** @type {Api.NodeStatus} */ { name }) =>
       best?.nodes.find((node) => node.name === name);
     return html`
-      ${best && summary(best)}
+      ${best && [summary(best), membersCard(best, list)]}
       <${Card} title="Nodes">
         ${table("Nodes", list.nodes, (node) => node.name, [
           {
             title: "Node",
-            cell: (node) =>
-              html`<strong>${node.name}</strong>${node.name === list.node && html`<span class="muted"> (this node)</span>`}<small>${node.http_url}</small>
-                ${seen(node)?.raft && html`<small>Raft: ${seen(node)?.raft}</small>`}`,
+            cell: ({ name }) =>
+              html`<strong>${name}</strong>${name === list.node && html`<span class="muted"> (this node)</span>`}`,
           },
           { title: "Role", cell: (node) => role(node, seen(node)) },
-          { title: "Vote", cell: (node) => vote(seen(node), node.view, leader) },
           {
             title: "Entries behind",
             kind: "number",
@@ -77,12 +75,6 @@ function Nodes() {
             title: "Version",
             cell: ({ view }) => (view ? html`${view.version}<small>${view.core}</small>` : NONE),
           },
-          canOnCluster("admin") &&
-            list.nodes.length > 1 && {
-              title: "Actions",
-              kind: "actions",
-              cell: (node) => leader && memberControls(seen(node), leader, list.node),
-            },
         ])}
       <//>`;
   });
@@ -126,16 +118,5 @@ function skew(ms) {
 function Members() {
   /** @type {import("../../lib/polling.js").Polled<Api.ClusterView>} */
   const polled = usePoll(() => get("v1/cluster"), []);
-  return loaded(
-    polled,
-    (view) => html`${summary(view)}
-      <${Card} title="Nodes">
-        ${table("Nodes", view.nodes, (node) => node.name, [
-          { title: "Node", cell: (node) => node.name },
-          { title: "Role", cell: (node) => badge(node.connected ? node.role : "unreachable") },
-          { title: "Vote", cell: (node) => vote(node) },
-          { title: "Address", cell: (node) => node.http_url },
-        ])}
-      <//>`,
-  );
+  return loaded(polled, (view) => [summary(view), membersCard(view)]);
 }

@@ -1,12 +1,15 @@
-/** A member's vote and catch-up progress, and the controls that change the members or the leader. */
+/** The members with their votes and progress, and the controls that change them or the leader. */
 
 import { dialogButton, formDialog } from "../../components/actions.js";
 import { checkbox } from "../../components/forms.js";
-import { notice } from "../../components/layout.js";
+import { Card, notice } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
+import { table } from "../../components/table.js";
+import { badge } from "../../components/values.js";
 import { path, send } from "../../lib/api.js";
 import { NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
+import { canOnCluster } from "../../lib/session.js";
 
 const STAGES = {
   connecting: "Waiting for it to connect",
@@ -17,28 +20,50 @@ const STAGES = {
 };
 
 /**
- * @param {Api.NodeView | undefined} node
- * @param {Api.ClusterView | null} [own] The node's own view.
- * @param {Api.ClusterView} [leader]
+ * @param {Api.ClusterView} view The leader's view, if there is a leader.
+ * @param {Api.NodeStatusList} [list] Missing if the key cannot read the whole cluster.
  */
-export function vote(node, own, leader) {
-  if (!node) return NONE;
+export function membersCard(view, list) {
+  const ownView = (/** @type {Api.NodeView} */ { name }) =>
+    list?.nodes.find((node) => node.name === name)?.view;
+  const changeable = canOnCluster("admin") && view.role === "leader" && view.nodes.length > 1;
+  return html`<${Card} title="Members">
+    ${table("Members", view.nodes, (node) => node.name, [
+      { title: "Node", cell: (node) => html`<strong>${node.name}</strong>` },
+      !list && { title: "Role", cell: (node) => badge(node.connected ? node.role : "unreachable") },
+      { title: "Vote", cell: (node) => vote(node, ownView(node), view) },
+      { title: "Address", cell: (node) => node.http_url },
+      { title: "Raft address", kind: "optional", cell: (node) => node.raft ?? NONE },
+      changeable && {
+        title: "Actions",
+        kind: "actions",
+        cell: (node) => controls(node, view, list?.node),
+      },
+    ])}
+  <//>`;
+}
+
+/**
+ * @param {Api.NodeView} node
+ * @param {Api.ClusterView | null | undefined} own The node's own view.
+ * @param {Api.ClusterView} leader
+ */
+function vote(node, own, leader) {
   if (node.votes !== false && (node.standing ?? "voter") === "voter") return "Yes";
   if (!node.progress) return "Not yet";
   const { stage, percent } = node.progress;
-  const total = leader?.archive?.executions;
+  const total = leader.archive?.executions;
   const copied = total && own?.archive && Math.min(own.archive.executions ?? 0, total);
   const done = stage === "history" && total ? { done: copied, total } : percent;
   return html`Not yet<small>${STAGES[stage]}</small>${own && reportedProgress(done)}`;
 }
 
 /**
- * @param {Api.NodeView | undefined} node
+ * @param {Api.NodeView} node
  * @param {Api.ClusterView} leader
- * @param {string} serving The node that serves this page.
+ * @param {string} [serving] The node that serves this page.
  */
-export function memberControls(node, leader, serving) {
-  if (!node) return null;
+function controls(node, leader, serving) {
   const subject = `node ${node.name}`;
   const mayLead = node.name !== leader.node && node.votes && node.connected;
   return [
@@ -62,7 +87,7 @@ function transferDialog(name) {
 /**
  * @param {Api.NodeView} node
  * @param {Api.ClusterView} leader
- * @param {string} serving
+ * @param {string} [serving]
  */
 function removeDialog({ name, votes }, leader, serving) {
   /** @param {Record<string, string>} values */

@@ -1,0 +1,76 @@
+"""Rules for changes of members above consensus."""
+
+from mutants.mutant import Mutant
+
+ENDPOINTS = "cluster/api/membership/endpoints.py"
+HISTORY = "cluster/api/membership/history.py"
+
+RULES = (
+    Mutant(
+        "members-change-below-their-level",
+        "Members change only once every node can read the change.",
+        f"{ENDPOINTS}::_changing",
+        "if level < needed:",
+        "if False:",
+        ["test_members_do_not_change_before_every_node_is_upgraded"],
+    ),
+    Mutant(
+        "members-moved-leader-keeps-leading",
+        "A leader hands over before its address changes.",
+        f"{ENDPOINTS}::move_member",
+        "moves_leader and _successor(services)",
+        "False",
+        ["test_leader_hands_over_before_its_address_changes"],
+    ),
+    Mutant(
+        "members-promoted-without-history",
+        "A new node gets its vote only once it has the history.",
+        "cluster/group.py::RaftGroup._has_history",
+        "self.archive is None or self.archive.has_settled()",
+        "True",
+        ["test_new_node_has_no_vote_and_is_not_ready_until_it_has_the_history"],
+    ),
+    Mutant(
+        "members-ready-without-vote",
+        "A node is not ready before its promotion.",
+        "cluster/group.py::RaftGroup.ready",
+        "not self.roster.votes(self._name)",
+        "False",
+        ["test_new_node_has_no_vote_and_is_not_ready_until_it_has_the_history"],
+    ),
+    Mutant(
+        "members-first-peer-decides-history",
+        "A new node does not settle for history with holes while its other peers connect.",
+        "cluster/archive/gaps.py::GapFiller._best_piece",
+        "if connecting else",
+        "if False else",
+        ["test_new_node_waits_for_its_other_peers_before_it_copies_history_with_holes"],
+    ),
+    Mutant(
+        "members-removal-ignores-history",
+        "The only node with a complete archive is not removed.",
+        f"{HISTORY}::_lack",
+        'archive.state != "complete"',
+        "False",
+        [
+            "test_only_node_with_the_history_is_removed_only_on_request",
+            "test_failing_archive_delays_the_vote_but_keeps_the_other_node",
+        ],
+    ),
+    Mutant(
+        "members-removal-ignores-holes",
+        "A node whose archive covers a hole in the others' is not removed.",
+        f"{HISTORY}::_lack",
+        "has_all_from < archive.complete_since_at",
+        "False",
+        ["test_node_that_covers_a_hole_in_the_others_history_is_not_removed"],
+    ),
+    Mutant(
+        "members-grown-node-trusts-its-clock",
+        "A node that began alone stops following its own clock steps once it has peers.",
+        "cluster/group.py::RaftGroup.on_members",
+        "len(members.nodes) > 1",
+        "False",
+        ["test_node_that_was_alone_ignores_its_own_clock_step_once_it_has_peers"],
+    ),
+)
