@@ -72,7 +72,8 @@ class _Request(msgspec.Struct):
     term: int = 0
     """The term in which `written` was appended."""
     transfer_ends_at: float | None = None
-    successor_called: bool = False
+    successor_called_at: float = float("-inf")
+    """The call is repeated: a node that has just started ignores it until it knows the time."""
 
 
 class Changes:
@@ -284,10 +285,10 @@ class Changes:
                 f"node {name!r} did not take over within {engine.settings.transfer_timeout_s:g} s;"
                 " check its connection and its free disk space"
             )
-        elif not request.successor_called:
+        elif engine.clock() - request.successor_called_at >= engine.settings.probe_retry_s:
             held = min(leadership.progress(name).match, engine.applied_index)
             if held == engine.last_index:
-                request.successor_called = True
+                request.successor_called_at = engine.clock()
                 engine.send(name, TimeoutNow(engine.term))
         return None
 

@@ -119,7 +119,6 @@ class GrowingNodes(HistoryNodes):
         await self.admit(name, archive)
         await self.start(name)
         await self.wait(lambda: self.nodes[name].group.ready)
-        await self.wait(lambda: self.members[name].engine.clocks.fit)
 
     async def member(self, name):
         return next(one for one in (await self.client().members()).members if one.name == name)

@@ -167,6 +167,7 @@ async def test_memory_budget_follows_the_smallest_current_member(growing):
         await nodes.wait(lambda: group.state.memory.budget.max_bytes == 2**30)
 
 
+@pytest.mark.slow
 @virtual
 async def test_no_call_fails_while_every_node_is_replaced(growing):
     async with growing() as nodes:
