@@ -7,6 +7,11 @@ BIN := $(VENV)/bin
 # Environment variables, because options do not reach the environment that builds a package.
 PINNED := PIP_CONSTRAINT=$(CURDIR)/constraints.txt PIP_BUILD_CONSTRAINT=$(CURDIR)/constraints.txt
 INSTALL := -m pip install --quiet --use-pep517 --disable-pip-version-check
+# Installs the requirements $(2) for the Python $(1). uv takes a fifth of pip's time, but does not
+# read pip's settings, such as a mirror.
+install_fast = export TIMEBALL_COMPILE=0; \
+	$(BIN)/uv pip install --quiet --python $(1) -c constraints.txt -b constraints.txt $(2) \
+	|| $(PINNED) $(BIN)/python -m pip --python $(1) install --quiet --use-pep517 --no-compile $(2)
 SERVER := $(VENV)/.installed-server
 TOOLS := $(VENV)/.installed
 NODE_BIN := node_modules/.bin
@@ -33,6 +38,10 @@ CORE_TESTS := tests/unit/wheel tests/compatibility/golden \
 	$(addprefix tests/unit/cluster/,api dispatch http runtime state workflows)
 # Where the tests marked `realtime` are. Each phase collects only its own tests.
 REALTIME_TESTS := tests/integration tests/compatibility/transcripts tests/project/test_distribution.py
+# Long computations that never wait or read a clock. They use the CPU time that those tests leave.
+BACKGROUND_TESTS := tests/simulation $(wildcard tests/properties/test_*_model.py) \
+	tests/project/test_growth_work.py tests/unit/cluster/dispatch/test_dispatch_nights.py
+WITH_THIS_CORE := $(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
 # Makes targets side by side: most of them use one CPU, or wait for a download.
 TOGETHER := --no-print-directory --jobs=3
 
@@ -40,7 +49,7 @@ TOGETHER := --no-print-directory --jobs=3
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-lowest test-newest check lint types layers docs \
+.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-realtime test-background test-lowest test-newest check lint types layers docs \
 	precheck setup system-packages fuzz format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -66,13 +75,20 @@ endif
 test-fast: $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) -m "not slow" $(TESTS)
 
-# Tests in virtual time; then those of real processes; then those that generate load.
+# Tests in virtual time; then those in real time, with the long computations in the background.
 test-all: setup $(FAST_CORE)
 	node --test tests/ui/*.test.js
-	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS)) \
-		$(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
+	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS) $(BACKGROUND_TESTS)) $(WITH_THIS_CORE)
+	$(MAKE) $(TOGETHER) test-realtime test-background
+
+# Tests of real processes; then those that generate load.
+test-realtime:
 	$(PYTEST) --numprocesses 3 --dist loadfile -m "not load" $(REALTIME_TESTS)
 	$(PYTEST) --numprocesses 2 --dist loadfile -m load $(REALTIME_TESTS)
+
+# A test may get no CPU time for minutes, hence the long timeout.
+test-background:
+	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --timeout=1500 $(BACKGROUND_TESTS) $(WITH_THIS_CORE)
 
 # The property tests with new random examples. Elsewhere they repeat the same ones.
 fuzz: $(TOOLS) $(FAST_CORE)
@@ -104,15 +120,16 @@ NEWEST := build/newest
 NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks workflows new_syntax.py worker/test_worker.py \
 	worker/test_worker_isolation.py worker/test_worker_timeouts.py) tests/unit/cluster/runtime/test_eager_task.py \
 	tests/unit/cluster/tls/test_same_trust.py
+NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,sentry,server]' \
+	anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
 test-newest: $(NEWEST)/.installed
 	$(NEWEST)/bin/python -m pytest $(PARALLEL) -m "not slow" $(NEWEST_TESTS)
 
 # After the main environment, because both installations write timeball.egg-info.
 $(NEWEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
 	rm -rf $(NEWEST)
-	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv $(NEWEST)
-	TIMEBALL_COMPILE=0 $(PINNED) $(NEWEST)/bin/python $(INSTALL) --no-compile --editable '.[otel,pydantic,sentry,server]' \
-		anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
+	python="$(or $(NEWEST_PYTHON),$$($(PYTHON) tests/support/programs.py python3.14))" && "$$python" -m venv --without-pip $(NEWEST)
+	$(call install_fast,$(NEWEST)/bin/python,$(NEWEST_REQUIREMENTS))
 	touch $@
 
 # What CI runs.
@@ -182,7 +199,7 @@ record-release: $(TOOLS) core-0
 pins:
 	rm -rf build/pins
 	$(PYTHON) -m venv build/pins
-	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]'
+	TIMEBALL_COMPILE=0 build/pins/bin/python $(INSTALL) '.[dev]' uv
 	build/pins/bin/python -m pip freeze --all --exclude pip --exclude timeball > constraints.txt
 
 $(BIN)/python:
@@ -194,7 +211,8 @@ $(SERVER): pyproject.toml constraints.txt | $(BIN)/python
 	touch $@
 
 $(TOOLS): pyproject.toml constraints.txt | $(BIN)/python
-	TIMEBALL_COMPILE=0 $(PINNED) $(BIN)/python $(INSTALL) --no-compile --editable '.[dev]'
+	$(PINNED) $(BIN)/python $(INSTALL) uv
+	$(call install_fast,$(BIN)/python,--editable '.[dev]')
 	touch $(SERVER) $@
 
 node_modules: $(NODE_TOOLS)

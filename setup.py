@@ -89,6 +89,7 @@ def generate_c() -> list[Extension]:
         multi_file=True,
         target_dir=str(GENERATED),
     )
+    gc.freeze()  # or the collection at exit takes half as long as the translation
     for extension in extensions:  # `partition_of_numbers` relies on products that wrap around
         extension.extra_compile_args = [*extension.extra_compile_args, "-fwrapv"]
     number_literals_per_module()

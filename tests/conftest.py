@@ -50,9 +50,15 @@ settings.load_profile("repeatable")
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply `MARKED`. A test that is `realtime` or `compiles` is also `slow`."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Apply `MARKED`. A test that is `realtime` or `compiles` is also `slow`.
+
+    `--timeout` also applies to tests that have a timeout of their own.
+    """
+    timeout_s = config.getoption("timeout", None)
     for item in items:
+        if timeout_s:
+            item.add_marker(pytest.mark.timeout(timeout_s), append=False)
         name = f"{item.path.relative_to(TESTS).as_posix()}::{item.name}"
         for marker, prefixes in MARKED.items():
             if name.startswith(prefixes):

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import expect
 
-from support.building import ROOT, clean_variables, copy_sources, run
+from support.building import ROOT, clean_variables, copy_sources, install, run
 from support.tasks.worker_programs import free_dev_port
 from timeball.bench.ui.browser import chromium, until_loaded
 
@@ -33,12 +33,6 @@ def modules_in_the_tree() -> set[str]:
     return found
 
 
-def install(python: Path, requirement: str) -> None:
-    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
-    done = run(*pip, "--constraint", ROOT / "constraints.txt", requirement, cwd=python.parent)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built from the source distribution with a compiler that always fails."""
@@ -50,21 +44,21 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return wheel
 
 
-def clean_environment(home: Path, requirement: str) -> Path:
+def clean_environment(home: Path, *requirements: str, use_pip: bool = False) -> Path:
     assert run(sys.executable, "-m", "venv", "--without-pip", home, cwd=home).returncode == 0
-    install(home / "bin" / "python", requirement)
-    return home / "bin" / "python"
+    python = home / "bin" / "python"
+    install(python, "--constraint", ROOT / "constraints.txt", *requirements, use_pip=use_pip)
+    return python
 
 
 @pytest.fixture(scope="module")
 def installed(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The Python of a clean environment with the distribution and the extras of its modules."""
-    python = clean_environment(
-        tmp_path_factory.mktemp("clean"), f"{built}[django,otel,pydantic,sentry,server]"
+    return clean_environment(
+        tmp_path_factory.mktemp("clean"),
+        f"{built}[django,otel,pydantic,sentry,server]",
+        *("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"),  # for the plugin and the adapters
     )
-    for library in ("pytest", "psycopg[binary]", "sqlalchemy[asyncio]"):  # plugin and adapters
-        install(python, library)
-    return python
 
 
 def test_the_default_wheel_is_pure_python(built: Path) -> None:
@@ -197,7 +191,7 @@ def test_the_web_ui_shows_the_sample_workload(installed: Path, tmp_path: Path) -
 
 
 def test_the_light_client_needs_no_server_package(built: Path, tmp_path: Path) -> None:
-    python = clean_environment(tmp_path, str(built))
+    python = clean_environment(tmp_path, str(built), use_pip=True)
     assert run(python, "-c", "import timeball.client", cwd=tmp_path).returncode == 0
     assert run(python, "-c", "import pysyncobj", cwd=tmp_path).returncode != 0
     refused = run(python.parent / "timeball", "server", cwd=tmp_path)

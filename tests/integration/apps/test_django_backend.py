@@ -1,14 +1,13 @@
 """The Django backend in a real project, with the backport and with Django's own `django.tasks`."""
 
 import os
-import subprocess
 import sys
 from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
 
-from support.building import ROOT
+from support.building import ROOT, install
 from support.programs import program
 
 PROJECT = Path(__file__).with_name("django_project")
@@ -21,8 +20,7 @@ def python_with_django_6(directory):
     pins = (ROOT / "constraints.txt").read_text().splitlines()
     constraints = directory / "constraints.txt"
     constraints.write_text("\n".join(pin for pin in pins if not pin.startswith("Django==")))
-    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
-    subprocess.run([*pip, "--target", site, "--constraint", constraints, *DJANGO_6], check=True)
+    install(python, "--target", site, "--constraint", constraints, *DJANGO_6)
     (site / "timeball").mkdir()
     (site / "timeball/client").symlink_to(ROOT / "client")
     (site / "timeball-0.dist-info").mkdir()
