@@ -7,6 +7,11 @@ the reason.
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # collections would take a sixth of the time of the imports
+
 import asyncio
 import contextlib
 import logging
@@ -361,4 +366,6 @@ main.add_command(dev)
 main.add_command(recover)
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     main()

@@ -7,6 +7,7 @@ missing, the command prints what to install.
 
 from __future__ import annotations
 
+import gc
 from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
 
@@ -67,10 +68,15 @@ def _built_in(name: str) -> click.Command:
 
 
 def _load(entry: EntryPoint) -> click.Command:
+    collecting = gc.isenabled()
+    gc.disable()  # collections would take a sixth of the time of the server's imports
     try:
         command = entry.load()
     except (ImportError, AttributeError) as error:
         return _missing(entry.name, str(error))
+    finally:
+        if collecting:
+            gc.enable()
     assert isinstance(command, click.Command), f"{entry.value} is not a command"
     return command
 
