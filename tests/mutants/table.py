@@ -26,6 +26,7 @@ from mutants.dispatch import (
     timetable_rules,
 )
 from mutants.raft import (
+    change_rules,
     clock_rules,
     consensus_rules,
     corruption_rules,
@@ -78,6 +79,7 @@ MUTANTS = (
     *clock_rules.RULES,
     *consensus_rules.RULES,
     *membership_rules.RULES,
+    *change_rules.RULES,
     *timing_rules.RULES,
     *flow_rules.RULES,
     *writer_rules.RULES,

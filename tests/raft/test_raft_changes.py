@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.raft_harness import Cluster, Puppet, virtual
+from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.errors import (
     ChangeRefused,
     Misconfigured,
@@ -15,6 +16,7 @@ from timeball.cluster.raft.errors import (
     OutcomeUnknown,
     UnknownMember,
 )
+from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.members import MEMBERS_PREFIX
 from timeball.cluster.raft.transport.messages import Append, AppendReply, PreVoteRequest
 
@@ -137,6 +139,36 @@ async def test_non_voter_neither_runs_for_election_nor_is_asked_to_vote():
     assert asked
     assert not any("d" in link for link in asked)
     assert cluster["d"].consensus.halted is None
+
+
+@pytest.mark.parametrize("non_voters", ["b", "bc"])
+@virtual
+async def test_clocks_of_non_voters_make_no_majority(non_voters):
+    cluster, ahead_ms = Cluster("a" if non_voters == "b" else "ade"), {}
+
+    def clocks(name):
+        def wall_ms():
+            return int(cluster.loop.time() * 1000) + ahead_ms.get(name, 0)
+
+        return Clocks(GuardedClock(wall_ms, cluster.loop.time, alone=False), lambda _entry: 0)
+
+    for name, member in cluster.members.items():
+        member.options = {"clocks": clocks(name)}
+    await cluster.start()
+    await cluster.elected()
+    for name in non_voters:
+        ahead_ms[name] = 3_600_000
+        cluster.prepare(name, history_caught_up=lambda: False, clocks=clocks(name))
+        await cluster.start(name)
+        await add(cluster.leader, name)
+    await asyncio.sleep(2)
+    if non_voters == "bc":
+        ahead_ms["d"] = 3_600_000  # one voter of three, with both non-voters
+        await asyncio.sleep(3)
+    for name, member in cluster.members.items():
+        if name in cluster.first_names or non_voters == "b":
+            now_ms = member.options["clocks"].guarded.now_ms()
+            assert abs(now_ms - cluster.loop.time() * 1000) < 500, name
 
 
 @virtual

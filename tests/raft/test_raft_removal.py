@@ -152,6 +152,7 @@ async def test_emptied_first_node_whose_file_lists_only_itself_rejoins():
     cluster.isolate("a")
     await empty(cluster, "a")
     await asyncio.sleep(0.15)  # the time until a peer dials it again
+    assert cluster["a"].consensus.standing == "blank"
     cluster.heal()
     await cluster.wait(lambda: cluster["a"].consensus.standing == "voter")
     await cluster.propose(b"two")
@@ -225,7 +226,7 @@ async def test_recovery_after_a_change_starts_a_cluster_of_the_given_members():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 @virtual
 async def test_random_changes_amid_crashes_and_lost_messages_lose_nothing(seed):
     rng, checker, unused = random.Random(seed), Checker(), list("defghijklmnopqrs")

@@ -73,8 +73,8 @@ class ClockMonitor:
     def __init__(self, engine: Host, clocks: Clocks | None) -> None:
         self._engine = engine
         self._available = clocks
-        self._clocks = clocks if engine.others else None
-        """None until this node has had a peer."""
+        self._clocks = clocks if engine.others or engine.members.index else None
+        """None while this node has always been alone."""
         self._answers_probes: dict[str, bool] = {}
         """Whether each connected peer supports probes, if known. Older releases disconnect on one.
         """
@@ -92,8 +92,9 @@ class ClockMonitor:
 
     def members_changed(self) -> None:
         """Begin to compare clocks when a single node gets its first peer."""
-        if self._engine.others:
+        if self._clocks is None and self._available is not None:
             self._clocks = self._available
+            self._has_time = self._engine.leadership is not None
 
     @property
     def _quorum(self) -> int:
