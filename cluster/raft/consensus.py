@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -29,10 +28,6 @@ from timeball.cluster.raft.transport.tls import PeerTls
 _logger = logging.getLogger(__name__)
 
 
-def _wall_clock_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 class Consensus:
     """One member of a Raft cluster; see `interface.Member` for its methods.
 
@@ -52,7 +47,7 @@ class Consensus:
         state_capacity: The bytes of state that this node can hold; 0 if unknown.
         network: Replaces TCP, for simulation.
         disk: Replaces the real file system, for simulation.
-        clocks: Enables the comparison of wall clocks between members.
+        clocks: Enables the comparison of wall clocks between members, and dates removals.
         tls: Enables mutual TLS between members.
     """
 
@@ -266,7 +261,7 @@ class Consensus:
         return self._running.changes.add(name, raft, http)
 
     def remove_member(self, name: str) -> asyncio.Future[Members]:
-        now_ms = _wall_clock_ms if self._clocks is None else self._clocks.guarded.now_ms
+        now_ms = (lambda: 0) if self._clocks is None else self._clocks.guarded.now_ms
         return self._running.changes.remove(name, now_ms)
 
     def move_member(
