@@ -118,6 +118,14 @@ if TYPE_CHECKING:
         Signal,
         current_execution,
     )
+    from timeball.client.handlers.durable.errors import (
+        CheckpointError,
+        CheckpointMismatch,
+        ChildFailed,
+        ReceiveTimeout,
+    )
+    from timeball.client.handlers.durable.methods import BlockingCalls
+    from timeball.client.handlers.durable.suspension import Snooze, Suspended
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied
     from timeball.client.handlers.run_hooks import TaskRun
@@ -160,8 +168,12 @@ __all__ = [
     "AtRule",
     "AttemptTimedOut",
     "Backoff",
+    "BlockingCalls",
     "BulkAction",
     "BulkPreview",
+    "CheckpointError",
+    "CheckpointMismatch",
+    "ChildFailed",
     "Claimed",
     "Client",
     "ClusterView",
@@ -235,6 +247,7 @@ __all__ = [
     "QueueDraining",
     "QueueSettings",
     "RateLimit",
+    "ReceiveTimeout",
     "Replayed",
     "Report",
     "Retry",
@@ -246,6 +259,7 @@ __all__ = [
     "ScheduleWarning",
     "Signal",
     "SnapshotBegun",
+    "Snooze",
     "SoftTimeout",
     "Statistics",
     "Step",
@@ -254,6 +268,7 @@ __all__ = [
     "StorageFull",
     "StoredRow",
     "Success",
+    "Suspended",
     "SyncClient",
     "SyncTaskJob",
     "SyncWorkflowRun",
@@ -299,6 +314,9 @@ _LAZY = {
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
+    "handlers.durable.errors": "CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
+    "handlers.durable.methods": "BlockingCalls",
+    "handlers.durable.suspension": "Snooze Suspended",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",

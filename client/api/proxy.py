@@ -12,7 +12,7 @@ import asyncio
 import copy
 import inspect
 import itertools
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Literal, NamedTuple, cast
 
@@ -21,9 +21,12 @@ from timeball.client.api.sync_client import SyncClient
 
 
 class Request(NamedTuple):
-    """Call a method of the client, or advance or close an iterator that a call has returned."""
+    """Call a method of the client, or advance or close an iterator that a call has returned.
 
-    action: Literal["call", "next", "close"]
+    "checkpoint" adds a write to the worker's next batch.
+    """
+
+    action: Literal["call", "next", "close", "checkpoint"]
     target: str | int
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = {}
@@ -32,8 +35,11 @@ class Request(NamedTuple):
 class ProxyTarget:
     """Performs requests with a client, in the event loop in which it was created."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(
+        self, client: Client, write_checkpoint: Callable[[Any], Awaitable[Any]] | None = None
+    ) -> None:
         self.client = client
+        self.write_checkpoint = write_checkpoint
         self.loop = asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
@@ -65,6 +71,9 @@ class ProxyTarget:
 
     async def _perform(self, request: Request) -> Any:
         action, target, args, kwargs = request
+        if action == "checkpoint":
+            assert self.write_checkpoint is not None
+            return await self.write_checkpoint(*args)
         if isinstance(target, int):
             if action == "close":
                 return await self._iterators.pop(target).aclose()

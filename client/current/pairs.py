@@ -48,7 +48,7 @@ class LoopPair(Pair):
         self._own = None if self._loop is None else ProxyTarget(client)
         self._pid = os.getpid()
         self._background = PerProcess(lambda: _background_target(client))
-        self._is_worker = is_worker
+        self.is_worker = is_worker
 
     @property
     def client(self) -> Client:
@@ -76,7 +76,7 @@ class LoopPair(Pair):
                 "a blocking call such as enqueue() would stop the event loop that runs the virtual "
                 "cluster: use `await task.aenqueue(...)`, or call it with asyncio.to_thread"
             )
-        if self._is_worker and request.target in _WAITS and request.kwargs.get("wait_ms") != 0:
+        if self.is_worker and request.target in _WAITS and request.kwargs.get("wait_ms") != 0:
             raise RuntimeError(
                 "waiting for a result would block the worker's event loop, which may have to run "
                 "that job: use `job = await task.aenqueue(...)` and `await job.result()`"

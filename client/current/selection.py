@@ -156,6 +156,11 @@ def set_for_tasks(client: Client) -> None:
     _in_task.set(LoopPair(client, is_worker=True))
 
 
+def is_in_worker() -> bool:
+    """Whether the caller is a worker or one of its handlers."""
+    return isinstance(pair := _in_task.get(), LoopPair) and pair.is_worker
+
+
 @contextmanager
 def working_with(client: Client, *, owns_process: bool = False) -> Iterator[None]:
     """Offer a worker's client to threads, which do not inherit the context of their task."""

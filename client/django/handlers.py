@@ -25,6 +25,7 @@ from timeball.client.handlers.outcomes import (
     encode_result,
     failed,
     is_one_of,
+    is_stored_failure,
 )
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
@@ -44,7 +45,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             attempt.start()
-            value = _storable(task.func(*attempt.args, **attempt.kwargs))
+            value = _storable(task.func(*attempt.args, **attempt.kwargs), context)
         except _FAILURES as error:
             raise attempt.fail(error) from None
         return attempt.succeed(value)
@@ -57,7 +58,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             await sync_to_async(attempt.start)()
-            value = _storable(await task.func(*attempt.args, **attempt.kwargs))
+            value = _storable(await task.func(*attempt.args, **attempt.kwargs), context)
         except _FAILURES as error:
             raise await sync_to_async(attempt.fail)(error) from None
         return await sync_to_async(attempt.succeed)(value)
@@ -98,6 +99,8 @@ class _Attempt:
         """Return what to raise. Call it while handling `error`, which Django's logging reads."""
         if self._context.is_interrupted and isinstance(error, ExecutionCancelled):
             return error
+        if self._context.suspending:
+            return error
         # As in Django's own backends, a return value that is not JSON is a `TypeError`.
         kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
         path = f"{kind.__module__}.{kind.__qualname__}"
@@ -114,6 +117,8 @@ class _Attempt:
     def _is_final(self, error: BaseException) -> bool:
         if isinstance(error, NonRetryable | RetryLater):
             return isinstance(error, NonRetryable)
+        if is_stored_failure(error):
+            return True
         retry = self._backend.retry if isinstance(self._backend, TimeballBackend) else None
         return retry is None or is_one_of(error, retry.non_retryable_errors)
 
@@ -123,8 +128,10 @@ class _Attempt:
         signals.task_finished.send_robust(type(self._backend), task_result=self._result)
 
 
-def _storable(value: Any) -> Any:
-    """Return a task's return value as JSON. Raises `ResultNotStored`."""
+def _storable(value: Any, context: ExecutionContext) -> Any:
+    """Return a task's return value as JSON. Raises `ResultNotStored`, or a suspension it caught."""
+    if context.durable is not None:
+        context.durable.check()
     try:
         plain = values.to_stored(value)
     except (TypeError, ValueError) as error:

@@ -16,6 +16,7 @@ from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
+from timeball.client.handlers.durable.methods import Durable, DurableMethods
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.hooks.calling import EXECUTION
@@ -29,7 +30,7 @@ class RetryLater(Exception):
     """Raise this in a handler to fail the attempt and retry after `after_ms`.
 
     The delay (milliseconds or a timedelta, not negative) replaces the retry policy's. The attempt
-    still counts towards `max_attempts`.
+    still counts towards `max_attempts`; to poll, raise `Snooze` instead.
     """
 
     def __init__(self, after_ms: Duration, message: str = "") -> None:
@@ -127,9 +128,11 @@ class WorkerAccess(NamedTuple):
     target: ProxyTarget | None
     is_caused_by_signal: Callable[[BaseException], bool] = lambda _: False
     """Whether the worker releases an attempt that ends with this error, because it is stopping."""
+    durable: Callable[[ExecutionContext], Durable] | None = None
+    """Creates the durable state of a lease."""
 
 
-class ExecutionContext:
+class ExecutionContext(DurableMethods):
     """One attempt of an execution, as its handler sees it.
 
     To protect side effects, use `idempotency_key` (the same on every attempt) or `token` (the
@@ -148,6 +151,7 @@ class ExecutionContext:
     __slots__ = (
         "_signals",
         "delivery",
+        "durable",
         "error",
         "follow_ups",
         "is_interrupted",
@@ -178,6 +182,8 @@ class ExecutionContext:
         """The task's `retry_on`, once its function has been called (for the worker)."""
         self.notes: dict[str, Any] = {}
         """What hooks and error trackers have done. A handler's process sends them to the worker."""
+        self.durable = None
+        """The checkpoints, once the handler has made a durable call (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -249,7 +255,19 @@ class ExecutionContext:
         """
         self._follow_ups().add_steps(steps)
 
+    def start_durable(self) -> Durable:
+        """Return `durable`, which is created on first use (for the worker)."""
+        if self.durable is None:
+            create = self._access().durable
+            assert create is not None
+            created = create(self)
+            with _lock:
+                self.durable = self.durable or created
+        return self.durable
+
     def _follow_ups(self) -> FollowUps:
+        if self.durable is not None:
+            self.durable.refuse_in_checkpoint("a follow-up")
         with _lock:
             if self.follow_ups is None:
                 self.follow_ups = FollowUps()

@@ -73,6 +73,8 @@ def call_plain(function: Handler, context: ExecutionContext) -> object:
     if result is not None and inspect.iscoroutine(result):
         result.close()
         raise TypeError("the handler is a plain function that returned a coroutine: make it async")
+    if context.durable is not None:
+        context.durable.check()
     if context.follow_ups is not None:  # it may have added some in an event loop of its own
         context.follow_ups.finish_blocking()
     return result

@@ -3,15 +3,31 @@
 asyncio lets `SystemExit` and `KeyboardInterrupt` of any task escape from the loop. The worker
 catches them in the handler's own task. For the tasks that a handler starts (`gather`, `wait_for`,
 `TaskGroup`), a task factory turns them into an ordinary exception. Other tasks are not affected.
+The factory also records which task started which, for durable tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any
+from itertools import count
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, ref
 
 from timeball.client.handlers.context import CURRENT
+
+
+class Origin(NamedTuple):
+    """The handler's own task, the task that started this one, and the value of `TICKS` then."""
+
+    root: asyncio.Task[Any]
+    parent: ref[asyncio.Task[Any]]
+    tick: int
+
+
+ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
+"""Of the tasks that handlers have started."""
+TICKS = count()
 
 
 class HandlerExited(Exception):
@@ -29,13 +45,27 @@ def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
         loop.set_task_factory(_TaskFactory(factory))
 
 
+def mark_as_root() -> None:
+    """Record that the handler runs in the current task, which middleware may have started."""
+    if (task := asyncio.current_task()) is not None:
+        ORIGINS.pop(task, None)
+
+
 class _TaskFactory:
     def __init__(self, previous: Callable[..., Any] | None) -> None:
         self._previous = previous
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        if CURRENT.get(None) is not None and asyncio.iscoroutine(coroutine):
-            coroutine = _Contained(coroutine)
+        if CURRENT.get(None) is None or not asyncio.iscoroutine(coroutine):
+            return self._create(loop, coroutine, options)
+        parent, tick = asyncio.current_task(loop), next(TICKS)
+        task = self._create(loop, _Contained(coroutine), options)
+        if parent is not None:
+            origin = ORIGINS.get(parent)
+            ORIGINS[task] = Origin(parent if origin is None else origin.root, ref(parent), tick)
+        return task
+
+    def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:
         if self._previous is not None:
             return self._previous(loop, coroutine, **options)
         if options.get("eager_start") is None:  # uvloop passes it to versions that lack it

@@ -12,6 +12,11 @@ import msgspec
 from timeball.client.errors import InvalidRequest, LeaseLost
 from timeball.client.handlers.backtraces import fit
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
+from timeball.client.handlers.durable.errors import (
+    CheckpointError,
+    CheckpointMismatch,
+    StoredFailure,
+)
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.masking import mask_traceback, masker_of
 from timeball.client.messages import (
@@ -110,6 +115,8 @@ def is_final(error: BaseException, context: ExecutionContext) -> bool:
 def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bool:
     if isinstance(error, RemoteError):
         return error.failure.non_retryable
+    if is_stored_failure(error):
+        return True
     if isinstance(error, NonRetryable) or context is None:
         return isinstance(error, NonRetryable)
     names = context.delivery.non_retryable_errors
@@ -119,9 +126,16 @@ def _forbids_retry(error: BaseException, context: ExecutionContext | None) -> bo
     return unlisted or is_one_of(error, names)
 
 
+def is_stored_failure(error: BaseException) -> bool:
+    """Whether every replay would raise this again, also from a `TaskGroup`."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_stored_failure, error.exceptions))
+    return isinstance(error, StoredFailure | CheckpointError)
+
+
 def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
     """Whether `retry_on` covers an error. It covers a group if it covers all of its members."""
-    if isinstance(error, (RetryLater, LeaseLost, *retry_on)):
+    if isinstance(error, (RetryLater, LeaseLost, CheckpointMismatch, *retry_on)):
         return True
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     return bool(members) and all(_is_listed(member, retry_on) for member in members)

@@ -46,6 +46,8 @@ from timeball.client.handlers.context import (
     ExecutionContext,
     WorkerAccess,
 )
+from timeball.client.handlers.durable.methods import Durable
+from timeball.client.handlers.durable.suspension import Snooze
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
@@ -56,7 +58,7 @@ from timeball.client.handlers.masking import mask_record, masker_of
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
 from timeball.client.handlers.timeouts import stack_of
-from timeball.client.messages import Delivery
+from timeball.client.messages import Delivery, Suspension
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
 PROGRESS_INTERVAL_MS = 250
@@ -75,6 +77,8 @@ class Run(NamedTuple):
     worker: str
     log_level: int
     """The level of the worker's root logger."""
+    durable: bytes
+    """A pickled function that creates the durable state. Only a durable call imports it."""
 
 
 class Interrupt(NamedTuple):
@@ -130,9 +134,9 @@ class Notes(NamedTuple):
 
 
 class Finished(NamedTuple):
-    """The encoded result, the failure, or None if the handler ended because it was interrupted."""
+    """The encoded result, failure or suspension; None if the handler obeyed an interrupt."""
 
-    outcome: bytes | Failed | None
+    outcome: bytes | Failed | Suspension | None
     left_children: bool
     follow_ups: EncodedFollowUps | None
 
@@ -157,6 +161,19 @@ def serve(pipe: Connection) -> None:
     child = _Child(pipe)
     with use_client(child.client):
         child.work()
+
+
+def _outcome(
+    ended: bytes | BaseException, context: ExecutionContext
+) -> bytes | Failed | Suspension | None:
+    if context.durable is not None or isinstance(ended, Snooze):
+        ended = (durable := context.start_durable()).end(ended)
+        if durable.suspension is not None:
+            return durable.suspension
+    if isinstance(ended, bytes):
+        return ended
+    obeyed = isinstance(ended, ExecutionCancelled | LeaseLost) and context.interrupted
+    return None if obeyed else failed(ended, context)
 
 
 class _Relay(DefaultHandler):
@@ -202,18 +219,19 @@ class _Child:
     def work(self) -> None:
         while True:
             run, context = self._runs.get()
-            outcome: bytes | Failed | None
+            ended: bytes | BaseException
             try:
                 function = pickle.loads(run.function)
                 if not logging.root.handlers:  # else the program has configured logging here too
                     logging.root.setLevel(run.log_level)
                     logging.root.addHandler(_Relay(self._send_record))
-                outcome = bytes(encode_result(call_plain(function, context)))
+                ended = bytes(encode_result(call_plain(function, context)))
             except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the handler forked is exiting
                     raise
-                obeyed = isinstance(error, ExecutionCancelled | LeaseLost) and context.interrupted
-                outcome = None if obeyed else failed(error, context)
+                ended = error
+            outcome = _outcome(ended, context)
+            del ended
             self._context = None
             for stream in (sys.stdout, sys.stderr):  # this process ends by being killed
                 with contextlib.suppress(AttributeError, OSError, ValueError):
@@ -249,12 +267,21 @@ class _Child:
                 context = self._context = ExecutionContext(_decode_delivery(message.delivery))
                 context.output = ForwardedOutput(partial(self._send_logged, context.token))
                 context.tell_progress = self._progress_changed.set
-                context.worker_access = WorkerAccess(message.worker, self.client, None)
+                context.worker_access = WorkerAccess(
+                    message.worker,
+                    self.client,
+                    None,
+                    durable=partial(self._durable, message.durable),
+                )
                 self._runs.put((message, context))
             elif isinstance(message, Interrupt):
                 self._interrupt(message)
             elif isinstance(message, ClientReply):
                 self._calls.replied(message)
+
+    def _durable(self, create: bytes, context: ExecutionContext) -> Durable:
+        durable: Durable = pickle.loads(create)(self._calls.perform, context)
+        return durable
 
     def _send_progress(self) -> None:
         while self._progress_changed.wait():

@@ -17,6 +17,7 @@ import pickle
 import signal
 import threading
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Connection
 
@@ -25,6 +26,8 @@ import msgspec
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_spawn, process_tree
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
+from timeball.client.handlers.durable.methods import Durable
+from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.log_capture import log_for
 from timeball.client.handlers.outcomes import Failed, RemoteError
@@ -41,6 +44,7 @@ from timeball.client.handlers.process_main import (
 )
 from timeball.client.handlers.process_scope import scoped
 from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.messages import Suspension
 from timeball.client.workflows.follow_ups import FollowUps
 
 END_GRACE_MS = 750
@@ -54,8 +58,15 @@ class ProcessDied(Exception):
 class ProcessPool:
     """Processes that are started on demand, one for each thread that calls `run` at a time."""
 
-    def __init__(self, name: str, loop: asyncio.AbstractEventLoop, access: WorkerAccess) -> None:
+    def __init__(
+        self,
+        name: str,
+        loop: asyncio.AbstractEventLoop,
+        access: WorkerAccess,
+        durable: Callable[..., Durable],
+    ) -> None:
         assert access.target is not None
+        self._durable = pickle.dumps(durable)
         self._worker = access.name
         self._target = access.target
         self._name = name
@@ -68,7 +79,7 @@ class ProcessPool:
     def run(self, function: Handler, context: ExecutionContext) -> msgspec.Raw:
         """Run a handler in a process, blocking this thread. Return its encoded result.
 
-        Raises `ProcessDied`, `RemoteError` for an exception of the handler, or what
+        Raises `Suspended`, `ProcessDied`, `RemoteError` for an exception of the handler, or what
         `raise_if_cancelled` raises if the handler ended because it was interrupted.
         """
         run = Run(
@@ -76,6 +87,7 @@ class ProcessPool:
             msgspec.msgpack.encode(context.delivery),
             self._worker,
             logging.root.level,
+            self._durable,
         )
         process = self._take()
         reusable = False
@@ -94,6 +106,9 @@ class ProcessPool:
                 self._discard(process)
         if isinstance(outcome, Failed):
             raise RemoteError(outcome)
+        if isinstance(outcome, Suspension):
+            context.start_durable().suspend(outcome)
+            raise Suspended("the execution suspends")
         if outcome is None:
             context.raise_if_cancelled()
         assert outcome is not None

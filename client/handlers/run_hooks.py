@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import Any, Protocol
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, encode_result, is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
@@ -39,7 +40,7 @@ class TaskRun:
         task: The `Task`.
         context: The attempt's `ExecutionContext`, with its `execution_id` and `attempt`.
         result: What the function returned, once it has succeeded; else None.
-        error: What ended the attempt, unless it has succeeded; else None.
+        error: What ended the attempt, unless it has succeeded or `context.suspending`; else None.
     """
 
     def __init__(self, task: Any, context: ExecutionContext) -> None:
@@ -168,6 +169,8 @@ def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
 
 
 def _succeeded(run: TaskRun, result: object) -> object:
+    if run.context.durable is not None:
+        run.context.durable.check()
     encode_result(result)  # a result that cannot be stored is a failure
     run.result = result.original if type(result) is Prepared else result
     return result
@@ -177,6 +180,8 @@ def _closing_hooks(hooks: Hooks, run: TaskRun) -> Iterator[tuple[HookKind, Hook]
     context = run.context
     if context.error is not None:
         run.result, run.error = None, context.error
+    elif context.suspending or isinstance(run.error, Suspended):
+        run.result = run.error = None
     if run.error is not None and _is_failure(run.error, context):
         kind = claim_failure(context, is_final(run.error, context))
         if kind is not None:

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Self
 
 from timeball.client.api.client import Client
 from timeball.client.api.environment import Environment
+from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
+from timeball.client.testing.dormancy import Dormancy
 from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import (
@@ -97,6 +99,7 @@ class VirtualCluster:
         self._time: VirtualTime | None = None
         self._node: EmbeddedNode | None = None
         self._network: VirtualNetwork | None = None
+        self._dormancy: Dormancy | None = None
         self._guards = contextlib.ExitStack()
         self._worker: Worker | None = None
 
@@ -107,9 +110,10 @@ class VirtualCluster:
         try:
             seed = self._rng.getrandbits(64)
             self._node = node = EmbeddedNode(
-                lambda: time.now_ms, self._changed.set, self._queues, seed, self._IN_ORDER
+                lambda: time.now_ms, self._on_change, self._queues, seed, self._IN_ORDER
             )
-            self._network = VirtualNetwork(node.application.handle)
+            self._dormancy = Dormancy(node, time)
+            self._network = VirtualNetwork(node.application.handle, self._dormancy)
             await node.start()
             await time.rest()
             assert node.group.serving, "the node starts without any virtual time passing"
@@ -130,6 +134,11 @@ class VirtualCluster:
             await self.__aexit__(None, None, None)
             raise
         return self
+
+    def _on_change(self) -> None:
+        self._changed.set()
+        if self._dormancy is not None:
+            self._dormancy.wake()
 
     async def _start_worker(self) -> None:
         if not self._tasks:
@@ -310,6 +319,8 @@ def describe_unfinished(executions: list[Execution], now_ms: int, within: timede
             how = "is leased by a worker"
         elif execution.due_ms <= now_ms:
             how = "is due but unclaimed"
+        elif execution.due_ms >= MAX_INSTANT_MS:
+            how = "waits for a message or a child"
         else:
             how = f"is due at {(_EPOCH + execution.due_ms * _MS).isoformat()}"
         name = encode_execution_id(str(execution.job.id), execution.nominal_ms)

@@ -22,7 +22,9 @@ from queue import SimpleQueue
 from typing import Any
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
+from timeball.client.handlers.exits import contain_exits, mark_as_root
 from timeball.client.handlers.outcomes import Prepared
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.testing.loops import in_new_thread
@@ -73,8 +75,11 @@ async def _run(
         nonlocal prepared
         CURRENT.set(context)
         earlier = context.follow_ups and context.follow_ups.copy()
+        if context.durable is not None:
+            context.durable.rewind()
         try:
             if handler.run_in == "loop":
+                mark_as_root()
                 result = await handler.function(context)
             else:
                 result = await plain(partial(call_plain, handler.function, context))
@@ -85,7 +90,18 @@ async def _run(
         return result if prepared is None else prepared.original
 
     CURRENT.set(context)
-    result = await chain(middleware, innermost)(context)
+    contain_exits(asyncio.get_running_loop())
+    try:
+        result = await chain(middleware, innermost)(context)
+        if context.durable is not None:
+            context.durable.check()
+    except BaseException:
+        if context.suspending:  # a cancellation would be taken for the caller's own
+            raise Suspended from None
+        raise
+    finally:
+        if context.durable is not None:
+            await context.durable.drain()
     return result if prepared is None else prepared.prepare(result)
 
 

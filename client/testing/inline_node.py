@@ -14,7 +14,18 @@ from typing import Any, NamedTuple, TypeVar
 from timeball.client.api.client import Client
 from timeball.client.api.environment import wall_ms
 from timeball.client.errors import NotFound
-from timeball.client.messages import Delivery, Failure, Hold, JobView, Report, Success
+from timeball.client.messages import (
+    MAX_INSTANT_MS,
+    CheckpointResult,
+    CheckpointWrite,
+    Delivery,
+    Failure,
+    Hold,
+    JobView,
+    Report,
+    Success,
+    Suspension,
+)
 from timeball.client.testing.cluster import VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.transport.flow import NoReply, Reply, Send
@@ -94,15 +105,23 @@ class InlineNode:
         return reply, await self.claim() if claim else None
 
     async def report(
-        self, outcome: Success | Failure, claim: bool
+        self, outcome: Success | Failure | Suspension, claim: bool
     ) -> tuple[Report, Delivery | None]:
         """Report an attempt, and with `claim` then claim a due execution."""
         if isinstance(outcome, Success):
             (report,) = await self._client.complete([outcome])
+        elif isinstance(outcome, Suspension):
+            (report,) = await self._client.suspend([outcome])
         else:
             (report,) = await self._client.fail([outcome])
         await self._record()
         return report, await self.claim() if claim else None
+
+    async def write_checkpoint(self, item: CheckpointWrite) -> CheckpointResult:
+        """Write a checkpoint of a running attempt."""
+        (result,) = await self._client.write_checkpoints([item])
+        await self._record()
+        return result
 
     async def claim(self) -> Delivery | None:
         """Claim one due execution that there is a function for, and start its attempt."""
@@ -128,7 +147,8 @@ class InlineNode:
     async def next_due_ms(self) -> int | None:
         """Return when a job that could run is due next, including recurring ones."""
         waiting = self._runnable(self._node.scheduled())
-        return next((each.due_ms for each in waiting if each.due_ms > self.cluster.now_ms), None)
+        now_ms = self.cluster.now_ms
+        return next((e.due_ms for e in waiting if now_ms < e.due_ms < MAX_INSTANT_MS), None)
 
     async def unfinished(self) -> list[Execution]:
         """Return the executions that wait, except for future occurrences of recurring jobs."""

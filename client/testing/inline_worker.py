@@ -12,6 +12,7 @@ import time
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -24,11 +25,22 @@ from timeball.client.handlers.context import (
     RetryLater,
     WorkerAccess,
 )
+from timeball.client.handlers.durable.suspension import Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
-from timeball.client.messages import ENDED, Delivery, Failure, Success
+from timeball.client.messages import (
+    MAX_INSTANT_MS,
+    CheckpointResult,
+    CheckpointWrite,
+    Delivery,
+    Failure,
+    Success,
+    Suspension,
+)
+from timeball.client.tasks.durable.run import DurableRun, Writer
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
+from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
 from timeball.client.testing.transport import DirectStream, RemoteStream
@@ -56,10 +68,6 @@ class Rules(NamedTuple):
     immediate: bool
     retry: bool
     raise_errors: bool
-
-
-class _State(msgspec.Struct):
-    state: str = ""
 
 
 class InlineWorker:
@@ -119,7 +127,7 @@ class InlineWorker:
         patient_until_s = time.monotonic() + _PATIENCE_S
         while True:
             reply, _ = node.step(node.send(send._replace(headers=headers), claim=False))
-            if _has_ended(reply) or node.cluster.now_ms >= by_ms:
+            if has_ended(reply) or node.cluster.now_ms >= by_ms:
                 return reply
             if not (self._rules.immediate or self._running):
                 raise AssertionError(
@@ -132,11 +140,13 @@ class InlineWorker:
                 time.sleep(0.001) if blocking else await asyncio.sleep(0.001)  # noqa: ASYNC251
             else:
                 due_ms = node.step(node.next_due_ms())
-                waits = any(e.due_ms > node.cluster.now_ms for e in node.step(node.unfinished()))
+                now_ms, left = node.cluster.now_ms, node.step(node.unfinished())
+                waits = any(now_ms < each.due_ms < MAX_INSTANT_MS for each in left)
                 if wait_s == _MAX_WAIT_S and not waits and (due_ms or by_ms) >= by_ms:
                     raise TimeStood(
                         "the test waits for a job that cannot run: check that its task is "
-                        "imported or listed in `tasks=`, and that its queue is not paused"
+                        "imported or listed in `tasks=`, that its queue is not paused, and that "
+                        "it does not wait for a message"
                     )
                 node.step(node.move_to(min(due_ms or by_ms, by_ms)))
 
@@ -193,9 +203,12 @@ class InlineWorker:
     ) -> tuple[BaseException | None, Delivery | None]:
         """Run and report an attempt. Return its error, and the next delivery."""
         node, delivery = self._node, context.delivery
-        context.worker_access = self.access
         try:
             result = await self._call(context, blocking)
+            if isinstance(result, Suspension):
+                report, following = node.step(node.report(result, claim))
+                assert not report.refusal, report.refusal
+                return None, following
             success = Success(delivery.execution_id, delivery.token, result)
             if context.follow_ups is not None:
                 success = replace(success, **context.follow_ups.fields())
@@ -211,27 +224,40 @@ class InlineWorker:
             return RuntimeError(f"the cluster refused the completion: {report.refusal}"), following
         return None, following
 
-    async def _call(self, context: ExecutionContext, blocking: bool) -> msgspec.Raw | None:
+    async def _call(
+        self, context: ExecutionContext, blocking: bool
+    ) -> msgspec.Raw | Suspension | None:
         task = self._catalog.find(context.queue, context.delivery.task)
         assert task is not None, "only jobs with a known task are claimed"
         handler = check_importable(task.handling, f"the task {task.name!r}")
         middleware = task.app.middleware if task.app else ()
+        writer = Writer(self._write, self._write_blocking, may_block_loop=handler.run_in != "loop")
+        context.worker_access = self.access._replace(durable=partial(DurableRun, writer))
         outer = _depth.set(_depth.get() + 1)
         try:
             if blocking:
                 result = call_blocking(handler, middleware, context)
             else:
                 result = await call_async(handler, middleware, context)
+        except BaseException as error:
+            if context.durable is None and not isinstance(error, Snooze):
+                raise
+            result = context.start_durable().end(error)
+            if not context.suspending or isinstance(error, KeyboardInterrupt):
+                raise
         finally:
             _depth.reset(outer)
+        if context.durable is not None:
+            context.durable.end(None)
+            if context.durable.suspension is not None:
+                return context.durable.suspension
         return None if result is None else encode_result(result)
 
+    async def _write(self, item: CheckpointWrite) -> CheckpointResult:
+        return self._write_blocking(item)
 
-def _has_ended(reply: Reply | NoReply) -> bool:
-    """Whether a response has a finished execution or workflow, or is an error."""
-    if isinstance(reply, NoReply) or reply.status != 200:
-        return True
-    return msgspec.msgpack.decode(reply.body, type=_State).state in {*ENDED, "failed"}
+    def _write_blocking(self, item: CheckpointWrite) -> CheckpointResult:
+        return self._node.step(self._node.write_checkpoint(item))
 
 
 class InlineTransport:

@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
+from timeball.client.api.executions import MAX_WAIT_S
+from timeball.client.testing.dormancy import Dormancy
 from timeball.client.transport.async_http import drive
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
@@ -17,11 +19,18 @@ from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroke
 
 T = TypeVar("T")
 
+_LONGEST_WAIT_S = 30 * 86_400
+
 
 class VirtualNetwork:
     """The network between one node and all its clients: connected, cut, or shut down."""
 
-    def __init__(self, handle: Callable[[Request], Awaitable[Response]]) -> None:
+    def __init__(
+        self, handle: Callable[[Request], Awaitable[Response]], dormancy: Dormancy | None = None
+    ) -> None:
+        self.max_wait_s = MAX_WAIT_S if dormancy is None else _LONGEST_WAIT_S
+        """The length of one long poll for a result."""
+        self._dormancy = dormancy
         self._handle = handle
         self._cut = False
         self._gone = False
@@ -30,6 +39,8 @@ class VirtualNetwork:
     def cut(self) -> None:
         """Drop the requests in flight, and block new ones until `mend`."""
         self._cut = True
+        if self._dormancy is not None:
+            self._dormancy.wake()
         now_s = asyncio.get_running_loop().time()
         for limit in self._in_flight:
             limit.reschedule(now_s)
@@ -45,6 +56,11 @@ class VirtualNetwork:
 
     async def send(self, send: Send) -> Reply | NoReply:
         """Send one request to the node. Raises RuntimeError if the node has shut down."""
+        if self._dormancy is None:
+            return await self._send(send)
+        return await self._dormancy.send(send, self._send)
+
+    async def _send(self, send: Send) -> Reply | NoReply:
         response = await self._ask(send)
         return response if isinstance(response, NoReply) else _reply(response)
 
@@ -136,6 +152,7 @@ class DirectTransport:
     def __init__(self, way: VirtualNetwork) -> None:
         self._network = way
         self._closed = False
+        self.max_wait_s = way.max_wait_s
 
     async def drive(self, steps: Steps[T]) -> T:
         """Run a flow; return its value or raise its exception."""
@@ -187,6 +204,7 @@ class RemoteTransport:
 
     def __init__(self, way: VirtualNetwork, run: CoroutineAwaiter) -> None:
         self._direct = DirectTransport(way)
+        self.max_wait_s = way.max_wait_s
         self._run = run
 
     async def drive(self, steps: Steps[T]) -> T:

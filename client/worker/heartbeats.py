@@ -80,6 +80,12 @@ class LeaseKeeper:
         """Stop keeping a lease alive."""
         self.leases.pop(lease.delivery.token, None)
 
+    def lose(self, lease: Lease, why: str) -> None:
+        """Give up a lease that the cluster no longer accepts, and interrupt its handler."""
+        self.drop(lease)
+        lease.context.lose(why)
+        self._interrupt(lease)
+
     def beat_by(self, lease: Lease, at_ms: int) -> None:
         """Send the next heartbeat of a lease no later than `at_ms`, and recheck its deadline."""
         lease.beat_due_ms = min(lease.beat_due_ms, at_ms)
@@ -188,9 +194,7 @@ class LeaseKeeper:
         if lease.delivery.token not in self.leases:
             return
         if response.verdict in ("lost", "finished", "unknown"):
-            self.drop(lease)
-            lease.context.lose(f"the heartbeat returned {response.verdict!r}")
-            self._interrupt(lease)
+            self.lose(lease, f"the heartbeat returned {response.verdict!r}")
             return
         lease.extend(sent_ms, response.lease_remaining_ms)
         if response.verdict == "cancel_requested" and not lease.context.cancelled:

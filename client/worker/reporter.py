@@ -21,13 +21,14 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.errors import ACCESS_ERRORS, TimeballError
+from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
+from timeball.client.handlers.durable.errors import CheckpointError
 from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.handlers.run_hooks import OBSERVED
-from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success
+from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension
 from timeball.client.older_servers import OutputFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.failures import FailureNotifier
@@ -40,6 +41,8 @@ _refusal = attrgetter("refusal")
 MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
 _REJECTED = (400, 413, 422)
 """Statuses that blame the content of a request. Any other error may pass."""
+_NO_ROOM_S = 1.0
+"""The pause before a suspension for which the cluster had no room is sent again."""
 
 Item = TypeVar("Item")
 Responses = Sequence[Report] | TimeballError
@@ -178,11 +181,15 @@ class Reporter:
             OutputFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng
         )
         self._releases = ReportQueue[Hold](client.release, partial(settle, "released"), 0, rng)
+        self._suspensions = ReportQueue[Suspension](
+            self._send_suspensions, self._settle_suspensions, 0, rng
+        )
         self.queues: Sequence[ReportQueue[Any]] = (
             self._starts,
             self._successes,
             self._failures,
             self._releases,
+            self._suspensions,
         )
 
     @property
@@ -192,7 +199,7 @@ class Reporter:
     @property
     def allows_claims(self) -> bool:
         """False while too much is unacknowledged, or a claim could overtake released work."""
-        outcomes = len(self._successes) + len(self._failures)
+        outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
         return outcomes < MAX_UNACKNOWLEDGED and not self._releases
 
     @property
@@ -255,6 +262,14 @@ class Reporter:
         self._releases.put(lease, lease.hold)
         self.notifier.notify_interrupted(lease)
 
+    def suspend(self, lease: Lease) -> None:
+        """Report that a handler has suspended its execution."""
+        durable = lease.context.durable
+        assert durable is not None
+        assert durable.suspension is not None
+        output = self._output(lease, self._keep_logs == "all")
+        self._suspensions.put(lease, replace(durable.suspension, output=output))
+
     def lose(self, lease: Lease) -> None:
         """Log a lost lease, for which there is no outcome to report."""
         lease.finished = True
@@ -277,6 +292,28 @@ class Reporter:
         if timed and keeper.holds_timeouts is not False:
             await keeper.beat(timed, self._client)
         return await self._client.start(holds)
+
+    async def _send_suspensions(self, suspensions: Sequence[Suspension]) -> list[Report]:
+        try:
+            return await self._client.suspend(suspensions)
+        except Conflict as error:  # the cluster is too old, which no retry changes
+            raise InvalidRequest(error.detail) from error
+
+    def _settle_suspensions(self, leases: list[Lease], responses: Responses) -> None:
+        if isinstance(responses, ACCESS_ERRORS):
+            self._settle("suspended", leases, responses)
+            return
+        for place, lease in enumerate(leases):
+            if isinstance(responses, TimeballError):
+                why = str(responses)
+            elif not (why := responses[place].refusal):
+                self._settle("suspended", [lease], [responses[place]])
+                continue
+            elif responses[place].status == 429:
+                log.warning("%s is not suspended yet: %s", self._describe(lease), why)
+                asyncio.get_running_loop().call_later(_NO_ROOM_S, self.suspend, lease)
+                continue
+            self.fail(lease, CheckpointError(f"the cluster has refused to suspend it: {why}"))
 
     def _settle_starts(self, leases: list[Lease], responses: Responses) -> None:
         for place, lease in enumerate(leases):

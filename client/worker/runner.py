@@ -3,6 +3,7 @@
     buffer ──▶ slot ──▶ (last attempt: commit its start) ──▶ handler ──▶ slot free, report
                                                                ├ returned      complete
                                                                ├ raised        fail
+                                                               ├ suspended     suspend
                                                                ├ interrupted   release
                                                                └ lease lost    see `interruptions`
 
@@ -16,7 +17,7 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -28,13 +29,15 @@ from timeball.client.handlers.context import (
     ExecutionContext,
     WorkerAccess,
 )
+from timeball.client.handlers.durable.suspension import Snooze, Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
-from timeball.client.handlers.exits import HandlerExited
+from timeball.client.handlers.exits import HandlerExited, mark_as_root
 from timeball.client.handlers.outcomes import Prepared, encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
 from timeball.client.middleware import HandlerMiddleware, chain
+from timeball.client.tasks.durable.run import run_over
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease, clock_of
 from timeball.client.worker.prefetch import PrefetchEstimator
@@ -97,7 +100,7 @@ class HandlerRunner:
         self._middleware = tuple(middleware)
         self._threads_pull = outside is nullcontext
         self._threads = ThreadPool(f"{queue}-handler")
-        self._processes = ProcessPool(f"{queue}-handler", self._loop, access)
+        self._processes = ProcessPool(f"{queue}-handler", self._loop, access, run_over)
         self._mailbox = Mailbox(self._loop)
         self._awaiting_start: set[Lease] = set()
         self._closed = False
@@ -238,6 +241,8 @@ class HandlerRunner:
             self._lost(lease)
         elif not isinstance(outcome, BaseException):
             self._reporter.complete(lease, outcome)
+        elif context.suspending:
+            self._reporter.suspend(lease)
         elif is_released(outcome, context) and not has_called_failure_hooks(context):
             self._reporter.release(lease)
         else:
@@ -256,11 +261,17 @@ class HandlerRunner:
                 result = await chosen.function(context)
             else:
                 result = await self._call_through_middleware(lease)
+            if context.durable is not None:
+                context.durable.check()
             if context.follow_ups is not None:
                 await context.follow_ups.finish()
             outcome = None if result is None else encode_result(result)
         except BaseException as error:  # noqa: BLE001 (even SystemExit fails only this attempt)
-            outcome = error
+            outcome = _caught(error, context)
+        if context.durable is not None and not isinstance(outcome, GeneratorExit):
+            with suppress(asyncio.CancelledError):  # the lease was interrupted
+                await context.durable.drain()
+            outcome = context.durable.end(outcome)
         if not self._closed and not self._loop.is_closed():
             self._end(lease)
             self._finish(lease, outcome)
@@ -288,7 +299,10 @@ class HandlerRunner:
         """Route and run a handler: the innermost step of the middleware chain."""
         chosen = self._route(context)
         CURRENT.set(context)
+        if context.durable is not None:
+            context.durable.rewind()
         if chosen.run_in == "loop":
+            mark_as_root()
             try:
                 return await chosen.function(context)
             except asyncio.CancelledError:
@@ -310,7 +324,9 @@ class HandlerRunner:
         try:
             settle = partial(ended.set_result, self._call_blocking(chosen, context))
         except BaseException as error:  # noqa: BLE001 (the task that waits gets it)
-            ordinary = isinstance(error, Exception) and not isinstance(error, StopIteration)
+            ordinary = isinstance(error, Exception | Suspended) and not isinstance(
+                error, StopIteration
+            )
             settle = partial(ended.set_exception, error if ordinary else HandlerExited(error))
         self._mailbox.put(self._resume_task, ended, settle)
 
@@ -335,7 +351,9 @@ class HandlerRunner:
                 result = self._variables.copy().run(self._call_blocking, chosen, lease.context)
                 outcome = None if result is None else encode_result(result)
             except BaseException as error:  # noqa: BLE001 (it is the attempt's outcome)
-                outcome = error
+                outcome = _caught(error, lease.context)
+            if lease.context.durable is not None:
+                outcome = lease.context.durable.end(outcome)
             self._end(lease)
             if (successor := self._pop()) is None:
                 break
@@ -361,6 +379,12 @@ class HandlerRunner:
         else:
             self._report_from_thread(lease, outcome)
             self._dispatch(successor)
+
+
+def _caught(error: BaseException, context: ExecutionContext) -> BaseException:
+    if isinstance(error, Snooze):  # it may have been created outside the handler
+        context.start_durable()
+    return error
 
 
 def is_released(error: BaseException, context: ExecutionContext) -> bool:

@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from timeball.client.api.client import Client
@@ -19,7 +20,9 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
+from timeball.client.tasks.durable.run import DurableRun, writer_of
 from timeball.client.worker.admission import Admission
+from timeball.client.worker.checkpoints import CheckpointWriter
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
@@ -105,9 +108,11 @@ class Session:
             denied=self._fail,
             hold_timeouts=options.hold_timeouts,
         )
-        target = ProxyTarget(client)
+        self._checkpoints = CheckpointWriter(client, keeper, self._fail)
+        target = ProxyTarget(client, self._checkpoints.write)
+        durable = partial(DurableRun, writer_of(target))
         access = WorkerAccess(
-            options.name, ClientProxy(target.perform), target, is_caused_by_signal
+            options.name, ClientProxy(target.perform), target, is_caused_by_signal, durable
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
@@ -252,6 +257,7 @@ class Session:
         services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
+        services.append(self.loop.create_task(self._checkpoints.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(

@@ -218,7 +218,7 @@ class Worker:
 
     @property
     def counts(self) -> Counter[str]:
-        """Executions claimed, completed, failed, released, lost and refused so far."""
+        """Executions claimed, completed, failed, suspended, released, lost and refused so far."""
         return self._counts
 
     async def __aenter__(self) -> Self:

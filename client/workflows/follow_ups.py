@@ -66,7 +66,7 @@ class FollowUps:
 
     def add_jobs(self, items: Iterable[FollowUp | Iterable[FollowUp]]) -> None:
         """Add independent jobs. Raises TypeError, ValueError or `InvalidRequest`."""
-        self._add([_as_call(job) for item in items for job in _listed(item)], None)
+        self._add([as_call(job) for item in items for job in _listed(item)], None)
 
     def _add(self, calls: list[Call], names: list[str] | None) -> None:
         """Add steps with these names, or else jobs."""
@@ -151,7 +151,8 @@ def _listed(item: FollowUp | Iterable[FollowUp]) -> Iterable[FollowUp]:
     return cast("Iterable[FollowUp]", item if many else (item,))
 
 
-def _as_call(job: FollowUp) -> Call:
+def as_call(job: FollowUp) -> Call:
+    """Return a step or job as a job of its own. Raises TypeError or ValueError."""
     if isinstance(job, NewJob):
         return Call(None, job)
     if not isinstance(job, Step):

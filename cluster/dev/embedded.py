@@ -129,6 +129,10 @@ class EmbeddedNode(Node):
         """Return all unfinished executions, including a recurring job's planned occurrences."""
         return self._left(lambda _: True)
 
+    def suspended(self) -> int:
+        """Return how many executions are suspended."""
+        return self.group.state.durable.suspended
+
     def on_scheduled(self, callback: Callable[[Execution], None]) -> None:
         """Call `callback` with each execution that an entry creates or changes before its claim."""
 

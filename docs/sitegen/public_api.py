@@ -37,6 +37,13 @@ PAGES = {
             "ExecutionCancelled Handler"
         },
     ),
+    "durable": Page(
+        "Durable tasks",
+        {
+            CLIENT: "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
+            "CheckpointMismatch"
+        },
+    ),
     "schedules": Page(
         "Schedules and job options",
         {
@@ -129,7 +136,7 @@ INTERNAL = {
     "Backoff": "bound_ms draw_ms",
     "Client": "connection_settings direct_urls rng surroundings",
     "ExecutionContext": "add_output cancel follow_ups is_interrupted lose output packed_progress "
-    "set_packed_progress stop tell_progress worker_access",
+    "durable start_durable set_packed_progress stop tell_progress worker_access",
     "InvalidRequest": "at",
     "MethodNotAllowed": "among",
     "EventsGone": "before",
@@ -145,9 +152,9 @@ INTERNAL = {
 }
 """For each module or class, the released names that only Timeball itself should use."""
 
-CREATED_BY_TIMEBALL = {"ExecutionContext", "Signal", "Step", "Task"}
+CREATED_BY_TIMEBALL = {"BlockingCalls", "ExecutionContext", "Signal", "Step", "Task"}
 """Classes whose constructors are left out, as are those of exceptions that users do not raise."""
-RAISED_BY_USERS = {"RetryLater"}
+RAISED_BY_USERS = {"RetryLater", "Snooze"}
 
 TEST_ARGUMENTS = {
     *("monotonic_ms", "now_ms", "pause", "rng", "surroundings", "transport", "wall_clock_ms"),

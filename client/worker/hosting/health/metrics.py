@@ -12,7 +12,7 @@ from itertools import accumulate
 import msgspec
 
 BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
-OUTCOMES = ("succeeded", "retried", "failed", "timed_out", "lost", "released")
+OUTCOMES = ("succeeded", "retried", "failed", "timed_out", "lost", "released", "suspended")
 RESTART_REASONS = ("recycled", "stuck", "crashed")
 MAX_TASKS = 500
 """Further tasks are counted as `OTHER`, as are jobs that name no task of the worker."""

@@ -131,6 +131,8 @@ class _CountingRunner(HandlerRunner):
     def _report(self, lease: Lease, outcome: msgspec.Raw | BaseException | None) -> None:
         if not isinstance(outcome, BaseException):
             name = "succeeded"
+        elif lease.context.suspending:
+            name = "suspended"
         elif is_released(outcome, lease.context):
             name = "released"
         else:

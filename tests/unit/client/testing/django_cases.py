@@ -82,6 +82,23 @@ def divide(by):
     return rows.count() / by
 
 
+@django_task()
+def count_later():
+    run = current_execution()
+    before = run.sync.checkpoint("count", rows.count)
+    with contextlib.suppress(BaseException):
+        run.sync.sleep("pause", 86_400_000)
+    return [before, rows.count()]
+
+
+@django_task()
+async def acount_later():
+    run = current_execution()
+    before = await run.checkpoint("count", rows.count)
+    await run.sleep("pause", 86_400_000)
+    return [before, await rows.acount()]
+
+
 @app.task
 def conflict() -> None:
     with transaction.atomic():
@@ -130,6 +147,18 @@ class InTransaction(TestCase):
             assert result.return_value == 0.5
         with ImmediateCluster():
             self.assertRaises(ZeroDivisionError, divide.enqueue, 0)  # noqa: PT027
+
+    def test_durable_django_tasks(self):
+        later = [count_later, acount_later]
+        for cluster in (ImmediateCluster(), SyncVirtualCluster(tasks=later, patience_s=100)):
+            with cluster:
+                before, results = rows.count(), [each.enqueue() for each in later]
+                cluster.advance(hours=1)
+                Row.objects.create(app_label="shop", model=f"after {before}")
+                cluster.advance(days=1)
+                for result in results:
+                    result.refresh()
+                    assert (result.return_value, result.errors) == ([before, before + 1], [])
 
     def test_outbox_is_recorded_when_the_views_transaction_commits(self):
         with RecordingCluster() as cluster:

@@ -1,0 +1,1 @@
+"""What a handler sees of durable tasks. `tasks.durable` implements it."""

@@ -1,0 +1,65 @@
+"""The errors of durable calls.
+
+CheckpointMismatch       the stored checkpoints do not fit the code; retried
+NonRetryable
+├── CheckpointError      a durable call is misused, or the cluster has refused it
+└── StoredFailure        every replay raises it again
+    ├── ChildFailed
+    └── ReceiveTimeout   also a TimeoutError
+"""
+
+from __future__ import annotations
+
+from timeball.client.handlers.context import NonRetryable
+from timeball.client.messages import ChildError
+
+
+class CheckpointError(NonRetryable):
+    """A durable call is misused, exceeds a limit, or has a value that cannot be stored.
+
+    The execution becomes a dead letter even if the handler catches this. Fix the code and replay
+    it: its checkpoints are kept.
+    """
+
+
+class CheckpointMismatch(Exception):
+    """A checkpoint does not fit the code, as after a deploy that changed a type.
+
+    The attempt is retried, because another worker may have code that fits. It fails even if the
+    handler catches this, unless the error is about a message.
+    """
+
+
+class StoredFailure(NonRetryable):
+    """A failure that is stored in a checkpoint, so a retry would only raise it again."""
+
+
+class ChildFailed(StoredFailure):
+    """The child of a `call` is dead, or was cancelled or skipped. Uncaught, it is not retried.
+
+    Attributes:
+        name: The name of the call.
+        execution_id: The child's execution, which has the traceback.
+        state: "dead", "cancelled" or "skipped".
+        error_type: The class name of the child's last exception; empty if it raised none.
+        message: That exception's message.
+    """
+
+    def __init__(self, name: str, execution_id: str, error: ChildError) -> None:
+        super().__init__(name, execution_id, error)
+        self.name = name
+        self.execution_id = execution_id
+        self.state = error.state
+        self.error_type = error.error_type
+        self.message = error.message
+        self._reason = error.reason
+
+    def __str__(self) -> str:
+        text = f"the child of call {self.name!r} ({self.execution_id}) is {self.state}"
+        if self._reason:
+            text += f" ({self._reason})"
+        return f"{text}: {self.error_type}: {self.message}" if self.error_type else text
+
+
+class ReceiveTimeout(StoredFailure, TimeoutError):
+    """No message arrived within the `timeout_ms` of a `receive`. Uncaught, it is not retried."""

@@ -1,0 +1,147 @@
+"""Writes the checkpoints of all of a worker's executions in batches, until they are acknowledged.
+
+One request is in flight, so a lone write waits for nothing and batches grow with the round trip.
+The first write of a name wins, which makes a write safe to repeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from timeball.client.api.client import Client
+from timeball.client.errors import (
+    ACCESS_ERRORS,
+    Conflict,
+    InvalidRequest,
+    LeaseLost,
+    TimeballError,
+)
+from timeball.client.handlers.context import ExecutionCancelled
+from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
+from timeball.client.transport.failover import Backoff
+from timeball.client.worker.heartbeats import LeaseKeeper
+
+log = logging.getLogger("timeball.worker")
+
+_TIMEOUT_MS = 10_000
+"""After this long without a response, writes whose handlers were interrupted are given up."""
+
+
+class _Write(NamedTuple):
+    item: CheckpointWrite
+    result: asyncio.Future[CheckpointResult]
+    failures: int = 0
+
+
+class CheckpointWriter:
+    """The checkpoint writes of one worker. `denied` gets the rejection of the API key."""
+
+    def __init__(
+        self, client: Client, keeper: LeaseKeeper, denied: Callable[[Exception], None]
+    ) -> None:
+        self._client = client
+        self._keeper = keeper
+        self._denied = denied
+        self._loop = asyncio.get_running_loop()
+        self._queued: list[_Write] = []
+        self._sendable = asyncio.Event()
+        self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
+        self._closed = False
+
+    async def write(self, item: CheckpointWrite) -> CheckpointResult:
+        """Write a checkpoint. A result that says that the lease is lost interrupts its handler.
+
+        Raises `InvalidRequest` or `Conflict` if the cluster rejects it, or `ExecutionCancelled`.
+        """
+        if self._closed:
+            raise ExecutionCancelled("the worker has stopped")
+        result: asyncio.Future[CheckpointResult] = self._loop.create_future()
+        self._put(_Write(item, result))
+        self._unsettled.add(result)
+        try:
+            return await result
+        finally:
+            self._unsettled.discard(result)
+
+    async def run(self) -> None:
+        """Send writes until cancelled."""
+        try:
+            while await self._sendable.wait():
+                batch, self._queued = self._queued[:MAX_BATCH], self._queued[MAX_BATCH:]
+                if not self._queued:
+                    self._sendable.clear()
+                await self._send(batch)
+                await asyncio.sleep(0)  # the handlers that were answered add their next writes
+        finally:
+            self._closed = True
+            for result in self._unsettled:
+                _raise_in(result, ExecutionCancelled("the worker has stopped"))
+
+    def _put(self, write: _Write) -> None:
+        self._queued.append(write)
+        self._sendable.set()
+
+    async def _send(self, batch: list[_Write]) -> None:
+        """Send a batch once. Halve a rejected batch to find the bad item."""
+        items = [write.item for write in batch]
+        try:
+            results = await self._client.write_checkpoints(items, timeout_ms=_TIMEOUT_MS)
+        except ACCESS_ERRORS as error:
+            self._denied(error)
+            for write in batch:
+                self._lose(write, f"the cluster has denied access ({error})")
+        except (InvalidRequest, Conflict) as error:
+            if isinstance(error, InvalidRequest) and (half := len(batch) // 2):
+                await self._send(batch[:half])
+                await self._send(batch[half:])
+            else:
+                for write in batch:
+                    _raise_in(write.result, error)
+        except TimeballError as error:
+            self._retry(batch, str(error))
+        else:
+            self._settle(batch, results)
+
+    def _settle(self, batch: list[_Write], results: list[CheckpointResult]) -> None:
+        refused, why = [], ""
+        for write, result in zip(batch, results, strict=True):
+            if result.verdict in ("stale", "finished", "unknown"):
+                self._lose(write, f"a checkpoint's write returned {result.verdict!r}")
+            elif result.problem and _is_temporary(result) and write.item.kind != "call":
+                refused.append(write)
+                why = result.problem.detail
+            elif not write.result.done():
+                write.result.set_result(result)
+        if refused:
+            self._retry(refused, why)
+
+    def _retry(self, writes: list[_Write], why: str) -> None:
+        log.warning("%d checkpoints are not stored yet: %s", len(writes), why)
+        pause_ms = Backoff().draw_ms(min(write.failures for write in writes), self._client.rng)
+        self._loop.call_later(pause_ms / 1_000, self._requeue, writes)
+
+    def _requeue(self, writes: list[_Write]) -> None:
+        for write in writes:
+            lease = self._keeper.leases.get(write.item.token)
+            if lease is None or lease.context.is_interrupted:
+                _raise_in(write.result, ExecutionCancelled("the handler was interrupted"))
+            elif not write.result.done():
+                self._put(write._replace(failures=write.failures + 1))
+
+    def _lose(self, write: _Write, why: str) -> None:
+        if (lease := self._keeper.leases.get(write.item.token)) is not None:
+            self._keeper.lose(lease, why)
+        _raise_in(write.result, LeaseLost(f"{write.item.execution_id}: {why}"))
+
+
+def _is_temporary(result: CheckpointResult) -> bool:
+    return result.status == 429 or result.status >= 500
+
+
+def _raise_in(result: asyncio.Future[CheckpointResult], error: Exception) -> None:
+    if not result.done():
+        result.set_exception(error)
+        result.exception()  # its handler may be cancelled before it looks

@@ -1,0 +1,34 @@
+"""Durable tasks that a handler's process can import."""
+
+import os
+import uuid
+from datetime import timedelta
+
+from timeball.client import current_execution, task
+
+DAY = timedelta(days=1)
+
+
+@task
+def double(n: int) -> int:
+    return 2 * n
+
+
+def order_blocking(order: int) -> list[object]:
+    run = current_execution()
+    first = run.sync.checkpoint("id", uuid.uuid4)
+    run.sync.checkpoint("seen", str, first)
+    try:
+        run.sync.sleep("cool", 3 * DAY)
+    except BaseException:  # noqa: BLE001 (the suspension must survive this)
+        return ["swallowed"]
+    if run.restart_value(int, 0) == 0:
+        run.restart(1)
+    word = run.sync.receive("go", str)
+    doubled = run.sync.call("double", double.step(order))
+    return [run.sync.checkpoint("seen again", str, first) == str(first), word, doubled]
+
+
+@task(run_in="process")
+def order_in_process(order: int) -> list[object]:
+    return [*order_blocking(order), os.getpid()]
