@@ -6,7 +6,7 @@ are in `apply.durable`.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
@@ -77,7 +77,7 @@ class Table:
         self.children: dict[str, int] = {}
         """The job id of each pending call, by the name of its checkpoint."""
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
-        self._mailbox: dict[str, deque[Message]] = {}
+        self._mailbox: dict[str, list[Message]] = {}
         self._receivers: dict[str, OrderedDict[str, None]] = {}
         """The pending receives of each message name, oldest first."""
         self._message_ids: set[str] = set()
@@ -185,7 +185,7 @@ class Table:
 
     def add_message(self, message: Message) -> None:
         """Put a message at the end of the mailbox."""
-        self._mailbox.setdefault(message.name, deque()).append(message)
+        self._mailbox.setdefault(message.name, []).append(message)
         self._message_ids.add(message.id)
         self.unread += 1
         self.mailbox_bytes += message_bytes(message)
@@ -193,7 +193,7 @@ class Table:
     def remove_first_message(self, name: str) -> None:
         """Remove the oldest unread message with this name, which a receive has taken."""
         of_name = self._mailbox[name]
-        self.mailbox_bytes -= message_bytes(of_name.popleft())
+        self.mailbox_bytes -= message_bytes(of_name.pop(0))
         self.unread -= 1
         if not of_name:
             del self._mailbox[name]
