@@ -58,8 +58,11 @@ async def test_new_node_has_no_vote_and_is_not_ready_until_it_has_the_history(gr
         await nodes.start("b")
         await asyncio.sleep(3)
         new = await nodes.member("b")
-        assert (new.votes, new.progress.stage) == (False, "history")
+        assert not new.votes
+        assert new.progress.stage == "history"
         assert (await nodes.ask(ADMIN, "GET", "/readyz", node="b")).status == 503
+        key = await nodes.create_key("app", "submit")
+        assert (await nodes.ask(key, "POST", "/v1/jobs", {}, node="b")).status == 201
         release()
         await nodes.wait(lambda: nodes.nodes["b"].group.ready)
         assert await history(nodes, "b") == ran

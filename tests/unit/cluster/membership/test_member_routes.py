@@ -187,8 +187,11 @@ async def test_no_call_fails_while_every_node_is_replaced(growing):
         submitting = asyncio.create_task(submit())
         working = asyncio.create_task(work())
         for old, new in zip("abc", "def", strict=True):
+            await nodes.compact()
             await nodes.grow(new)
             await client.transfer_leadership(old)
             await client.remove_member(old)
         await asyncio.gather(submitting, working)
         assert sorted(received) == sorted(created)
+        archived = await nodes.listed(client.search_executions(state="succeeded"))
+        assert sorted(archived) == sorted(created)
