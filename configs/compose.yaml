@@ -5,7 +5,7 @@
 #     docker compose run --rm init
 #     docker compose up --wait
 #
-# docs/guides/deployment.md has the details.
+# docs/guides/deployment.md has the details, and shows how to start with one node and grow.
 name: timeball
 
 x-container: &container

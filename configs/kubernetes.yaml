@@ -45,7 +45,8 @@ metadata:
   name: timeball
 spec:
   serviceName: timeball-nodes
-  # Membership is fixed by timeball.toml. Do not scale this: the runbook explains how to grow.
+  # One for each member. Run `timeball cluster add` before you raise this, and
+  # `timeball cluster remove` before you lower it: see docs/guides/deployment.md.
   replicas: 3
   # The default would wait for the first pod to be ready, which needs the other pods.
   podManagementPolicy: Parallel
@@ -121,6 +122,8 @@ spec:
           secret:
             secretName: timeball
             defaultMode: 288 # 0440
+            # The Secret has certificates only for the current members.
+            optional: true
             items:
               - {key: timeball.toml, path: timeball.toml}
               - {key: ca.pem, path: ca.pem}
@@ -130,6 +133,10 @@ spec:
               - {key: timeball-1.key, path: certs/timeball-1.key}
               - {key: timeball-2.pem, path: certs/timeball-2.pem}
               - {key: timeball-2.key, path: certs/timeball-2.key}
+              - {key: timeball-3.pem, path: certs/timeball-3.pem}
+              - {key: timeball-3.key, path: certs/timeball-3.key}
+              - {key: timeball-4.pem, path: certs/timeball-4.pem}
+              - {key: timeball-4.key, path: certs/timeball-4.key}
   volumeClaimTemplates:
     - metadata:
         name: data

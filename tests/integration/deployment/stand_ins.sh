@@ -35,6 +35,8 @@ systemctl)
   stop)
     kill "$(cat "$pid_file")"
     while [ -f "$pid_file" ]; do sleep 0.05; done ;;
+  disable) # a removed node stops by itself
+    while [ -f "$pid_file" ]; do sleep 0.05; done ;;
   *) exit 1 ;;
   esac ;;
 esac

@@ -26,7 +26,7 @@ class Site:
         self.directory = directory
         self.blocks_run = 1
         self.workstation = network.add("workstation")
-        self.hosts = {name: network.add(f"tb-{name}") for name in "abcde"}
+        self.hosts = {name: network.add(f"tb-{name}") for name in "abcd"}
         for name, machine in self.hosts.items():
             network.publish(f"tb-{name}", machine)
             (machine.root / "pid").write_text(str(machine.pid))
@@ -106,6 +106,8 @@ def site(network, tmp_path):
 def test_every_command_block_of_the_runbook_succeeds(site):
     site.follow("Install")
     assert site.submit("first", "shop-1") == 201
+    site.follow("Grow")
+    assert site.jobs("c") == {"first"}
     site.follow("Upgrade or restart")
 
     site.follow("Back up")
@@ -131,8 +133,9 @@ def test_every_command_block_of_the_runbook_succeeds(site):
     site.follow("Lose a disk")
     assert site.jobs("b") == site.jobs("c") == {"first", "second"}
 
-    site.follow("Grow")
-    assert len(site.request("d", "cluster")[1]["nodes"]) == 5
     assert site.submit("third", "shop-2") == 201
-    assert site.jobs("e") == {"first", "second", "third"}
+    site.follow("Replace a machine")
+    site.follow("Change an address")
+    assert [node["name"] for node in site.request("d", "cluster")[1]["nodes"]] == ["b", "c", "d"]
+    assert site.jobs("d") == {"first", "second", "third"}
     assert site.blocks_run == (ROOT / "docs/guides/runbook.md").read_text("utf-8").count("```sh")
