@@ -148,6 +148,8 @@ class Pod:
         (self.container,) = spec["containers"]
         (config,) = spec["volumes"]
         for item in config["secret"]["items"]:
+            if item["key"] not in secret and config["secret"].get("optional"):
+                continue
             file = directory / config["name"] / item["path"]
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(secret[item["key"]].read_bytes())
@@ -180,7 +182,7 @@ class Pod:
 
 
 def test_the_stateful_set_forms_once_its_names_resolve_and_survives_a_rollout(network, tmp_path):
-    (block,) = shell_blocks("deployment.md", "Kubernetes")
+    block, _ = shell_blocks("deployment.md", "Kubernetes")
     init, create_secret, _ = block.replace("\\\n", " ").splitlines()
     outside = network.add("outside")
     outside.shell(f'cd "$1"; {init}', tmp_path, environ=image_environment())
