@@ -318,6 +318,9 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
     a copy of the survivor's, which you then move to its machine. Writes that the survivor had not
     received are LOST, even if they were acknowledged. Never start a node on one of the lost disks
     again.
+
+    If nodes were ever added, removed or moved, the nodes in the configuration file become the
+    members. The file may then list only the survivor, to grow again with `timeball cluster add`.
     """
     try:
         settings = load_settings(config)
@@ -337,10 +340,11 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
             RealDisk(),
             survivor,
             {name: settings.data_dir(name) for name in names},
-            cluster_id(settings.name, names),
+            settings.cluster_id or cluster_id(settings.name, names),
             StateMachine(),
             RaftSettings(cluster=settings.name),
             lambda: rng.randrange(1, MAX_INCARNATION),
+            settings.members(),
         )
     except (Corrupted, Misconfigured) as error:
         raise UnusableFiles(str(error)) from error

@@ -41,7 +41,6 @@ from timeball.cluster.raft.errors import ConsensusError, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
-from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
@@ -107,10 +106,7 @@ class RaftGroup(Observer):
             own = settings.node(name).raft_bind
             self.consensus = Consensus(
                 name,
-                Members.first(
-                    ClusterMember(node.name, (node.raft.host, node.raft.port), str(node.http))
-                    for node in settings.nodes
-                ),
+                settings.members(),
                 settings.data_dir(name),
                 settings.secret,
                 self.state,

@@ -92,7 +92,8 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
     info, state = _load(file)
     released = fence_old_cluster(state, generation)
     names = [node.name for node in settings.nodes]
-    origin = write_data_directory(disk, directory, state, cluster_id(settings.name, names), name)
+    identity = settings.cluster_id or cluster_id(settings.name, names)
+    origin = write_data_directory(disk, directory, state, identity, name)
     click.echo(f"restored node {name} in {directory}: {_describe(info)}")
     click.echo(f"leases released: {released}; restore id: {origin:012x} (the same on every node)")
     if info.archive and settings.archive.enabled:

@@ -11,6 +11,7 @@ import msgspec
 from timeball.cluster.config.address import Address
 from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.schema import Archive, Auth, Limits, Process, Tls
+from timeball.cluster.raft.members import ClusterMember, Members
 
 
 class TlsFiles(NamedTuple):
@@ -77,7 +78,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             if node.name == name:
                 return node
         known = ", ".join(node.name for node in self.nodes)
-        raise ConfigError(self.path, "nodes", f"no node is named {name!r}; the nodes are {known}")
+        detail = f"no node is named {name!r}; the nodes are {known}"
+        if self.join:
+            detail += "; this node was removed, or needs the file that `timeball cluster add` wrote"
+        raise ConfigError(self.path, "nodes", detail)
 
     def exposure_warning(self, nodes: Iterable[NodeSettings]) -> str | None:
         """Name those of `nodes` that serve other machines without API keys; None if none does."""
@@ -107,8 +111,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         paths = (self.tls.ca_file, self.tls.cert_file, self.tls.key_file)
         return TlsFiles(*(self.path.parent / path.replace("{node}", node) for path in paths))
 
-    def raft_addresses(self, own_name: str) -> dict[str, tuple[str, int]]:
-        """Map `own_name` to the address that it listens on, and each peer to the one to dial."""
-        addresses = {node.name: node.raft for node in self.nodes}
-        addresses[own_name] = self.node(own_name).raft_bind
-        return {name: (address.host, address.port) for name, address in addresses.items()}
+    def members(self) -> Members:
+        """Return the file's nodes as consensus describes members."""
+        return Members.first(
+            ClusterMember(node.name, (node.raft.host, node.raft.port), str(node.http))
+            for node in self.nodes
+        )
