@@ -137,7 +137,11 @@ def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: An
     """
     before = cli.call(Client.members)
     files = _Files(cli, required=False, **file_options)
-    files.prepare(before)
+    try:
+        files.prepare(before)
+    except click.ClickException as error:
+        error.message += "; to remove the node without updating a file, pass --no-files"
+        raise
     after = cli.call(lambda client: client.remove_member(name, lose_history=lose_history))
     files.update(after)
     _report(f"Removed node {name}. Disable its service, and delete its data directory and key.")
@@ -164,6 +168,8 @@ def move(
     after = cli.call(lambda client: client.move_member(name, raft=raft, http=http))
     steps = files.update(after, name)
     _report(f"Moved node {name}. Restart it with the new files and its data directory:\n{steps}")
+    if http not in (None, old.http):
+        _report(f"After that, clients reach it at {http}.")
     _show(cli, after)
 
 
@@ -270,8 +276,10 @@ class _Files:
                 f'  Its configuration needs join = true, cluster_id = "{members.cluster_id}", and '
                 "a [[nodes]] table for each member below."
             )
+        old = self._path.read_bytes()
         steps = str(self._invoke(prepare=False, membership=members, node=name))
-        _report(f"Updated {self._path}. Copy it to the other nodes; they need no restart.")
+        if self._path.read_bytes() != old:
+            _report(f"Updated {self._path}. Copy it to the other nodes; they need no restart.")
         return steps
 
     def _invoke(self, **arguments: Any) -> object:
@@ -351,7 +359,7 @@ def _join_status(members: Membership, name: str) -> str:
     if member.votes:
         return _VOTES
     if member.progress is None or member.progress.stage == "connecting":
-        return f"has not connected yet; start it, and check its log and the route to {member.raft}"
+        return f"is not connected; start it, and check its log and the route to {member.raft}"
     return f"is {health.progress_text(member.progress)}"
 
 

@@ -92,7 +92,7 @@ def test_add_shows_progress_until_the_node_votes(run):
     views = [at(stage="connecting")] * 3 + [at(stage="snapshot", percent=40), at(stage="history")]
     result = run("add b --wait", *views, membership(A, member("b"), warnings=["2 voters"]))
     assert [line.partition(";")[0] for line in result.stderr.splitlines()] == [
-        "b has not connected yet",
+        "b is not connected",
         "b is receiving the state: 40 %",
         "b is receiving the history",
         "b is a voter",
