@@ -140,8 +140,8 @@ def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: An
     try:
         files.prepare(before)
     except click.ClickException as error:
-        error.message += "; to remove the node without updating a file, pass --no-files"
-        raise
+        hint = "to remove the node without updating a file, pass --no-files"
+        raise click.UsageError(f"{error.message}; {hint}") from error
     after = cli.call(lambda client: client.remove_member(name, lose_history=lose_history))
     files.update(after)
     _report(f"Removed node {name}. Disable its service, and delete its data directory and key.")
