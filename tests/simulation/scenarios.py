@@ -24,8 +24,9 @@ if __name__ == "__main__":
 from msgspec.structs import replace
 
 from support.sim import run
-from support.sim.clients import timekeeper
+from support.sim.clients import durable, timekeeper
 from support.sim.clients.base import Worker
+from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.faults import LEADER, QUIET_MS, Fault, Plan
 from support.sim.run import OPERATED_EVERY, simulate
 from support.sim.unsafe import unsafe
@@ -80,6 +81,24 @@ def timetables(
     return Scenario(10, patches=patches, timekeepers=3)
 
 
+def durable_runs(*stages: list[Step], rate: float = 0.0, restarts: int = 0) -> Scenario:
+    """Durable executions with these stages, whose workers misbehave at this rate."""
+
+    def program(_rng: random.Random, label: str) -> Program:
+        def labelled(step: Step) -> Step:
+            return replace(step, child=step.child and replace(step.child, run=label))
+
+        steps = [[labelled(step) for step in stage] for stage in stages]
+        return Program(label, steps, restarts, may_die=False)
+
+    def misbehaves(self: DurableWorker, _rate: float) -> bool:
+        return not self.around.honest and self.rng.random() < rate
+
+    patches = [(durable, "random_program", program), (DurableWorker, "misbehaves", misbehaves)]
+    patches += [(durable, "MAX_STALL_MS", 4_000), (durable, "CANCELLED_SHARE", 0)]
+    return Scenario(3, patches=patches, directors=3)
+
+
 JOBS = Scenario(20, workers=3, submitters=3)
 BAD_WORKERS = Scenario(20, patches=[misbehaving(0.8)], workers=3, submitters=3)
 CRASHES = Scenario(
@@ -111,6 +130,9 @@ WORKFLOWS = Scenario(20, composers=3)
 SHORT_RETENTION = Scenario(20, composers=2, short_retention=True)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
+STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
+MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
+CALLS = durable_runs([Step("call", child=Program("", [[Step("sleep", 400)]]))])
 
 BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "acks-before-sync": (BLACKOUTS, {"lost", "applied"}),
@@ -161,6 +183,15 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "stale-completion-adds-follow-ups": (WORKFLOWS, {"follow-ups"}),
     "step-result-lost-with-its-job": (SHORT_RETENTION, {"step_inputs"}),
     "expired-step-strands-its-workflow": (WORKFLOWS, {"workflow_stuck"}),
+    "last-checkpoint-write-wins": (STEPS, {"checkpoint_changed"}),
+    "delivery-lacks-a-checkpoint": (STEPS, {"checkpoint_lost"}),
+    "any-token-writes-checkpoints": (STEPS, {"stale_write"}),
+    "restart-drops-the-mailbox": (MESSAGES, {"message_lost"}),
+    "message-ids-are-ignored": (MESSAGES, {"message_twice"}),
+    "newest-message-first": (MESSAGES, {"message_order"}),
+    "deadlines-are-rounded": (STEPS, {"sleep_early"}),
+    "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
+    "call-creates-two-children": (CALLS, {"child_once"}),
 }
 """For each bug: its scenario, and the rules of which it must violate one."""
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -15,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from support.sim.command import main
-from support.sim.faults import plan
+from support.sim.faults import LEAP, UPGRADE, durable_only, plan
 from support.sim.run import OPERATED_EVERY, simulate
 from support.sim.shrink import shrink
 
@@ -35,7 +36,9 @@ def test_simulation_seeds_violate_no_guarantee(
     arguments = ["--first", str(first), "--seeds", "10", "--jobs", "1", "--traces", str(tmp_path)]
     code = main(arguments)
     assert code == 0, capfd.readouterr().out
-    assert capfd.readouterr().out.endswith("seeds: 10 violations: 0\n")
+    output = capfd.readouterr().out
+    assert output.endswith("seeds: 10 violations: 0\n")
+    assert re.search(r"^durable: .*\b[1-9]\d* checkpoints", output, re.MULTILINE), output
 
 
 def test_same_seed_gives_the_same_trace_within_one_process():
@@ -52,6 +55,23 @@ def test_simulation_runs_include_workflow_retries_added_steps_and_stale_follow_u
     seen = Counter(simulated(3).workflows) + Counter(simulated(7).workflows)
     kinds = ("steps", "retries", "added steps", "follow-ups", "stale follow-ups", "scheduled runs")
     assert all(seen[kind] for kind in kinds), seen
+
+
+def test_simulation_runs_include_every_durable_operation():
+    missing = {
+        *("checkpoints", "repeated writes", "stale writes", "sleeps", "snoozes", "ended sleeps"),
+        *("messages received", "retried messages", "timeouts", "races with a timeout"),
+        *("children", "failed calls", "cancelled children", "restarts", "waits inspected"),
+        *("replays", "replays from a checkpoint", "time repairs", "writes before the upgrade"),
+    }
+    only = (LEAP, UPGRADE)
+    for seed in range(20):
+        run = simulate(durable_only(plan(seed, only, basic=True), only))
+        assert run.violations == []
+        missing -= {kind for kind, count in run.durable.items() if count}
+        if not missing:
+            break
+    assert not missing
 
 
 def test_simulation_runs_include_queue_limits_across_leader_changes():

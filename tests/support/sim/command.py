@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from support.sim.faults import KINDS, Fault, Plan, plan
+from support.sim.faults import KINDS, Fault, Plan, durable_only, plan
 from support.sim.run import Outcome, simulate
 from support.sim.shrink import shrink
 from support.sim.unsafe import UNSAFE, unsafe
@@ -33,10 +33,14 @@ def main(arguments: list[str] | None = None) -> int:
     else:
         seeds = range(asked.first, asked.first + asked.seeds)
         chosen = [plan(seed, asked.only, basic=asked.basic) for seed in seeds]
+    if asked.durable:
+        chosen = [
+            durable_only(plan(one.seed, asked.only, basic=True), asked.only) for one in chosen
+        ]
     if asked.early_pauses:
         chosen = [msgspec.structs.replace(one, early_pauses=True) for one in chosen]
     if asked.debounce or asked.outbox:
-        alone = {"workers": 0, "submitters": 0, "timekeepers": 0, "composers": 0}
+        alone = {"workers": 0, "submitters": 0, "timekeepers": 0, "composers": 0, "directors": 0}
         alone |= {"debouncer": asked.debounce, "outbox": asked.outbox}
         chosen = [msgspec.structs.replace(one, administrator=False, **alone) for one in chosen]
     failed = _run_all(chosen, asked)
@@ -53,12 +57,15 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, help="replay this seed alone, and keep its trace")
     parser.add_argument("--debounce", action="store_true", help="submit only debounced jobs")
     parser.add_argument("--outbox", action="store_true", help="submit only through an outbox")
+    parser.add_argument("--durable", action="store_true", help="run only durable executions")
     parser.add_argument("--plan", type=Path, help="replay a plan that was written before")
     parser.add_argument("--shrink", action="store_true", help="leave out faults while it fails")
     parser.add_argument(
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
-    parser.add_argument("--basic", action="store_true", help="without tasks and workflows")
+    parser.add_argument(
+        "--basic", action="store_true", help="without tasks, workflows and durable executions"
+    )
     parser.add_argument(
         "--early-pauses", action="store_true", help="also pause jobs before their first run"
     )
@@ -79,10 +86,11 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
     work = [(one, asked.unsafe) for one in chosen]
     jobs = min(asked.jobs, len(chosen))
     alone = len(chosen) == 1
-    checked: Counter[str] = Counter()
+    checked: dict[str, Counter[str]] = {"workflows": Counter(), "durable": Counter()}
     with multiprocessing.Pool(jobs, _settle) as pool:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
-            checked.update(outcome.workflows)
+            checked["workflows"].update(outcome.workflows)
+            checked["durable"].update(outcome.durable)
             if outcome.violations:
                 failed.append(outcome.plan)
                 _tell(outcome, asked)
@@ -96,8 +104,9 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
                 tell_at = time.monotonic() + PROGRESS_S
                 rate = number / (time.monotonic() - began)
                 print(f"{number} of {len(chosen)} seeds, {rate:.1f} a second", flush=True)
-    if checked:
-        print("workflows:", ", ".join(f"{count} {what}" for what, count in sorted(checked.items())))
+    for subject, counts in checked.items():
+        if counts:
+            print(f"{subject}:", ", ".join(f"{n} {what}" for what, n in sorted(counts.items())))
     return sorted(failed, key=lambda one: one.seed)
 
 
@@ -127,6 +136,7 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     switched = f" --unsafe {asked.unsafe}" if asked.unsafe else ""
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
     only += " --basic" if asked.basic else ""
+    only += " --durable" if asked.durable else ""
     only += " --early-pauses" if asked.early_pauses else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:

@@ -65,6 +65,15 @@ OUTBOX_SEEDS = 1
 """Seeds with this remainder of 8 have an outbox."""
 DEBOUNCER_SEEDS = 5
 """Seeds with this remainder of 8 have a client that submits debounced jobs."""
+DURABLE_SEEDS = (0, 4)
+"""Seeds with these remainders of 8 have durable executions instead of workflows."""
+DURABLE_ONLY_SEEDS = 6
+"""Seeds with this remainder of 8 have only durable executions."""
+
+LEAP, UPGRADE = "leap", "upgrade"
+"""All clocks are ahead for a while; a node restarts with support for the latest feature level."""
+LEAP_MS = 200_000
+"""Less than the time for which request ids are remembered."""
 
 QUIET_MS = 2_000
 """No fault starts before this time."""
@@ -106,16 +115,22 @@ class Plan(msgspec.Struct, frozen=True):
     debouncer: bool = False
     bulk: bool = False
     outbox: bool = False
+    directors: int = 0
+    """How many clients run durable executions."""
+
+    def has(self, kind: str) -> bool:
+        return any(fault.kind == kind for fault in self.faults)
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
-KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS)
+KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, LEAP, UPGRADE)
 
 
 def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
     """The run of a seed; with `only`, of these kinds of faults.
 
-    A `basic` run has no tasks and no workflows. In others, a composer replaces a second submitter.
+    A `basic` run has no tasks and no workflows. In others, a client of workflows or of durable
+    executions replaces a second submitter.
     """
     chosen = _basic_plan(seed, only)
     if basic:
@@ -123,9 +138,34 @@ def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
     if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
         nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
         return replace(chosen, **nobody_else, composers=2, short_retention=True)
+    if seed % 8 == DURABLE_ONLY_SEEDS:
+        return durable_only(chosen, only)
     chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS, bulk=seed % 8 == BULK_SEEDS)
     chosen = replace(chosen, outbox=seed % 8 == OUTBOX_SEEDS)
-    return replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True, composers=1)
+    chosen = replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True)
+    if seed % 8 in DURABLE_SEEDS:
+        return replace(chosen, directors=1)
+    return replace(chosen, composers=1)
+
+
+def durable_only(chosen: Plan, only: Collection[str] = ()) -> Plan:
+    """Replace a plan's clients with durable executions. Some plans get an upgrade, or a leap."""
+    rng = random.Random(f"{chosen.seed}/durable")
+    faults, skews_ms, length_ms = list(chosen.faults), chosen.skews_ms, chosen.length_ms
+    if UPGRADE in only if only else rng.random() < 0.3:
+        times_ms = {
+            name: rng.randint(QUIET_MS, length_ms // 3) for name in node_names(chosen.nodes)
+        }
+        faults += [Fault(at_ms, UPGRADE, name, "", 300) for name, at_ms in times_ms.items()]
+    if LEAP in only if only else rng.random() < 0.35:
+        # Without other clock faults, the true time can judge the waits that begin after the leap.
+        faults = [fault for fault in faults if fault.kind not in ("clock", CLOCK_JUMP)]
+        skews_ms = [0] * chosen.nodes
+        at_ms, for_ms = rng.randint(length_ms // 3, length_ms * 2 // 3), rng.randint(2_000, 6_000)
+        faults.append(Fault(at_ms, LEAP, "n1", "", for_ms, LEAP_MS))
+    faults.sort(key=lambda fault: fault.at_ms)
+    nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
+    return replace(chosen, **nobody_else, faults=faults, skews_ms=skews_ms, directors=2)
 
 
 def _basic_plan(seed: int, only: Collection[str]) -> Plan:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from support.sim.disk import TYPICAL_SYNC_S
 from support.sim.faults import LEADER, Fault
 from support.sim.net import DELAY_S
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 if TYPE_CHECKING:
     from support.sim.node import Place
@@ -39,6 +40,9 @@ class Injector:
             place.disk.repair()
             place.disk.sync_s = TYPICAL_SYNC_S
             self._run.set_skew(place, 0)
+            if place.level < SUPPORTED_LEVEL:  # shrinking has removed its upgrade
+                place.level = SUPPORTED_LEVEL
+                self._run.kill(place)
             place.start()
 
     def _begin(self, fault: Fault) -> None:
@@ -96,6 +100,10 @@ class Injector:
         process.stop()
         return process.resume
 
+    def _upgrade(self, fault: Fault, place: Place) -> Undo | None:
+        place.level = SUPPORTED_LEVEL
+        return self._kill(fault, place)
+
     # --- disks ---------------------------------------------------------------------------------
 
     def _slow_disk(self, fault: Fault, place: Place) -> Undo:
@@ -138,6 +146,10 @@ class Injector:
     def _clock_jump(self, fault: Fault, place: Place) -> Undo:
         self._run.set_jump(place, int(fault.amount))
         return lambda: self._run.set_jump(place, 0)
+
+    def _leap(self, fault: Fault, _place: Place) -> Undo:
+        undos = [self._clock_jump(fault, place) for place in self._run.places.values()]
+        return lambda: [undo() for undo in undos] and None
 
     # --- the network ---------------------------------------------------------------------------
 

@@ -14,17 +14,21 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from support.sim.disk import FaultyDisk
 from support.sim.http import Passing, Web
 from support.sim.loop import Process, SimLoop
 from support.sim.net import Endpoint, Network
+from timeball.cluster import group
 from timeball.cluster.config import Address, Limits, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull
 from timeball.cluster.raft.observer import Observer
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5
@@ -60,7 +64,8 @@ class SimNode(Node):
     """A node that serves simulated streams."""
 
     def __init__(self, settings: Settings, name: str, place: Place, **parts: Any) -> None:
-        super().__init__(settings, name, **parts)
+        with mock.patch.object(group, "StateMachine", return_value=StateMachine(place.level)):
+            super().__init__(settings, name, **parts)
         self.forwarder._send = Passing(place.web, name, place.process)
         self.forwarder._claims, self.forwarder._cleanups = InOrder(), InOrder()
 
@@ -95,6 +100,8 @@ class Place:
         """How far this place's wall clock is ahead of the true time."""
         self.jump_ms = 0
         """What a `clock_jump` adds to that."""
+        self.level = SUPPORTED_LEVEL
+        """The highest feature level that its next process supports."""
         self.wanted = False
         """Whether it should be up."""
         self._loop = loop

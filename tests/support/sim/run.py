@@ -26,6 +26,7 @@ from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.debounce import Debouncer
+from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
@@ -35,7 +36,7 @@ from support.sim.clients.workflows import (
     WorkflowClient,
     check_at_rest,
 )
-from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, Plan, node_names
+from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
@@ -48,6 +49,7 @@ from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.indexes import outbox as row_receipts
 from timeball.cluster.state.schema import workflows as workflow_limits
+from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
 
 SETTLE_S = 90.0
 """How long the cluster has to finish all due work after the last fault."""
@@ -81,6 +83,8 @@ class Outcome(msgspec.Struct):
     """Writes that the administrator repeated because their outcome was unknown."""
     workflows: dict[str, int]
     """How much the checks of workflows saw, by kind."""
+    durable: dict[str, int]
+    """How much the checks of durable executions saw, by kind."""
 
 
 class Simulation:
@@ -123,6 +127,7 @@ class Simulation:
             skewed=self._skewed,
             tasks=plan.tasks,
         )
+        self.durable = DurableWorkload(self._around, plan)
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -166,6 +171,8 @@ class Simulation:
                 self.log,
             )
             place.skew_ms = skew_ms
+            if plan.has(UPGRADE):
+                place.level = DURABLE_TASKS - 1
             places[name] = place
         return places
 
@@ -209,6 +216,7 @@ class Simulation:
             self._submitters.append(Relays(self._around, "relays", rng))
         if plan.composers:
             self._start_workflows()
+        self._submitters += self.durable.start()
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
@@ -255,6 +263,7 @@ class Simulation:
             limited=self.limited,
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
             workflows=dict(self._workflows.counts),
+            durable=dict(self.durable.checker.counts),
         )
 
     async def _audit(self) -> None:
@@ -285,6 +294,7 @@ class Simulation:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
                 await check_at_rest(auditor, self.plan.short_retention)
+        await self.durable.judge(self._auditor.process, at_rest=final is not None)
         self.done = True
 
     async def _all_ended(self) -> None:
@@ -472,7 +482,7 @@ class _Witness(Observer):
         if digest is not None and not sizes_add_up(state):
             lines.append("sizes: the size of the state differs from a recount")
         ahead_ms = state.log_time_ms - self._run._true_ms()
-        if ahead_ms > self._run._max_skew_ms:
+        if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
             lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
         examined = judge.examined
         lines += judge.find_violations(state, index, applied)

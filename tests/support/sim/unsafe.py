@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
+from support.sim.unsafe_durable import DURABLE_BUGS, Patch
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
@@ -31,8 +32,6 @@ from timeball.cluster.state.apply import leases
 from timeball.cluster.state.model import overlap
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.results import ItemResult
-
-Patch = tuple[Any, str, Callable[..., Any]]
 
 
 def _nothing(*_: object) -> None:
@@ -185,6 +184,7 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "followers-differ": _followers_differ,
     "none-waits": _none_waits,
     "limits-forgotten": _limits_forgotten,
+    **DURABLE_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},
 }
 """The patches, by name."""

@@ -44,8 +44,9 @@ ADMINISTERED = "administered"
 """The queue of the administrator's jobs, which no other client touches."""
 DEBOUNCED = "debounced"
 RELAYED = "relayed"
+DURABLE = "durable"
 BULK_QUEUES = ("bulk-source", "bulk-target")
-SEPARATE = (ADMINISTERED, *BULK_QUEUES, DEBOUNCED, RELAYED, *STEP_QUEUES)
+SEPARATE = (ADMINISTERED, *BULK_QUEUES, DEBOUNCED, RELAYED, DURABLE, *STEP_QUEUES)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
 """From this long after the end, workers use short polls, so none waits at an empty queue."""

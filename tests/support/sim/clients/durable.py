@@ -1,0 +1,233 @@
+"""Clients that start durable executions, send them messages, and act on them as operators."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from datetime import datetime
+from typing import Any
+
+from support.sim.checks.durable import DurableChecker, Run
+from support.sim.clients.base import DURABLE, Client
+from support.sim.clients.durable_worker import (
+    MESSAGE_NAMES,
+    Program,
+    Step,
+    is_below_level,
+    job_of,
+    random_program,
+)
+from timeball.client import messages
+
+CANCELLED_SHARE = 0.15
+MAX_STALL_MS = 30_000
+"""How long a run may go without a delivery once the faults have ended."""
+
+
+class DurableClient(Client):
+    """Repeats each request until it has a response."""
+
+    def __init__(self, checker: DurableChecker, name: str, rng: random.Random) -> None:
+        super().__init__(checker.around, name, rng)
+        self.checker = checker
+
+    async def send(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
+        headers = {} if method == "GET" else {"timeball-request-id": self.new_id()}
+        while True:
+            answer = await self.ask(method, path, body, kind=kind, headers=headers)
+            if is_below_level(answer):
+                await asyncio.sleep(1)
+            elif answer is not None:
+                return answer
+
+    async def read(self, path: str, kind: Any, query: str = "") -> Any:
+        return await self.send("GET", f"/v1/executions{path}?consistency=strong{query}", kind)
+
+    async def read_checkpoints(self, run: Run, ended: messages.ExecutionView) -> list[str]:
+        """Show the checker what an execution has stored at its end. Return the names."""
+        sent_ms = self.around.true_ms()
+        table = await self.read(f"/{ended.execution_id}/checkpoints", messages.CheckpointList)
+        self.checker.read(run, ended, table, self.checker.since(sent_ms))
+        return [one.name for one in table.checkpoints]
+
+    async def audit(self) -> None:
+        """Read the children that were interrupted, and check everything. The cluster is at rest."""
+        page = await self.read("", messages.ExecutionList, f"&queue={DURABLE}&limit=1000")
+        assert page.cursor is None
+        runs = {run.execution_id: run for run in self.checker.runs.values()}
+        for view in sorted(page.executions, key=lambda one: int(one.job_id)):
+            if view.parent_id in runs:
+                run = runs[view.execution_id] = runs[view.parent_id]
+                if view.state != "succeeded":
+                    self.checker.counts[f"{view.state} children"] += 1
+                    await self.read_checkpoints(run, view)
+        self.checker.judge(page.executions)
+
+
+class Director(DurableClient):
+    """Starts one durable execution after the other, and sees each to its end."""
+
+    def __init__(self, checker: DurableChecker, name: str, rng: random.Random, pause_s: float):
+        super().__init__(checker, name, rng)
+        self._run: Run
+        self._stored: list[messages.NewMessage] = []
+        self._refused: messages.NewMessage | None = None
+        """It came while the execution was dead. A delayed attempt may still store it."""
+        self.ended = asyncio.Event()
+        self.process.start(self._direct(pause_s))
+
+    async def _direct(self, pause_s: float) -> None:
+        while True:
+            await asyncio.sleep(self.rng.uniform(0, pause_s))
+            if self.around.true_ms() >= self.around.ends_ms:
+                break
+            cancel_ms = await self._start()
+            view = await self._follow(cancel_ms)
+            if view is not None:
+                await self._close(view)
+        self.ended.set()
+
+    async def _start(self) -> int | None:
+        """Return when to cancel the new execution, if at all."""
+        rng, label = self.rng, self.new_id()
+        self._run = self.checker.runs[label] = Run(label)
+        self._stored, self._refused = [], None
+        program, cancel_ms = random_program(rng, label), None
+        if rng.random() < CANCELLED_SHARE:  # only the cancellation of its parent ends this child
+            endless = Program(label, [[Step("receive", message="never")]], may_die=False)
+            program.stages[rng.randrange(2)].append(Step("call", child=endless))
+            cancel_ms = self.around.true_ms() + rng.randint(0, 4_000)
+        job = job_of(program, idempotency_key=label)
+        created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
+        self._run.execution_id = created.execution_id
+        return cancel_ms
+
+    async def _follow(self, cancel_ms: int | None) -> messages.ExecutionView | None:
+        """Return the execution's last view, or None if it is stuck."""
+        around, rng, run = self.around, self.rng, self._run
+        path = f"/{run.execution_id}"
+        settled: list[str] = []
+        while True:
+            view = await self.read(path, messages.ExecutionView)
+            self.checker.check_waits(settled, view)
+            settled = []
+            if view.state in ("succeeded", "cancelled"):
+                return view
+            if around.true_ms() > max(around.ends_ms, run.delivered_ms) + MAX_STALL_MS:
+                around.violated(f"suspended: {run.execution_id} does not resume: {view}")
+                await self._cancel(view.job_id)
+                return None
+            if view.state == "dead":
+                await self._replay(view)
+            elif cancel_ms is not None and around.true_ms() >= cancel_ms:
+                await self._cancel(view.job_id)
+            else:
+                await self._act(view)
+            await asyncio.sleep(rng.choice([0.05, 0.3, 1.0]))
+            if view.waiting_for and rng.random() < 0.4:
+                table = await self.read(f"{path}/checkpoints", messages.CheckpointList)
+                settled = [one.name for one in table.checkpoints if one.status != "pending"]
+
+    async def _act(self, view: messages.ExecutionView) -> None:
+        rng = self.rng
+        if rng.random() < 0.25:
+            for _ in range(rng.choice([1, 1, 3])):
+                await self._send_message(rng.choice(MESSAGE_NAMES))
+        if self._stored and rng.random() < 0.15:
+            await self._repeat_message()
+        for wait in view.waiting_for or ():
+            left_ms = _left_ms(wait, self.around.true_ms())
+            if wait.kind == "call":
+                if rng.random() < 0.04:
+                    self._run.cancelled_children.add(wait.child_id)
+                    child = await self.read(f"/{wait.child_id}", messages.ExecutionView)
+                    await self._cancel(child.job_id)
+            elif wait.kind != "receive":
+                if left_ms > 600_000:
+                    await self._end_sleep(wait.name or None)
+            elif wait.until_at is None:
+                await self._send_message(wait.message)
+            elif left_ms < 2_000 and rng.random() < 0.7:
+                self.checker.counts["races with a timeout"] += 1
+                await asyncio.sleep(max(left_ms + rng.randint(-12, 4), 0) / 1000)
+                await self._send_message(wait.message)
+
+    async def _send_message(self, name: str) -> None:
+        run, message_id = self._run, self.new_id()
+        address = self.rng.choice(
+            [{"execution_id": run.execution_id}, {"idempotency_key": run.label}]
+        )
+        message = self._refused or messages.NewMessage(
+            **address, name=name, value=message_id, message_id=message_id
+        )
+        sent_ms = self.around.true_ms()
+        answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
+        self._refused = None if isinstance(answer, messages.MessageSent) else message
+        if self._refused is None:
+            self._stored.append(message)
+            run.sent[message.name].append((message.value, self.checker.since(sent_ms)))
+            self.checker.counts["retried messages"] += answer.duplicate
+        elif "has ended" not in answer.detail:
+            self.around.broken(f"{message} was refused: {answer}")
+
+    async def _repeat_message(self) -> None:
+        message = self.rng.choice(self._stored)
+        answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
+        self.checker.counts["retried messages"] += 1
+        if not (isinstance(answer, messages.MessageSent) and answer.duplicate):
+            self.around.violated(f"message_twice: a repeat of {message} got {answer}")
+
+    async def _end_sleep(self, name: str | None) -> None:
+        self._run.ended_sleeps.setdefault(name, self.around.true_ms())
+        path = f"/v1/executions/{self._run.execution_id}/end-sleep"
+        answer = await self.send("POST", path, messages.SleepEnded, messages.EndSleep(name))
+        self.checker.counts["ended sleeps"] += isinstance(answer, messages.SleepEnded)
+
+    async def _cancel(self, job_id: str) -> None:
+        await self.send("POST", f"/v1/jobs/{job_id}/cancel", messages.JobCancelled)
+
+    async def _replay(self, dead: messages.ExecutionView) -> None:
+        names = await self.read_checkpoints(self._run, dead)
+        start = self.rng.choice(names) if names and self.rng.random() < 0.5 else None
+        body, sent_ms = messages.Replay([dead.execution_id], start), self.around.true_ms()
+        answer = await self.send("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
+        if not isinstance(answer, messages.ReplayAnswers) or answer.results[0].status != "replayed":
+            self.around.broken(f"{body} got {answer}")
+            return
+        self._run.replays.append(self.checker.since(sent_ms))
+        self.checker.counts["replays" if start is None else "replays from a checkpoint"] += 1
+        if start is not None:
+            self.checker.replayed_from(dead, names[: names.index(start)])
+
+    async def _close(self, view: messages.ExecutionView) -> None:
+        self.checker.counts[view.state] += 1
+        if self._refused is not None:
+            await self._send_message(self._refused.name)
+        if self._stored and self.rng.random() < 0.3:
+            await self._repeat_message()
+        await self.read_checkpoints(self._run, view)
+        unread = await self.read(
+            f"/{view.execution_id}/messages", messages.MessageList, "&limit=1000"
+        )
+        self._run.unread = unread.messages
+
+
+def _left_ms(wait: messages.Wait, now_ms: int) -> int:
+    if wait.until_at is None:
+        return 0
+    return round(datetime.fromisoformat(wait.until_at).timestamp() * 1000) - now_ms
+
+
+class TimeRepairer(DurableClient):
+    """Requests `repair-time` again and again. That does nothing unless log time is ahead."""
+
+    def __init__(self, checker: DurableChecker, name: str, rng: random.Random) -> None:
+        super().__init__(checker, name, rng)
+        self.process.start(self._repair())
+
+    async def _repair(self) -> None:
+        while True:
+            await asyncio.sleep(self.rng.uniform(0.5, 4))
+            answer = await self.ask("POST", "/v1/cluster/repair-time", kind=messages.TimeRepaired)
+            if isinstance(answer, messages.TimeRepaired) and answer.rewound_ms:
+                self.checker.counts["time repairs"] += 1

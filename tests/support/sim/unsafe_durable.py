@@ -1,0 +1,114 @@
+"""Bugs in durable executions that can be patched into a run; see `unsafe`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+from msgspec.structs import replace
+
+from timeball.cluster.api.views import executions as views
+from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.durable import checkpoints, children, tables
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.durable import Checkpoint
+
+Patch = tuple[Any, str, Callable[..., Any]]
+
+
+def _last_write_wins() -> list[Patch]:
+    """A repeated write replaces the stored value."""
+    write = checkpoints._write
+
+    def overwrite(store: Any, item: Any) -> Any:
+        execution = store.held(item.job, item.nominal_ms, item.token)
+        table = execution and execution.table
+        if table and item.value and item.name in table.checkpoints:
+            table.put(replace(table.checkpoints[item.name], value=item.value))
+            store.recharge(execution)
+        return write(store, item)
+
+    return [(checkpoints, "_write", overwrite)]
+
+
+def _delivery_lacks_a_checkpoint() -> list[Patch]:
+    """A delivery leaves out the first checkpoint, so its step runs again."""
+    render = views.delivered_table
+
+    def shortened(*arguments: Any) -> Any:
+        table = render(*arguments)
+        return replace(table, checkpoints=table.checkpoints[1:])
+
+    return [(views, "delivered_table", shortened)]
+
+
+def _any_token_writes() -> list[Patch]:
+    """A checkpoint is stored whether or not its lease is open."""
+    write = checkpoints._write
+
+    def unfinished(store: Any, job: int, nominal_ms: int, _token: int) -> Any:
+        execution = store.execution_to_change(job, nominal_ms)
+        return None if execution.state in TERMINAL else execution
+
+    def unfenced(store: Any, item: Any) -> Any:
+        with mock.patch.object(type(store), "held", unfinished):
+            return write(store, item)
+
+    return [(checkpoints, "_write", unfenced)]
+
+
+def _restart_drops_the_mailbox() -> list[Patch]:
+    clear = Table.clear
+
+    def clear_all(self: Table) -> None:
+        for message in self.messages:
+            self.remove_first_message(message.name)
+        clear(self)
+
+    return [(Table, "clear", clear_all)]
+
+
+def _newest_message_first() -> list[Patch]:
+    add = Table.add_message
+
+    def add_in_front(self: Table, message: Any) -> None:
+        add(self, message)
+        self._mailbox[message.name].rotate()
+
+    return [(Table, "add_message", add_in_front)]
+
+
+def _deadlines_are_rounded() -> list[Patch]:
+    """A wait with less than 200 ms left counts as over."""
+    remaining_ms = Checkpoint.remaining_ms
+
+    def rounded(self: Checkpoint, now_ms: int) -> int | None:
+        left_ms = remaining_ms(self, now_ms)
+        return 0 if left_ms is not None and left_ms < 200 else left_ms
+
+    return [(Checkpoint, "remaining_ms", rounded)]
+
+
+def _call_creates_two_children() -> list[Patch]:
+    call = children.call
+
+    def twice(store: Any, parent: Any, pending: Checkpoint, new: Any) -> Checkpoint:
+        jobs.create_accepted(store, new)
+        return call(store, parent, pending, new)
+
+    return [(children, "call", twice)]
+
+
+DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
+    "last-checkpoint-write-wins": _last_write_wins,
+    "delivery-lacks-a-checkpoint": _delivery_lacks_a_checkpoint,
+    "any-token-writes-checkpoints": _any_token_writes,
+    "restart-drops-the-mailbox": _restart_drops_the_mailbox,
+    "message-ids-are-ignored": lambda: [(Table, "has_message", lambda *_: False)],
+    "newest-message-first": _newest_message_first,
+    "deadlines-are-rounded": _deadlines_are_rounded,
+    "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],
+    "call-creates-two-children": _call_creates_two_children,
+}
