@@ -41,6 +41,7 @@ from timeball.cluster.raft.errors import ConsensusError, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
+from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
