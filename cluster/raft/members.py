@@ -7,6 +7,7 @@ new value, and a snapshot holds the value at its index. Decision 0014 has the ru
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cached_property
 
 import msgspec
 
@@ -36,7 +37,7 @@ class Removal(msgspec.Struct, frozen=True, array_like=True):
     """Epoch time. A certificate for the name is refused if it was issued before this."""
 
 
-class Members(msgspec.Struct, frozen=True, array_like=True):
+class Members(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The members in name order, and the names that were removed."""
 
     nodes: tuple[ClusterMember, ...]
@@ -68,13 +69,10 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
     def voters(self) -> list[str]:
         return [node.name for node in self.nodes if node.votes]
 
-    @property
+    @cached_property
     def quorum(self) -> int:
         """The size of a majority of the voters."""
-        voters = 0
-        for node in self.nodes:  # faster than a comprehension; a leader asks for every entry
-            voters += node.votes
-        return voters // 2 + 1
+        return len(self.voters) // 2 + 1
 
     def with_member(self, member: ClusterMember, index: int) -> Members:
         """Return the members after the change at `index` has added or replaced `member`."""

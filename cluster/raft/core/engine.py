@@ -37,9 +37,12 @@ from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.storage.snapshots import Snapshot
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.interface import Network
-from timeball.cluster.raft.transport.messages import Aside, Message
+from timeball.cluster.raft.transport.messages import Append, AppendReply, Aside, Message
 
 _logger = logging.getLogger(__name__)
+
+_REPLICATION = (Append, AppendReply)
+"""Nearly all messages. They skip the handlers that cannot apply to them."""
 
 _TIMER_SLACK_S = 0.001
 """An event loop's timer may fire this much early."""
@@ -292,9 +295,12 @@ class Engine(PySyncObjAdapter):
                 self.on_aside(peer, message.data)
             return
         with self.guard():
-            if self.roster.screen(peer, message):
+            replication = type(message) in _REPLICATION
+            if (not replication or self.roster.committed.removed) and self.roster.screen(
+                peer, message
+            ):
                 return
-            if self.clocks.receive(peer, message):
+            if not replication and self.clocks.receive(peer, message):
                 return
             if self.membership.introduced(peer, message):
                 return

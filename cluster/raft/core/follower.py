@@ -129,8 +129,10 @@ class Follower:
         if refusal is not None:
             engine.send(peer, refusal)
             return
+        log = engine.storage.log
+        revision = log.changes_revision
         self._take(message)
-        if message.entries and (engine.log.changes or engine.members.index):
+        if log.changes_revision != revision:
             engine.roster.refresh()
         matched = message.prev_index + len(message.entries)
         if not message.notice:

@@ -42,6 +42,8 @@ class MemoryLog:
         self, base_index: int = 0, base_term: int = 0, *, max_bytes: int = 8 * 1024 * 1024
     ) -> None:
         self._max_bytes = max_bytes
+        self.changes_revision = 0
+        """Rises whenever an append or a truncation may have altered `changes`."""
         self.reset(base_index, base_term)
 
     def reset(self, base_index: int, base_term: int) -> None:
@@ -123,6 +125,7 @@ class MemoryLog:
         self._last = entry.index
         if entry.data.startswith(MEMBERS_PREFIX):
             self.changes.append(Members.decode(entry.data))
+            self.changes_revision += 1
         if entry.term != self._run_terms[-1]:
             self._run_starts.append(entry.index)
             self._run_terms.append(entry.term)
@@ -156,6 +159,7 @@ class MemoryLog:
         self._held = min(self._held, index - 1)
         self._last = min(self._last, index - 1)
         self.changes = [members for members in self.changes if members.index < index]
+        self.changes_revision += 1
         while self._run_starts[-1] >= index:
             self._run_starts.pop()
             self._run_terms.pop()
