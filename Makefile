@@ -118,7 +118,7 @@ test-lowest: core-0
 # Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
 NEWEST := build/newest
 NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks workflows new_syntax.py worker/test_worker.py \
-	worker/test_worker_isolation.py worker/test_worker_timeouts.py) tests/unit/cluster/runtime/test_eager_task.py \
+	durable/test_durable_branches.py worker/test_worker_isolation.py worker/test_worker_timeouts.py) tests/unit/cluster/runtime/test_eager_task.py \
 	tests/unit/cluster/tls/test_same_trust.py
 NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,sentry,server]' \
 	anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist

@@ -185,8 +185,9 @@ def _call_in_process(handler: Handler, context: ExecutionContext) -> object:
         try:
             return handler(context)
         except BaseException as error:
-            with capture_internal_exceptions():
-                context.notes[_NOTE] = _child_event(original_error(error))
+            if not context.suspending:
+                with capture_internal_exceptions():
+                    context.notes[_NOTE] = _child_event(original_error(error))
             raise
         finally:
             sentry_sdk.flush()  # the handler's own events: this process ends by being killed

@@ -5,6 +5,7 @@ from mutants.api import (
     client_rules,
     config_rules,
     durable_api_rules,
+    durable_run_rules,
     hook_rules,
     http_rules,
     https_rules,
@@ -68,6 +69,7 @@ from mutants.state import (
 MUTANTS = (
     *https_rules.RULES,
     *durable_api_rules.RULES,
+    *durable_run_rules.RULES,
     *member_rules.RULES,
     *testing_rules.RULES,
     *monitoring_rules.RULES,

@@ -38,6 +38,8 @@ _RETRY_S = 0.005
 """How soon a thread that was in protected code is checked again."""
 _WARN_S = 1.0
 _PROTECTED = ("timeball.client.", "logging.", "importlib.")
+_CALLS_CHECKPOINT = "ValueCall.create"
+"""What this calls is the task's own code again."""
 _SOCKET_READS = {("socket", "SocketIO.readinto"), ("ssl", "SSLSocket.read")}
 _real_sleep = time.sleep
 
@@ -160,7 +162,10 @@ class LimitedCall:
         """Whether a stack is inside the function, with no protected code in between."""
         if frame is self._caller:
             return False
+        innermost = frame
         while frame is not None and frame is not self._caller:
+            if frame is not innermost and frame.f_code.co_qualname == _CALLS_CHECKPOINT:
+                return self._caller is not None
             module = f"{frame.f_globals.get('__name__')}."
             if module.startswith(_PROTECTED) and frame.f_code.co_qualname != "Task.__call__":
                 return False

@@ -16,14 +16,15 @@ MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
 
 
-def check_name(name: object) -> None:
-    """Raise TypeError or ValueError unless this is a valid name."""
+def checked_name(name: object) -> str:
+    """Return a name as a plain string. Raises TypeError or ValueError."""
     if not isinstance(name, str):
         raise TypeError(f"the first argument of a durable call is its name, got {name!r:.80}")
     if not 0 < len(name) <= MAX_NAME or name[0] == "$" or not is_unicode(name):
         raise ValueError(
             f"a name has 1 to {MAX_NAME} characters and does not start with '$', got {name!r:.80}"
         )
+    return str.__str__(name)
 
 
 @dataclass(slots=True)

@@ -56,7 +56,7 @@ from timeball.client.messages import (
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
 from timeball.client.tasks.durable.message_values import encode_message
-from timeball.client.tasks.durable.names import Names, check_name
+from timeball.client.tasks.durable.names import Names, checked_name
 from timeball.client.transport.scopes import current_loop
 
 log = logging.getLogger("timeball.worker")
@@ -139,7 +139,7 @@ class DurableRun:
 
     def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any:
         """Make a call. Return its outcome with `blocking`, and else a coroutine."""
-        check_name(name)
+        name = checked_name(name)
         method = "checkpoint" if kind == "value" else kind
         self.refuse_in_checkpoint(f"{method} {name!r}")
         call, loop = CALLS[kind](name, *args), current_loop()

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import threading
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,6 +22,7 @@ from timeball.client import (
     ReceiveTimeout,
     Retry,
     Snooze,
+    SoftTimeout,
     TaskFailed,
     Worker,
     current_execution,
@@ -47,7 +49,10 @@ async def decline() -> None:
 @asynccontextmanager
 async def running(*tasks, **options):
     tasks = [*tasks, double, decline]
-    async with VirtualCluster() as cluster, Worker(cluster.client(), tasks=tasks, **options):
+    async with (
+        VirtualCluster(patience_s=60) as cluster,
+        Worker(cluster.client(), tasks=tasks, **options),
+    ):
         yield cluster, cluster.client()
 
 
@@ -263,7 +268,10 @@ async def test_a_snooze_counts_only_when_it_is_raised():
             raise shared
         return current_execution().attempt
 
-    async with VirtualCluster() as cluster, Worker(cluster.client(), tasks=[poll]) as worker:
+    async with (
+        VirtualCluster(patience_s=60) as cluster,
+        Worker(cluster.client(), tasks=[poll]) as worker,
+    ):
         assert await (await poll.submit(cluster.client())).result() == 1
         assert cluster.now == datetime(2026, 1, 1, 0, 0, 3, tzinfo=UTC)
     assert (worker.counts["suspended"], worker.counts["failed"]) == (3, 0)
@@ -363,6 +371,20 @@ async def test_middleware_that_repeats_a_handler_replays_its_checkpoints():
     assert calls == [1]
 
 
+def test_a_soft_timeout_reaches_the_function_of_a_checkpoint():
+    def spin() -> None:
+        give_up_s = time.monotonic() + 30
+        while time.monotonic() < give_up_s:
+            pass
+
+    @task(soft_timeout_ms=20)
+    def limited() -> None:
+        current_execution().sync.checkpoint("spin", spin)
+
+    with ImmediateCluster([limited]), pytest.raises(SoftTimeout):
+        limited.enqueue()
+
+
 async def test_a_write_is_repeated_until_the_cluster_is_back():
     calls = []
 
@@ -406,7 +428,7 @@ async def test_concurrent_runs_share_their_writes(monkeypatch):
         for n in range(3):
             await current_execution().checkpoint("step", asyncio.sleep, 0, n)
 
-    async with VirtualCluster() as cluster:
+    async with VirtualCluster(patience_s=60) as cluster:
         client, sizes = cluster.client(), []
         write = client.write_checkpoints
 

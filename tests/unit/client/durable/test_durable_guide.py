@@ -35,7 +35,7 @@ def guide(monkeypatch):
 @pytest.mark.slow
 def test_the_examples_run_in_a_virtual_cluster(guide, capsys):
     with (
-        SyncVirtualCluster() as cluster,
+        SyncVirtualCluster(patience_s=60) as cluster,
         use_client(cluster.client()),
         cluster.working(lambda client: Worker(client, tasks=guide.tasks)),
     ):

@@ -13,7 +13,7 @@ from sentry_sdk.transport import Transport
 
 from support.tasks import hooked
 from support.tasks import sensitive as pay
-from timeball.client import Retry, Worker, task
+from timeball.client import Retry, Worker, current_execution, task
 from timeball.client.handlers.run_hooks import OBSERVERS
 from timeball.client.hooks.enqueue import PROPAGATORS
 from timeball.client.sentry import TimeballIntegration
@@ -168,3 +168,21 @@ async def test_an_error_that_middleware_handles_gives_no_event_but_one_in_a_hook
     one.after_run(lambda _: 1 / 0)
     await run(cluster.client(), one, "decline", middleware=[forgive])
     assert [exception_of(event)[0] for event in events.sent] == ["ZeroDivisionError"]
+
+
+async def test_a_suspension_gives_no_event_and_middleware_no_error(cluster):
+    events, seen = init(), []
+
+    async def watching(context, call_next):
+        try:
+            return await call_next(context)
+        except Exception as error:  # what `trace_handler` records
+            seen.append(error)
+            raise
+
+    @task(retry=ONCE)
+    def pause() -> None:
+        current_execution().sync.sleep("pause", 10)
+
+    assert (await run(cluster.client(), pause, middleware=[watching])).state == "succeeded"
+    assert events.sent == seen == []
