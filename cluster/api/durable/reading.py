@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from itertools import islice
+from heapq import merge
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import TypeVar
 
@@ -58,7 +59,9 @@ async def list_checkpoints(call: Call) -> HandlerResult:
     problems=(NOT_FOUND,),
 )
 async def list_messages(call: Call) -> HandlerResult:
-    unread = sorted((await _table(call)).messages, key=attrgetter("sent_ms"))
+    # A message that a replay has returned has a later time than those behind it, so do not sort.
+    by_name = groupby((await _table(call)).messages, attrgetter("name"))
+    unread = list(merge(*(list(of_name) for _, of_name in by_name), key=attrgetter("sent_ms")))
     found, cursor = _page(call, "messages", unread, message_bytes)
     return HandlerResult(
         messages.MessageList(

@@ -1,5 +1,7 @@
 """What operators see of suspended executions, and how they end sleeps and replay."""
 
+import asyncio
+
 import pytest
 
 from support.archive.durable_runs import Run
@@ -84,3 +86,16 @@ async def test_a_replay_from_a_checkpoint_discards_it_and_later_ones(history_nod
     assert (await client.replay([run.id], from_checkpoint="b"))[0].status == "replayed"
     run = await Run.claim(client)
     assert (list(run.stored), run.delivery.durable.generation) == (["a"], 1)
+
+
+@virtual
+async def test_a_message_that_a_replay_returns_is_listed_before_later_ones(history_nodes):
+    client = await history_nodes().ready()
+    run = await Run.start(client, retry=Retry(1))
+    for value in ("first", "second"):
+        await client.send_message(run.id, "go", value)
+    await asyncio.sleep(1)
+    await run.write("go", "receive")
+    await run.fail()
+    await client.replay([run.id], from_checkpoint="go")
+    assert [one.value async for one in client.unread_messages(run.id)] == ["first", "second"]
