@@ -119,8 +119,9 @@ class DeadLetterCalls(BaseClient):
 
         The filters are those of `dead`. Executions that die during the call are not replayed,
         including those that it replayed itself. Dead letters of cancelled jobs are left in place.
-        If the call fails partway, a note on the exception gives the count so far, and it is safe to
-        call again. Raises `NotFound` if the cluster does not serve `queue`.
+        The debounced jobs of one key run oldest first. If the call fails partway, a note on the
+        exception gives the count so far, and it is safe to call again. Raises `NotFound` if the
+        cluster does not serve `queue`.
         """
         filters = _filters(queue, task, job, error_type, reason, died_after, died_before)
         return await self._move("replay", filters, limit)
@@ -156,19 +157,28 @@ class DeadLetterCalls(BaseClient):
         if "job" in chosen:
             chosen["job_id"] = chosen.pop("job")
         moved = matched = 0
+        deferred: list[str] = []
+        prefer = "debounced=deferred" if verb == "replay" else ""
 
         def move(cursor: str | None) -> Awaitable[messages.DeadMoved]:
             size = MAX_BATCH if limit is None else min(limit - matched, MAX_BATCH)
             body = encode_request({**chosen, "limit": size, "cursor": cursor})
             path, repeat = f"/v1/dead/{verb}-matching", Repeat.NEW_EFFECT
-            return self._call(Call("POST", path, messages.DeadMoved, body, repeat=repeat))
+            return self._call(
+                Call("POST", path, messages.DeadMoved, body, prefer=prefer, repeat=repeat)
+            )
 
         try:
             async for page in paginate(move):
                 moved += page.moved
                 matched += page.matched
+                deferred += page.deferred
                 if limit is not None and matched >= limit:
                     break
+            deferred.reverse()
+            for start in range(0, len(deferred), MAX_BATCH):
+                results = await self.replay(deferred[start : start + MAX_BATCH])
+                moved += sum(one.status == "replayed" for one in results)
         except TimeballError as error:
             error.add_note(f"{moved} dead letters were already processed before this error.")
             raise

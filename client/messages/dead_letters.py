@@ -107,6 +107,8 @@ class DeadMoved(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
     history: HistoryStatus | None = None
     """Set if some dead letters have left memory. Unless it is complete, they were left alone."""
+    deferred: list[str] = msgspec.field(default_factory=list)
+    """With `Prefer: debounced=deferred`: the debounced matches, newest first. They stay dead."""
 
 
 class DeadGroup(Answer, frozen=True, kw_only=True):

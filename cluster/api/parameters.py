@@ -73,6 +73,12 @@ PREFER_MINIMAL = Parameter(
     "`return=minimal`: omit the items that succeeded from the response.",
     "header",
 )
+PREFER_DEFERRING = Parameter(
+    "Prefer",
+    str,
+    "`debounced=deferred`: list the debounced dead letters in `deferred` and leave them dead.",
+    "header",
+)
 IF_MATCH_HEADER = Parameter(
     "If-Match",
     EntityTags,

@@ -15,9 +15,11 @@ from timeball.cluster.api.archive.letter_records import record_of
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
+from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_room_among
 from timeball.cluster.api.pagination import PagePosition
+from timeball.cluster.api.prefer import prefers_deferring
 from timeball.cluster.api.services import PARTLY_APPLIED
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.raft.errors import ConsensusError
@@ -126,11 +128,20 @@ async def _move_some(
 
 async def move_matching(
     call: Call, action: Action, wanted: DeadFilter, after: PagePosition | None, limit: int
-) -> tuple[list[ItemResult], str | None]:
-    """Act on one page of the leader's dead letters. Returns the results and the next cursor."""
+) -> tuple[list[ItemResult], str | None, list[str]]:
+    """Act on one page of the leader's dead letters. Return the results, cursor and deferred ids.
+
+    Pages go from new to old, but the newest payload of a debounce key must run last. So a client
+    may have those letters left alone, and replay them by id after its last page.
+    """
     services = call.services
     write = _write(call, 0)
     read: list[_Target] = []
+    has_level = services.state.level >= feature_levels.DEFERRED_REPLAYS
+    defers = action is Replay and has_level and prefers_deferring(call.request)
+
+    def is_deferred(letter: Execution) -> bool:
+        return defers and letter.job.options.debounce is not None
 
     async def propose(again: bool) -> LettersMoved:
         await services.confirm_current()
@@ -140,7 +151,10 @@ async def move_matching(
         if after is None and page.history is None:
             services.require_known_queue(wanted.queue)
         targets = [
-            _Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in page.letters
+            _Target(NO_JOB, 0)
+            if is_deferred(one)
+            else _Target(one.job.id, one.nominal_ms, one, archived)
+            for one, _, archived in page.letters
         ]
         operation: AdminOperation
         if _only_memory(call):
@@ -152,14 +166,17 @@ async def move_matching(
             operation, count = await _operation(call, action, moved, targets)
             read[:] = targets[:count]
             page = page.first(max(count, 1))
-        write.context = page.cursor or ""
+        deferred = [one for one, _, _ in page.letters if is_deferred(one)]
+        ids = [encode_execution_id(str(one.job.id), one.nominal_ms) for one in deferred]
+        write.context = " ".join([page.cursor or "", *ids])
         # An empty page needs a receipt too: a delayed attempt must not move anything later.
         if not targets and not write.gets_receipt:
             return []
         return await write.propose(operation)
 
     verdicts = await _until_current(call, write, propose, read)
-    return verdicts, write.context or None
+    cursor, *deferred_ids = write.context.split(" ")
+    return verdicts, cursor or None, deferred_ids
 
 
 async def replay_of(

@@ -23,7 +23,7 @@ from timeball.cluster.api.pagination import (
     PagePosition,
     parse_limit,
 )
-from timeball.cluster.api.parameters import CURSOR, LIMIT
+from timeball.cluster.api.parameters import CURSOR, LIMIT, PREFER_DEFERRING
 from timeball.cluster.api.query import (
     parse_job_field,
 )
@@ -103,6 +103,7 @@ async def purge_dead(call: Call) -> HandlerResult:
     summary="Replay the dead letters that match a filter, one page per request",
     permission=permissions.ADMIN,
     idempotent=True,
+    parameters=(PREFER_DEFERRING,),
     body=messages.DeadSelection,
     replies={200: _MOVED},
     problems=(LIMIT_REACHED, NOT_FOUND),
@@ -157,7 +158,7 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
     body: messages.DeadSelection = call.body()
     wanted, position = _parse_selection(call, body)
     call.require_access(wanted.queue)
-    verdicts, cursor = await move_matching(call, action, wanted, position, body.limit)
+    verdicts, cursor, deferred = await move_matching(call, action, wanted, position, body.limit)
     return HandlerResult(
         messages.DeadMoved(
             matched=len(verdicts),
@@ -166,6 +167,7 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
             applied_index=services.applied_index,
             warnings=warnings_for(body),
             history=history_status(call) if some_left_memory(services.state) else None,
+            deferred=deferred,
         )
     )
 

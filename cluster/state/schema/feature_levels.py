@@ -49,3 +49,4 @@ NOTIFICATIONS: Final = 6
 
 DURABLE_TASKS: Final = 7
 MEMBERSHIP_CHANGES: Final = 7
+DEFERRED_REPLAYS: Final = 7  # their ids are in the receipt

@@ -163,4 +163,12 @@ RULES = (
         "pass",
         ["test_a_dead_step_stays_listed_when_its_workflow_leaves_memory_first"],
     ),
+    Mutant(
+        "replay-by-filter-reverses-debounced-letters",
+        "A replay by filter runs the newest payload of a debounce key last.",
+        f"{MOVES}::move_matching",
+        "prefers_deferring(call.request)",
+        "False",
+        ["test_replay_by_filter_runs_the_newest_debounced_payload_last"],
+    ),
 )

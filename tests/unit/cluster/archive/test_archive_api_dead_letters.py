@@ -9,6 +9,7 @@ import pytest
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import IncompleteHistoryWarning, NotFound, Overloaded, Unavailable
+from timeball.client.messages import Debounce, Retry, Success
 from timeball.cluster.api.archive import dead_moves
 from timeball.cluster.archive.interface import Status
 
@@ -169,3 +170,42 @@ async def test_full_cluster_rejects_a_replay_of_archived_dead_letters_and_keeps_
     with pytest.raises(Overloaded, match="max_pending"):
         await nodes.client(timeout_ms=500).replay(letters)
     assert await nodes.listed(client.dead()) == letters
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("limit", "first"), [(None, 0), (12, 2)])
+@virtual
+async def test_replay_by_filter_runs_the_newest_debounced_payload_last(
+    history_nodes, monkeypatch, limit, first
+):
+    monkeypatch.setattr(dead_moves, "MAX_ARCHIVED", 2)
+    nodes = history_nodes()
+    client = await nodes.ready()
+    for payload in range(8):
+        await client.create(
+            queue="mail", payload=payload, debounce=Debounce("k", 1), retry=Retry(1)
+        )
+        await nodes.finish(error="E")
+        await nodes.run(error="E", payload="plain")
+    replaying = asyncio.create_task(client.replay_matching(queue="mail", limit=limit))
+    ran = []
+    while len(ran) < (limit or 16):
+        [lease] = (await client.claim(worker="w", queue="mail", wait_ms=9_000)).executions
+        await client.complete([Success(lease.execution_id, lease.token)])
+        ran.append(lease.payload)
+    assert [payload for payload in ran if payload != "plain"] == list(range(first, 8))
+    assert await replaying == len(ran)
+
+
+@virtual
+async def test_repeated_replay_by_filter_lists_the_same_deferred_letters(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    created = await client.create(queue="mail", debounce=Debounce("k", 1), retry=Retry(1))
+    await nodes.finish(error="E")
+    await nodes.run(error="E")
+    headers = {"timeball_request_id": "r", "prefer": "debounced=deferred"}
+    for _ in range(2):
+        page = await nodes.admin("POST", "/v1/dead/replay-matching", {}, **headers)
+        assert (page["matched"], page["moved"], page["cursor"]) == (2, 1, None)
+        assert page["deferred"] == [created.execution_id]
