@@ -14,6 +14,7 @@ from timeball.bench.bulk.commands import bulk
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
+from timeball.bench.durable.commands import durable
 from timeball.bench.growth.commands import capacity, growth
 from timeball.bench.hangups.commands import hangups
 from timeball.bench.harness.console import (
@@ -39,6 +40,7 @@ bench.add_command(archive)
 bench.add_command(bulk)
 bench.add_command(capacity)
 bench.add_command(chaos)
+bench.add_command(durable)
 bench.add_command(growth)
 bench.add_command(hangups)
 bench.add_command(history)

@@ -29,7 +29,7 @@ SIGNAL_NUMBERS = {
 class WorkerProcess:
     """One worker; what it logs goes to `<name>.log` beside its history."""
 
-    def __init__(self, name: str, directory: Path, recorder: Recorder) -> None:
+    def __init__(self, name: str, directory: Path, recorder: Recorder | None = None) -> None:
         self.name = name
         self.history = directory / f"{name}.history.jsonl"
         self._log = directory / f"{name}.log"
@@ -37,7 +37,7 @@ class WorkerProcess:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self, urls: Sequence[str], cure: Path, lease_ms: int) -> None:
-        """Start the process."""
+        """Start the worker of the demo and of chaos runs."""
         arguments = [
             *("--urls", ",".join(urls)),
             *("--name", self.name),
@@ -45,15 +45,26 @@ class WorkerProcess:
             *("--cure", str(cure)),
             *("--lease-ms", str(lease_ms)),
         ]
+        await self.start_module("timeball.bench.harness.worker_main", *arguments)
+
+    async def start_module(self, module: str, *arguments: str) -> None:
+        """Start a module as the process."""
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "timeball.bench.harness.worker_main", *arguments),
+                *(sys.executable, "-P", "-m", module, *arguments),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
-        self._recorder.record_signal(self.name, "start")
+        if self._recorder is not None:
+            self._recorder.record_signal(self.name, "start")
+
+    @property
+    def pid(self) -> int:
+        """The id of the process, once it is started."""
+        assert self._process is not None
+        return self._process.pid
 
     @property
     def running(self) -> bool:
@@ -62,9 +73,9 @@ class WorkerProcess:
 
     def send(self, what: Signal) -> None:
         """Record a signal, then send it."""
-        assert self._process is not None
-        self._recorder.record_signal(self.name, what)
-        os.kill(self._process.pid, SIGNAL_NUMBERS[what])
+        if self._recorder is not None:
+            self._recorder.record_signal(self.name, what)
+        os.kill(self.pid, SIGNAL_NUMBERS[what])
 
     async def wait(self) -> int:
         """Wait for the process to exit, and return its exit code."""

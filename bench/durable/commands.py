@@ -1,0 +1,59 @@
+"""The command `timeball bench durable`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from timeball.bench.durable import faults, sleepers, speed
+from timeball.bench.harness.console import exit_with_json, keep_option, run_in_directory
+from timeball.bench.harness.polling import WaitTimedOut
+from timeball.client.errors import TimeballError
+from timeball.cluster.dev.local_cluster import NodeFailed
+
+_COUNTS = {"speed": 200, "length": 1_000, "sleepers": 100_000, "faults": 1_000}
+_MAX_COUNTS = {"speed": 10_000, "length": 10_000, "sleepers": 1_000_000, "faults": 100_000}
+
+
+@click.command()
+@click.option(
+    "--mode", type=click.Choice(list(_COUNTS)), default="speed", help="What to measure; see above."
+)
+@click.option("--count", type=click.IntRange(min=faults.MIN_RUNS), help="Replaces a mode's number.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(min=0.1),
+    default=20,
+    help="How long the mode `sleepers` measures CPU time.",
+)
+@keep_option("logs and data")
+def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> None:
+    """Measure durable tasks on three nodes.
+
+    `speed` times checkpoints, alone and in 200 concurrent runs, and sleeps and messages. `length`
+    compares a run of 1,000 checkpoints with one of a tenth. `sleepers` measures the CPU time of
+    100,000 sleeping executions. `faults` checks 1,000 runs while workers and leaders are killed and
+    the code is redeployed.
+
+    Prints one JSON object. Exits with 1 if it lists violations.
+    """
+    size = count or _COUNTS[mode]
+    if size > _MAX_COUNTS[mode]:
+        raise click.BadParameter(f"at most {_MAX_COUNTS[mode]} for {mode}", param_hint="--count")
+
+    async def run(
+        directory: Path, show: Callable[[str], None]
+    ) -> speed.Speed | speed.Length | sleepers.Sleepers | faults.Report:
+        if mode == "speed":
+            return await speed.measure_speed(size, directory, show)
+        if mode == "length":
+            return await speed.measure_length(size, directory, show)
+        if mode == "sleepers":
+            return await sleepers.measure_sleepers(size, seconds, directory, show)
+        return await faults.run_trial(size, directory, show)
+
+    expected = (NodeFailed, ProcessLookupError, TimeballError, TimeoutError, WaitTimedOut)
+    report = run_in_directory("durable", run, expected, keep)
+    exit_with_json(report, report.violations)

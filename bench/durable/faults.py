@@ -1,0 +1,198 @@
+"""Fulfils orders while workers and leaders are killed and the code is redeployed.
+
+Orders arrive in waves, with one fault in the middle of each. The first order of a wave stays in its
+first checkpoint until the fault has happened, and a kill is aimed at the worker that holds it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil
+from timeball.bench.harness.polling import POLL_S, in_time
+from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.client import Client, TaskFailed
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+WORKERS = 2
+ORDERS_PER_S = 50
+ORDERS_PER_FAULT = 110
+LIMIT_S = 120.0
+MIN_RUNS = 3
+
+
+class Fault(msgspec.Struct):
+    """One fault, and how many runs had started and not ended at that time."""
+
+    kind: str
+    runs_in_progress: int
+
+
+class Report(msgspec.Struct):
+    """The figures of one trial."""
+
+    runs: int
+    faults: list[Fault]
+    repeated_before_stored: int
+    """How often a function ran again because its value had not been stored. That is allowed."""
+    resumed_by_new_code: int
+    violations: list[str]
+
+
+def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Fault]) -> Report:
+    """Check each order's result and events, and that the faults hit runs in progress."""
+    by_order: dict[int, list[Event]] = defaultdict(list)
+    for event in events:
+        by_order[event.order].append(event)
+    violations = [
+        f"order {order}: {violation}"
+        for order, result in results.items()
+        for violation in _violations(order, result, by_order[order])
+    ]
+    ran = [(event.order, event.name) for event in events if event.action == "ran"]
+    repeated = len(ran) - len(set(ran))
+    resumed = sum(
+        {event.release for event in own if event.action == "stored"} == {1, 2}
+        for own in by_order.values()
+    )
+    violations += [f"{one.kind} hit no run" for one in faults if not one.runs_in_progress]
+    if not repeated:
+        violations.append("no fault interrupted a checkpoint")
+    if not resumed:
+        violations.append("the new code resumed no run of the old code")
+    return Report(len(results), faults, repeated, resumed, violations)
+
+
+def _violations(order: int, result: str, events: list[Event]) -> list[str]:
+    def those(action: str, name: str = "") -> list[Event]:
+        return [event for event in events if (event.action, event.name) == (action, name)]
+
+    found = []
+    for name in ("charge", "fee"):
+        if stored := those("stored", name):
+            first = min(stored, key=lambda event: event.token)
+            if any(event.value != first.value for event in stored):
+                found.append(f"the value of {name} changed")
+            if any(e.token >= first.token and e.value != first.value for e in those("ran", name)):
+                found.append(f"{name} ran again after it was stored")
+    charges = those("stored", "charge")
+    if not charges or result != f"parcel {order}, paid by {charges[0].value}, approved by {order}":
+        return [*found, f"wrong result: {result}"]
+    if any(e.at_ms < min(one.at_ms for one in charges) + SLEEP_MS for e in those("woke")):
+        found.append("its sleep ended early")
+    if (children := len({event.value for event in those("shipped")})) != 1:
+        found.append(f"it has {children} children")
+    return found
+
+
+async def run_trial(runs: int, directory: Path, show: Callable[[str], None]) -> Report:
+    """Run the trial. Raises `WaitTimedOut` if the orders make no progress."""
+    show("Starting three nodes")
+    async with LocalCluster.in_directory(directory) as cluster, Client(cluster.urls) as client:
+        trial = _Trial(cluster, client, directory, show)
+        try:
+            await trial.run(runs)
+        finally:
+            await trial.end_workers()
+    return judge(trial.results, trial.events(), trial.faults)
+
+
+class _Trial:
+    def __init__(
+        self, cluster: LocalCluster, client: Client, directory: Path, show: Callable[[str], None]
+    ) -> None:
+        self.results: dict[int, str] = {}
+        self.faults: list[Fault] = []
+        self._cluster = cluster
+        self._client = client
+        self._directory = directory
+        self._show = show
+        self._workers: dict[str, WorkerProcess] = {}
+        self._release = 1
+        self._redeployed = asyncio.Event()
+
+    async def run(self, runs: int) -> None:
+        kinds = ["kill_worker", "kill_leader"] * max(runs // ORDERS_PER_FAULT // 2, 1)
+        kinds.insert(len(kinds) // 2, "redeploy")
+        for _ in range(WORKERS):
+            await self._add_worker()
+        async with asyncio.TaskGroup() as group:
+            orders = []
+            for number, kind in enumerate(kinds):
+                wave = range(number * runs // len(kinds), (number + 1) * runs // len(kinds))
+                gate = self._directory / f"fault-{number}"
+                orders.append(group.create_task(self._order(wave[0], 0, str(gate))))
+                holder = await in_time("a charge to start", self._holder(wave[0]), LIMIT_S)
+                for place, order in enumerate(wave[1:]):
+                    orders.append(group.create_task(self._order(order, place / ORDERS_PER_S)))
+                await asyncio.sleep(random.uniform(0.5, 1) * len(wave) / ORDERS_PER_S)
+                await in_time(f"the end of {kind}", self._inject(kind, holder, gate), LIMIT_S)
+            self._show("Waiting for the last runs")
+            await in_time("the last runs", asyncio.wait(orders), LIMIT_S)
+
+    async def end_workers(self) -> None:
+        await asyncio.gather(*(worker.end() for worker in self._workers.values()))
+
+    def events(self) -> list[Event]:
+        decode = msgspec.json.Decoder(Event).decode
+        files = [worker.history for worker in self._workers.values() if worker.history.exists()]
+        return [decode(line) for file in files for line in file.read_bytes().split(b"\n")[:-1]]
+
+    async def _order(self, order: int, delay_s: float, gate: str = "") -> None:
+        """Some approvals arrive before their `receive`. Order 0 waits for the new code."""
+        await asyncio.sleep(delay_s)
+        job = await fulfil.submit(self._client, order, gate)
+        await asyncio.sleep(random.uniform(0, 3 * SLEEP_MS / 1_000))
+        if order == 0:
+            await self._redeployed.wait()
+        await job.send_message("approval", Approval(by=str(order)))
+        try:
+            self.results[order] = await job.result()
+        except TaskFailed as error:
+            self.results[order] = str(error)
+
+    async def _holder(self, order: int) -> WorkerProcess:
+        return self._workers[(await self._event("ran", order)).worker]
+
+    async def _event(self, action: str, order: int) -> Event:
+        while True:
+            for event in self.events():
+                if (event.action, event.order) == (action, order):
+                    return event
+            await asyncio.sleep(5 * POLL_S)
+
+    async def _inject(self, kind: str, holder: WorkerProcess, gate: Path) -> None:
+        if kind == "redeploy":
+            await self._event("stored", 0)
+        started = {event.order for event in self.events()}
+        self.faults.append(Fault(kind, len(started - self.results.keys())))
+        self._show(f"{kind}, with {self.faults[-1].runs_in_progress} runs in progress")
+        if kind == "kill_leader":
+            leader = await self._cluster.leader()
+            await self._cluster.kill(leader)
+            await asyncio.to_thread(gate.touch)
+            await self._cluster.restart(leader)
+            return
+        if kind == "kill_worker":
+            holder.send("kill")
+            await holder.wait()
+            await self._add_worker()
+        else:
+            self._release = 2
+            for old in [worker for worker in self._workers.values() if worker.running]:
+                await self._add_worker()
+                await old.end()
+            self._redeployed.set()
+        await asyncio.to_thread(gate.touch)
+
+    async def _add_worker(self) -> None:
+        worker = WorkerProcess(f"worker-{len(self._workers) + 1}", self._directory)
+        self._workers[worker.name] = worker
+        arguments = (",".join(self._cluster.urls), worker.name, worker.history, self._release)
+        await worker.start_module("timeball.bench.durable", *map(str, arguments), str(LEASE_MS))

@@ -1,0 +1,125 @@
+"""The worker process of the fault trial and of the sleepers, with its tasks.
+
+It appends what its tasks do to a file, unbuffered, so that the record survives SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import uuid
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import BinaryIO, Literal, TypeAlias
+
+import click
+import msgspec
+
+from timeball.client import Retry, Worker, current_execution, task
+
+SLEEP_MS = 500
+LEASE_MS = 2_000
+RETRY = Retry(max_attempts=20, initial_ms=100, max_ms=500)
+
+Action: TypeAlias = Literal["ran", "stored", "woke", "shipped"]
+
+
+class Event(msgspec.Struct, frozen=True):
+    """A checkpoint's function `ran`, its value came back as `stored`, or the task went on."""
+
+    action: Action
+    order: int
+    name: str
+    value: str
+    token: int
+    at_ms: int
+    worker: str
+    release: int
+
+
+@dataclass
+class Charge:
+    """The value of a checkpoint. Each run of its function gives another id."""
+
+    id: str
+
+
+@dataclass
+class Approval:
+    """The value of a message."""
+
+    by: str
+
+
+@dataclass
+class _Process:
+    name: str
+    release: int
+    history: BinaryIO
+
+
+_process: _Process
+
+
+def _record(action: Action, order: int, name: str = "", value: str = "") -> None:
+    token, now_ms = current_execution().token, time.time_ns() // 1_000_000
+    event = Event(action, order, name, value, token, now_ms, _process.name, _process.release)
+    _process.history.write(msgspec.json.encode(event) + b"\n")
+
+
+async def _charge(order: int, name: str, gate: str) -> Charge:
+    charge = Charge(uuid.uuid4().hex)
+    _record("ran", order, name, charge.id)
+    await asyncio.sleep(0.05)
+    while gate and not await asyncio.to_thread(Path(gate).exists):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    return charge
+
+
+@task(retry=RETRY)
+async def ship(order: int, charge_id: str) -> str:
+    """The child of an order."""
+    _record("shipped", order, value=current_execution().execution_id)
+    return f"parcel {order}, paid by {charge_id}"
+
+
+@task(retry=RETRY)
+async def fulfil(order: int, gate: str) -> str:
+    """Fulfil an order. The charge does not end before the file `gate`, if named, exists."""
+    run = current_execution()
+    charge = await run.checkpoint("charge", _charge, order, "charge", gate)
+    _record("stored", order, "charge", charge.id)
+    if _process.release > 1:
+        fee = await run.checkpoint("fee", _charge, order, "fee", "")
+        _record("stored", order, "fee", fee.id)
+    await run.sleep("cooling off", SLEEP_MS)
+    _record("woke", order)
+    approval = await run.receive("approval", Approval, timeout_ms=timedelta(days=7))
+    parcel = await run.call("ship", ship.step(order, charge.id))
+    return f"{parcel}, approved by {approval.by}"
+
+
+@task
+async def hibernate(duration_ms: int) -> None:
+    """Sleep."""
+    await current_execution().sleep("winter", duration_ms)
+
+
+@click.command()
+@click.argument("urls")
+@click.argument("name")
+@click.argument("history", type=click.Path(path_type=Path))
+@click.argument("release", type=int)
+@click.argument("lease_ms", type=int)
+def main(urls: str, name: str, history: Path, release: int, lease_ms: int) -> None:
+    """Work until SIGTERM. Release 2 has one more checkpoint than release 1."""
+    global _process
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    worker = Worker(
+        urls=urls, name=name, tasks=[fulfil, ship, hibernate], concurrency=200, lease_ms=lease_ms
+    )
+    with history.open("ab", buffering=0) as file:
+        _process = _Process(name, release, file)
+        asyncio.run(worker.run(grace_ms=100))
