@@ -20,6 +20,7 @@ _BUILT_IN = {
     "bulk": "commands.bulk",
     "cluster": "commands.cluster",
     "dead": "commands.dead_letters",
+    "durable": "script",
     "events": "commands.events",
     "execution": "commands.executions",
     "job": "commands.jobs",

@@ -6,6 +6,7 @@ exit 65          permanent failure (configurable with `fatal`); not retried
 any other        failure; the job's retry policy applies
 signal           failure; the message names the signal
 timeout          failure; the process group is stopped
+suspension       neither; the process group is killed (see `script_calls`)
 
 The process group is also stopped on cancellation, lease loss and worker shutdown.
 """
@@ -15,18 +16,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shutil
 import signal
-from abc import ABC, abstractmethod
+import sysconfig
 from collections.abc import Collection, Mapping
+from contextlib import closing
 from typing import Any
 
 from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIABLE
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
-from timeball.client.messages import Delivery
 from timeball.client.runners.execution_env import environment, payload_json
 from timeball.client.runners.output import result_of, tail_text
 from timeball.client.runners.process_group import ProcessGroup
+from timeball.client.runners.script_calls import ScriptCalls
 from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
+from timeball.client.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")
@@ -57,8 +61,8 @@ class CommandNotNow(RetryLater):
     """The command exited with code 75 to request a later retry."""
 
 
-class CommandExecutor(ABC):
-    """A handler that runs one child process per execution. `CommandRunner` has the arguments."""
+class CommandExecutor:
+    """Supervises one child process per execution. `CommandRunner` has the arguments."""
 
     def __init__(
         self,
@@ -78,21 +82,20 @@ class CommandExecutor(ABC):
         self._retry_after_ms = duration_ms(retry_after_ms, "retry_after_ms")
         self._fatal = frozenset(fatal)
 
-    @abstractmethod
-    def _start(self, delivery: Delivery) -> ProcessGroup:
-        """Start the process for one attempt."""
-
-    async def __call__(self, context: ExecutionContext) -> Any:
-        """Run the command for one execution and return its output as the result."""
+    async def _supervise(
+        self, child: ProcessGroup, context: ExecutionContext, calls: ScriptCalls | None = None
+    ) -> Any:
+        """Wait for the command of one execution and return its output as the result."""
         delivery = context.delivery
         timeouts = attempt_timeouts(delivery.timeout_ms, self._timeout_ms, self._grace_ms)
-        child = self._start(delivery)
         context.output = child.combined
         try:
             await self._run(child, context, timeouts)
             code = await child.collect()
         finally:
             child.close()
+        if calls is not None:
+            calls.raise_if_ended()
         log.info("%s, attempt %d: %s", delivery.execution_id, delivery.attempt, describe(code))
         return self._outcome(code, child)
 
@@ -130,7 +133,8 @@ class CommandRunner(CommandExecutor):
     """A handler that runs a shell command for each execution.
 
     Args:
-        command: Run with `/bin/sh -c`. It receives the payload as JSON on standard input.
+        command: Run with `/bin/sh -c`. It receives the payload as JSON on standard input, and
+            can make durable calls with `timeball durable`.
         timeout_ms: Time limit per attempt (milliseconds or a timedelta). The job's own limit also
             applies.
         grace_ms: Time between SIGTERM and SIGKILL when the command is stopped.
@@ -160,13 +164,22 @@ class CommandRunner(CommandExecutor):
         )
         self._command = command
         self._extra_env = dict(extra_env or {})
+        self._scripts = "" if shutil.which("timeball") else sysconfig.get_path("scripts")
 
-    def _start(self, delivery: Delivery) -> ProcessGroup:
-        return ProcessGroup.start(
-            self._command,
-            {**_inherited_environment(), **self._extra_env, **environment(delivery)},
-            payload_json(delivery.payload) + b"\n",
-        )
+    async def __call__(self, context: ExecutionContext) -> Any:
+        """Run the command for one execution and return its output as the result."""
+        delivery = context.delivery
+        variables = {**_inherited_environment(), **self._extra_env, **environment(delivery)}
+        if self._scripts:  # a script that cannot find `timeball` would skip its waits
+            variables["PATH"] = variables.get("PATH", os.defpath) + os.pathsep + self._scripts
+        stdin = payload_json(delivery.payload) + b"\n"
+        with closing(ScriptCalls(context)) as calls:
+            variables[CHANNEL_VARIABLE] = address_of(calls.descriptor)
+            child = ProcessGroup.start(
+                self._command, variables, stdin, descriptors=[calls.descriptor]
+            )
+            calls.serve(child.kill)
+            return await self._supervise(child, context, calls)
 
 
 def describe(code: int) -> str:

@@ -1,6 +1,6 @@
 """Maps a webhook's HTTP status to the outcome of the execution.
 
-2xx              success; the body is the result
+2xx              success; the body is the result. With `Timeball-Snooze-Ms`, a snooze.
 429, 503         failure; slow down, and retry after `Retry-After`
 400, 410, …      permanent failure (`fatal`); the same request would fail again
 any other        failure; the job's retry policy applies. Redirects are not followed.
@@ -12,6 +12,8 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
+from timeball.client.handlers.durable.suspension import Snooze
+from timeball.client.messages import MAX_DELAY_MS
 from timeball.client.runners.output import result_of, tail_text
 
 FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
@@ -19,6 +21,7 @@ FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
 things that may change: credentials (401, 403), a deployment (404), other clients (409, 423).
 """
 SLOW_DOWN = frozenset({429, 503})
+SNOOZE_HEADER = "Timeball-Snooze-Ms"
 MAX_RETRY_AFTER_MS = 24 * 3_600_000
 """Longer `Retry-After` values are capped to this."""
 MAX_QUOTED_CHARACTERS = 1_000
@@ -62,6 +65,14 @@ def outcome_of(
     if status in fatal:
         raise RequestRefused(message)
     raise RequestFailed(message)
+
+
+def snooze_of(header: str) -> Snooze | RequestFailed:
+    """Return the exception for a 2xx response that has `SNOOZE_HEADER`."""
+    try:
+        return Snooze(int(header))
+    except (ValueError, TypeError, OverflowError):
+        return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {header[:40]!r}")
 
 
 def retry_after(header: str, wall_ms: int, default_ms: int) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.handlers.context import ExecutionContext, NonRetryable, current_execution
 from timeball.client.messages import Delivery
 from timeball.client.runners.command import CommandExecutor
 from timeball.client.runners.execution_env import environment
@@ -107,6 +107,10 @@ class JobCommandRunner(CommandExecutor):
             return await self(current_execution())
 
         return Task(run, name=TASK, options={"queue": queue})
+
+    async def __call__(self, context: ExecutionContext) -> Any:
+        """Run a job's command. It gets no durable calls, which would act with the worker's key."""
+        return await self._supervise(self._start(context.delivery), context)
 
     def _start(self, delivery: Delivery) -> ProcessGroup:
         try:

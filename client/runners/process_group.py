@@ -24,7 +24,7 @@ import signal
 import subprocess
 import tempfile
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import IO, Self
 
 from timeball.client.handlers.attempt_output import AttemptOutput, Tail
@@ -69,10 +69,12 @@ class ProcessGroup:
         directory: str | None = None,
         account: pwd.struct_passwd | None = None,
         keeps_background: bool = False,
+        descriptors: Sequence[int] = (),
     ) -> Self:
         """Start `command` with `stdin` as its standard input. Raises OSError.
 
-        With `account`, it runs as that user, with that user's groups only.
+        With `account`, it runs as that user, with that user's groups only. It inherits
+        `descriptors`.
         """
         groups = None if account is None else os.getgrouplist(account.pw_name, account.pw_gid)
         with _input_file(stdin) as file:
@@ -87,6 +89,7 @@ class ProcessGroup:
                 group=None if account is None else account.pw_gid,
                 extra_groups=groups,
                 start_new_session=True,
+                pass_fds=descriptors,
             )
         child = cls(process, keeps_background)
         try:
@@ -127,6 +130,10 @@ class ProcessGroup:
                 await self.ended()
         self._signal(signal.SIGKILL)
         await self._ended.wait()
+
+    def kill(self) -> None:
+        """Send SIGKILL to the group."""
+        self._signal(signal.SIGKILL)
 
     def close(self) -> None:
         """Kill the group and release all resources immediately. Safe to call in any state."""

@@ -21,9 +21,11 @@ from timeball.client.runners.execution_env import headers, payload_json, reserve
 from timeball.client.runners.http_status import (
     FATAL_STATUSES,
     SLOW_DOWN,
+    SNOOZE_HEADER,
     ServerBusy,
     outcome_of,
     retry_after,
+    snooze_of,
 )
 from timeball.client.runners.output import MAX_OUTPUT_BYTES
 from timeball.client.runners.throttle import Throttle
@@ -186,6 +188,8 @@ class WebhookRunner:
             self._throttle.back_off(_now_ms(), after_ms)
         elif 200 <= status < 300:
             self._throttle.succeeded()
+            if (snooze := response.headers.get(SNOOZE_HEADER)) is not None:
+                raise snooze_of(snooze)
         return outcome_of(
             status, read, cut=cut, retry_after_ms=after_ms, location=location, fatal=self._fatal
         )

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from timeball.client import ExecutionContext
+from timeball.client import ExecutionContext, Snooze
 from timeball.client.messages import Delivery
 from timeball.client.runners import WebhookRunner
 from timeball.client.runners.execution_env import NotTold
@@ -302,3 +302,23 @@ def test_invalid_webhook_settings_are_rejected(url, options, message) -> None:
 
 def test_valid_custom_headers_are_accepted() -> None:
     check_headers({"Authorization": "Bearer abc.def", "X-Empty": ""})
+
+
+@pytest.mark.parametrize(
+    ("status", "header", "raised", "text"),
+    [
+        (202, "30000", Snooze, "30000"),
+        (200, "30s", RequestFailed, "Timeball-Snooze-Ms must be 0 to"),
+        (500, "30000", RequestFailed, "status 500"),
+    ],
+)
+def test_a_successful_response_can_ask_for_a_snooze(kit, status, header, raised, text) -> None:
+    async def handle(_request):
+        return web.Response(status=status, headers={"Timeball-Snooze-Ms": header})
+
+    async def scenario() -> None:
+        async with serving(handle) as runner:
+            with pytest.raises(raised, match=text):
+                await runner(context())
+
+    kit.run(scenario())

@@ -1,0 +1,175 @@
+"""Shell scripts as durable tasks, with real processes on a real cluster."""
+
+import asyncio
+import os
+import re
+import sys
+import uuid
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from timeball.client import Client, Retry, Worker, task
+from timeball.client.cli import main
+from timeball.client.runners import CommandRunner
+from timeball.client.runners.process_group import ProcessGroup
+from timeball.client.runners.script_calls import ScriptCalls
+from timeball.client.script_channel import CHANNEL_VARIABLE, address_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs/guides/runners.md"
+TIMEBALL = Path(sys.executable).with_name("timeball")
+
+
+@dataclass
+class Approval:
+    by: str
+
+
+@task(name="shop.ship", queue="script-children")
+def ship(charge: str) -> str:
+    return f"parcel for {charge}"
+
+
+class Script:
+    def __init__(self, client, execution_id):
+        self.client, self.id = client, execution_id
+
+    async def stops(self):
+        """Return the execution once it has ended or is suspended."""
+        async with asyncio.timeout(60):
+            while True:
+                view = await self.client.execution(self.id, consistency="strong")
+                if view.finished_at or view.waiting_for:
+                    return view
+                await asyncio.sleep(0.02)
+
+    async def stored(self):
+        found = self.client.checkpoints(self.id, consistency="strong")
+        return {one.name: one.value async for one in found}
+
+
+@pytest.fixture
+def running(shared_cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", os.defpath)  # as in a service, which the runner makes up for
+
+    @asynccontextmanager
+    async def running(source, payload=None):
+        queue = f"script-{uuid.uuid4().hex}"
+        async with Client(shared_cluster.urls) as client:
+            job = await client.create(queue=queue, payload=payload, retry=Retry(max_attempts=1))
+            async with Worker(client, queue, CommandRunner(f"cd '{tmp_path}'\n{source}")):
+                yield Script(client, job.execution_id)
+
+    return running
+
+
+async def test_the_script_of_the_guide_runs_each_step_once(running, tmp_path):
+    [source] = re.findall(r"^```bash\n(.*?)^```$", GUIDE.read_text("utf-8"), re.M | re.S)
+    program = tmp_path / "charge-card"
+    program.write_text('#!/bin/sh\necho "$TIMEBALL_CHECKPOINT_KEY" >> charges; echo "ch_$1"\n')
+    program.chmod(0o755)
+    async with running(source.replace("--task", f"--queue {ship.queue} --task"), 7) as script:
+        assert (await script.stops()).waiting_for[0].name == "cooling-off"
+        await script.client.send_message(script.id, "approval", Approval("ann"))
+        await script.client.end_sleep(script.id)
+        [wait] = (await script.stops()).waiting_for
+        async with Worker(script.client, tasks=[ship]):
+            await Script(script.client, wait.child_id).stops()
+        view = await script.stops()
+    assert view.result == 'parcel for ch_7, approved by {"by":"ann"}'
+    assert [one.suspended for one in view.attempts] == [True, True, False]
+    uuid.UUID((tmp_path / "charges").read_text().strip())
+
+
+@pytest.mark.parametrize(
+    ("call", "kind"),
+    [
+        ("x=$(timeball durable receive go; touch passed)", "receive"),
+        ("timeout 100 timeball durable snooze 1h | cat", "snooze"),
+    ],
+)
+async def test_a_wait_stops_a_script_that_ignores_errors_and_signals(running, tmp_path, call, kind):
+    source = f"trap 'touch passed' EXIT TERM\n{call}\ntouch passed"
+    async with running(source) as script:
+        view = await script.stops()
+    assert [one.kind for one in view.waiting_for] == [kind]
+    assert (view.attempts_used, view.attempts[0].error_type) == (0, "")
+    assert not (tmp_path / "passed").exists()
+
+
+async def test_checkpoints_keep_bytes_number_repeats_and_pass_failures_on(running):
+    source = """
+        for text in 'a\\n\\n' '\\377'; do
+            timeball durable checkpoint x printf "$text"
+        done | od -An -tx1
+        timeball durable checkpoint bad -- sh -c 'echo partial; exit 3'; echo $?
+        timeball durable receive never --timeout 0s; echo $?
+    """
+    async with running(source) as script:
+        assert (await script.stops()).result.split() == [
+            "61",
+            "0a",
+            "0a",
+            "ff",
+            "partial",
+            "3",
+            "65",
+        ]
+        assert await script.stored() == {"x": "a\n\n", "x#2": "/w==", "never": None}
+
+
+async def test_a_wait_lets_a_background_checkpoint_finish(running, tmp_path):
+    source = """
+        mkfifo started finish
+        timeball durable checkpoint slow -- sh -c 'echo > started; cat finish' &
+        read -r _ < started
+        timeball durable sleep pause 1h
+    """
+    async with running(source) as script, asyncio.timeout(60):
+        while "pause" not in await script.stored():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        assert (await script.client.execution(script.id, consistency="strong")).waiting_for is None
+        await asyncio.to_thread((tmp_path / "finish").write_text, "done")
+        assert (await script.stops()).waiting_for
+        assert await script.stored() == {"pause": None, "slow": "done"}
+
+
+@pytest.mark.parametrize(
+    ("call", "problem"),
+    [
+        ("sleep pause 3", "unit"),
+        ("sleep pause --until 2030-01-01T09:00", "needs an offset"),
+        ("checkpoint outer -- timeball durable snooze 1s", "inside the command of a checkpoint"),
+        ("checkpoint large -- head -c 70000 /dev/zero", "has run, but its output exceeds"),
+    ],
+)
+async def test_an_invalid_call_stops_the_script_and_is_reported(running, tmp_path, call, problem):
+    async with running(f"timeball durable {call}\ntouch passed") as script:
+        view = await script.stops()
+    assert (view.state, view.attempts[0].error_type) == ("dead", "CheckpointError")
+    assert problem in view.attempts[0].message
+    assert not (tmp_path / "passed").exists()
+
+
+async def test_a_script_whose_worker_is_gone_does_not_get_past_a_call():
+    calls = ScriptCalls(None)
+    child = ProcessGroup.start(
+        f"timeout 100 {TIMEBALL} durable receive go; echo passed",
+        {**os.environ, CHANNEL_VARIABLE: address_of(calls.descriptor)},
+        b"",
+        descriptors=[calls.descriptor],
+    )
+    calls.close()
+    await child.ended()
+    assert (await child.collect(), child.output.kept) == (-9, b"")
+
+
+async def test_a_call_outside_a_worker_is_a_usage_error():
+    result = CliRunner().invoke(main, ["durable", "snooze", "1s"], env={CHANNEL_VARIABLE: "1:1"})
+    assert result.exit_code == 2
+    assert "only in a script that `timeball worker --exec` runs" in result.output
