@@ -10,7 +10,7 @@ import gc
 import multiprocessing
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import msgspec
@@ -63,9 +63,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
-    parser.add_argument(
-        "--basic", action="store_true", help="without tasks, workflows and durable executions"
-    )
+    parser.add_argument("--basic", action="store_true", help="only plain jobs, on fixed members")
     parser.add_argument(
         "--early-pauses", action="store_true", help="also pause jobs before their first run"
     )
@@ -86,11 +84,12 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
     work = [(one, asked.unsafe) for one in chosen]
     jobs = min(asked.jobs, len(chosen))
     alone = len(chosen) == 1
-    checked: dict[str, Counter[str]] = {"workflows": Counter(), "durable": Counter()}
+    checked: dict[str, Counter[str]] = defaultdict(Counter)
     with multiprocessing.Pool(jobs, _settle) as pool:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
             checked["workflows"].update(outcome.workflows)
             checked["durable"].update(outcome.durable)
+            checked["members"].update(outcome.members, seeds=bool(outcome.members))
             if outcome.violations:
                 failed.append(outcome.plan)
                 _tell(outcome, asked)

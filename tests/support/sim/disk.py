@@ -79,6 +79,10 @@ class FaultyDisk(SimDisk):
         self._loop = loop
         self._rng = rng
         self.sync_s = TYPICAL_SYNC_S
+        self.emptied = True
+        """Whether it is new or wiped, and its node is not yet known to have been admitted."""
+        self.rotten = False
+        """Whether a bit has flipped since it was last wiped."""
         self._in_progress: list[tuple[float, Callable[[], None]]] = []
         self._later: list[tuple[float, Callable[[], None]]] = []
 
@@ -162,6 +166,7 @@ class FaultyDisk(SimDisk):
         """Erase the disk. No process may be using it."""
         self.interrupt()
         super().wipe()
+        self.emptied, self.rotten = True, False
 
     def fill(self) -> None:
         """Leave almost no free space."""
@@ -188,6 +193,7 @@ class FaultyDisk(SimDisk):
         if not places:
             return None
         path, limit = self._rng.choice(places)
+        self.rotten = True
         data = self.files[path]
         place = self._rng.randrange(limit)
         data.written[place] ^= 1 << self._rng.randrange(8)

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 LEADER = "leader"
 """Placeholder for the node that is leader when the fault starts."""
+ANY = "any"
+"""Placeholder for a node that is in use when the fault starts."""
 
 NODE_FAULTS = {
     "kill": 3,  # the process; its host keeps running
@@ -75,6 +77,13 @@ LEAP, UPGRADE = "leap", "upgrade"
 LEAP_MS = 200_000
 """Less than the time for which request ids are remembered."""
 
+CHANGES = ("add", "remove", "remove_dead", "move", "transfer")
+"""An operator's requests. They are in the plan like faults, so that shrinking can drop them."""
+INTERRUPT = "interrupt"
+"""The fault `other` hits the next leader that appends a change, `amount` seconds later."""
+MACHINES = 5
+CHANGING_SHARE = 0.6
+
 QUIET_MS = 2_000
 """No fault starts before this time."""
 
@@ -95,11 +104,13 @@ class Plan(msgspec.Struct, frozen=True):
 
     seed: int
     nodes: int
+    """The number of first members."""
     workers: int
     submitters: int
     length_ms: int
     snapshot_entries: int
     skews_ms: list[int]
+    """One for each machine, including those that are not members at first."""
     faults: list[Fault]
     timekeepers: int = 0
     bytes_per_s: int = BYTES_PER_S[0]
@@ -123,18 +134,21 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
-KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, LEAP, UPGRADE)
+KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, LEAP, UPGRADE, *CHANGES, INTERRUPT)
 
 
 def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
     """The run of a seed; with `only`, of these kinds of faults.
 
-    A `basic` run has no tasks and no workflows. In others, a client of workflows or of durable
-    executions replaces a second submitter.
+    A `basic` run has no tasks, no workflows and fixed members.
     """
     chosen = _basic_plan(seed, only)
-    if basic:
-        return chosen
+    return chosen if basic else with_changes(_with_clients(chosen, only), only)
+
+
+def _with_clients(chosen: Plan, only: Collection[str]) -> Plan:
+    """A client of workflows or of durable executions replaces a second submitter."""
+    seed = chosen.seed
     if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
         nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
         return replace(chosen, **nobody_else, composers=2, short_retention=True)
@@ -166,6 +180,44 @@ def durable_only(chosen: Plan, only: Collection[str] = ()) -> Plan:
     faults.sort(key=lambda fault: fault.at_ms)
     nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
     return replace(chosen, **nobody_else, faults=faults, skews_ms=skews_ms, directors=2)
+
+
+def with_changes(chosen: Plan, only: Collection[str] = ()) -> Plan:
+    """Let most plans change their members, beginning with one to five."""
+    rng = random.Random(f"{chosen.seed}/changes")
+    if not ({*CHANGES} & {*only} if only else rng.random() < CHANGING_SHARE):
+        return chosen
+    nodes = rng.choice([1, 1, 2, chosen.nodes, chosen.nodes, chosen.nodes])
+    faults = _changes(rng, nodes, chosen.length_ms)
+    faults = [fault for fault in faults if not only or fault.kind in only]
+    for fault in chosen.faults:
+        if fault.kind in (UPGRADE, LEAP):
+            faults.append(fault)
+        else:
+            who = LEADER if fault.who == LEADER else ANY
+            faults.append(replace(fault, who=who, other=fault.other and ANY))
+    faults.sort(key=lambda fault: fault.at_ms)
+    return replace(chosen, nodes=nodes, faults=faults, skews_ms=(chosen.skews_ms * 2)[:MACHINES])
+
+
+def _changes(rng: random.Random, size: int, length_ms: int) -> list[Fault]:
+    """A random walk of the size that tends toward three, with moves and transfers between."""
+    changes: list[Fault] = []
+    gap_ms, interrupted = rng.choice([1_000, 2_500, 5_000]), rng.choice([0.0, 0.2, 0.5])
+    at_ms = QUIET_MS + rng.randrange(gap_ms)
+    while at_ms < length_ms:
+        grow, shrink = (MACHINES - size) * 1.5, size - 0.8
+        kind = rng.choices(CHANGES, [grow, shrink, shrink / 2, 1, 1])[0]
+        size = max(1, size + (kind == "add") - kind.startswith("remove"))
+        who = LEADER if kind != "transfer" and rng.random() < 0.3 else ANY
+        for_ms = int(rng.choice([300, 1_500, 6_000]) * rng.uniform(0.5, 1.5))
+        if rng.random() < interrupted:
+            fault = rng.choice(["isolate", "isolate", "deafen", "kill", "power", "stop"])
+            delay_s = rng.choice([0.0, 0.0, 0.0005, 0.002])
+            changes.append(Fault(at_ms, INTERRUPT, ANY, fault, rng.randint(100, 3_000), delay_s))
+        changes.append(Fault(at_ms, kind, who, "", for_ms))
+        at_ms += rng.choice([0, 2, 600]) if rng.random() < 0.25 else rng.randrange(2 * gap_ms)
+    return changes
 
 
 def _basic_plan(seed: int, only: Collection[str]) -> Plan:

@@ -17,6 +17,7 @@ from timeball.client.errors import OutcomeUnknown, Unavailable
 from timeball.cluster.api.forwarding.forwarder import (
     _REQUEST_HEADERS,
     _RESPONSE_HEADERS,
+    ASK_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     RESPONSE_TIMEOUT_S,
 )
@@ -47,6 +48,7 @@ class Host(msgspec.Struct, eq=False):
     process: Process
     server: HttpServer
     streams: dict[int, Stream]
+    port: int
 
 
 class Web:
@@ -61,8 +63,8 @@ class Web:
         self._numbers = 0
         self._asking: dict[Process, dict[int, Stream]] = {}
 
-    def listen(self, name: str, process: Process, server: HttpServer) -> None:
-        self.hosts[name] = Host(process, server, {})
+    def listen(self, name: str, process: Process, server: HttpServer, port: int) -> None:
+        self.hosts[name] = Host(process, server, {}, port)
 
     def die(self, name: str, *, vanished: bool = False) -> None:
         """Reset the connections of a dead node, unless its host has vanished too."""
@@ -287,7 +289,13 @@ class Passing:
         self._place = place
         self._process = process
 
-    async def __call__(self, url: str, request: Request, *, write: bool) -> Response:
+    async def ask(self, url: str, request: Request) -> Response:
+        """Replaces `Forwarder._ask`."""
+        return await self(url, request, write=False, timeout_s=ASK_TIMEOUT_S)
+
+    async def __call__(
+        self, url: str, request: Request, *, write: bool, timeout_s: float = RESPONSE_TIMEOUT_S
+    ) -> Response:
         node = node_at(url)
         headers = {
             name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers
@@ -295,7 +303,9 @@ class Passing:
         headers[HOPS] = "1"
         target = request.path + (f"?{request.query}" if request.query else "")
         raw = render_request(request.method, target, request.body, headers)
-        timeout_s = RESPONSE_TIMEOUT_S
+        host = self._web.hosts.get(node)
+        if host is not None and not url.endswith(f":{host.port}"):
+            raise Unavailable("nobody listens at that address", retry_after_ms=RETRY_MS)
         if not self._web.network.passes(self._place, node):
             timeout_s = CONNECT_TIMEOUT_S  # the connection cannot be established
         try:

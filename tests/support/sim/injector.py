@@ -6,8 +6,10 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from support.sim.disk import TYPICAL_SYNC_S
-from support.sim.faults import LEADER, Fault
+from support.sim.faults import ANY, CHANGES, LEADER, Fault
 from support.sim.net import DELAY_S
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -29,7 +31,7 @@ class Injector:
 
     def schedule(self, faults: list[Fault]) -> None:
         for fault in faults:
-            self._run.loop.call_at_for(None, fault.at_ms / 1000, self._begin, fault)
+            self._run.loop.call_at_for(None, fault.at_ms / 1000, self.begin, fault)
 
     def heal(self) -> None:
         """Heal all active faults, and start no more."""
@@ -45,13 +47,20 @@ class Injector:
                 self._run.kill(place)
             place.start()
 
-    def _begin(self, fault: Fault) -> None:
+    def begin(self, fault: Fault) -> None:
         run = self._run
         if run.healed:
             return
         who = run.leader_name() if fault.who == LEADER else fault.who
+        if fault.kind in CHANGES:
+            run.log("change", fault.kind, who)
+            run.members_operator.begin(fault, None if who == ANY else who)
+            return
         if who is None:
             return
+        who = run.machines.pick(fault) if who == ANY else who
+        if fault.other == ANY:
+            fault = replace(fault, other=run.machines.pick(fault, other_than=who))
         run.log("fault", fault.kind, who, fault.other, fault.for_ms, fault.amount)
         undo = getattr(self, f"_{fault.kind}")(fault, run.places[who])
         if undo is not None:
@@ -104,6 +113,9 @@ class Injector:
         place.level = SUPPORTED_LEVEL
         return self._kill(fault, place)
 
+    def _interrupt(self, fault: Fault, _place: Place) -> None:
+        self._run.machines.interruptions.append(fault)
+
     # --- disks ---------------------------------------------------------------------------------
 
     def _slow_disk(self, fault: Fault, place: Place) -> Undo:
@@ -123,13 +135,13 @@ class Injector:
         return place.disk.repair
 
     def _rot(self, fault: Fault, place: Place) -> Undo | None:
-        if not self._run.others_hold_everything(place):
+        if not self._run.machines.may_lose_disk(place):
             return None
         self._run.log("rotten", place.name, place.disk.rot())
         return None
 
     def _wipe(self, fault: Fault, place: Place) -> Undo | None:
-        if not self._run.others_hold_everything(place):
+        if not self._run.machines.may_lose_disk(place):
             return None
         self._run.kill(place)
         place.disk.wipe()
@@ -143,12 +155,15 @@ class Injector:
     def _clock(self, fault: Fault, place: Place) -> None:
         self._run.set_skew(place, place.skew_ms + int(fault.amount))
 
-    def _clock_jump(self, fault: Fault, place: Place) -> Undo:
+    def _clock_jump(self, fault: Fault, place: Place) -> Undo | None:
+        return self._jump(fault, place) if self._run.machines.tolerates_a_fault() else None
+
+    def _jump(self, fault: Fault, place: Place) -> Undo:
         self._run.set_jump(place, int(fault.amount))
         return lambda: self._run.set_jump(place, 0)
 
     def _leap(self, fault: Fault, _place: Place) -> Undo:
-        undos = [self._clock_jump(fault, place) for place in self._run.places.values()]
+        undos = [self._jump(fault, place) for place in self._run.places.values()]
         return lambda: [undo() for undo in undos] and None
 
     # --- the network ---------------------------------------------------------------------------

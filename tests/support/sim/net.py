@@ -10,6 +10,8 @@ flight. Loss, duplication and reordering within a connection are optional, and g
 does. Streams keep their order and drop everything sent into a cut, so the sender finds out only by
 its own timeout.
 
+Two nodes connect if one of them has the other's present address, in its members or in its file.
+
 A link between nodes has limited bandwidth: a message waits for all those sent before it.
 """
 
@@ -25,7 +27,8 @@ import msgspec
 
 from support.sim.checks.transfers import TransferChecker
 from support.sim.loop import Process, SimLoop
-from timeball.cluster.raft.transport.messages import Message
+from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.transport.messages import Append, Message
 
 DELAY_S = 0.0003
 VANISHED_AFTER_S = (1.0, 3.0)
@@ -66,6 +69,9 @@ class Network:
     ) -> None:
         self.loop = loop
         self._transfers = TransferChecker(violated)
+        self._violated = violated
+        self._leaders: dict[int, str] = {}
+        """Who has sent entries in each term, including leaders that never commit one."""
         self.rng = rng
         self.checksum = 0
         """A hash of all consensus messages and their times. Equal runs have equal hashes."""
@@ -113,6 +119,9 @@ class Network:
 
     def join(self, endpoint: Endpoint) -> None:
         self._endpoints[endpoint.name] = endpoint
+        self.dial_all(endpoint)
+
+    def dial_all(self, endpoint: Endpoint) -> None:
         for other in self._endpoints:
             if other != endpoint.name:
                 self._dial_soon(endpoint.name, other)
@@ -178,6 +187,8 @@ class Network:
         ends = [self._endpoints.get(name) for name in pair]
         if None in ends or self._epochs.get(pair, 0) % 2 or not self._open(one, other):
             return
+        if not (ends[0].reaches(ends[1]) or ends[1].reaches(ends[0])):
+            return
         self._epochs[pair] = self._epochs.get(pair, 0) + 1
         for end, peer in zip(ends, reversed(pair), strict=True):
             assert end is not None
@@ -189,6 +200,10 @@ class Network:
         epoch = self._epochs.get(_pair(source.name, target), 0)
         if source.knows.get(target) != epoch:
             return
+        if type(message) is Append:
+            leader = self._leaders.setdefault(message.term, source.name)
+            if leader != source.name:
+                self._violated(f"leaders: both {leader} and {source.name} lead {message.term}")
         raw = _encode(message)
         conditions, rng = self.between(source.name, target), self.rng
         self._transfers.sent(source.name, target, epoch, message)
@@ -232,8 +247,12 @@ def _pair(one: str, other: str) -> tuple[str, str]:
 class Endpoint:
     """The `Network` that is injected into one run of a node's process."""
 
-    def __init__(self, network: Network, name: str, process: Process) -> None:
+    def __init__(
+        self, network: Network, name: str, process: Process, file: Members | None = None
+    ) -> None:
+        """Without a `file`, it connects to every node."""
         self._network = network
+        self._file = self._members = file
         self.name = name
         self.process = process
         self.alive = False
@@ -261,8 +280,23 @@ class Endpoint:
         self.knows[peer] = epoch
         self.receiver.on_connected(peer)
 
-    def set_members(self, members: object) -> None:
-        """The simulated network connects all running nodes, members or not."""
+    def set_members(self, members: Members) -> None:
+        self._members = members
+        if self.alive:
+            self.process.call_now(self._network.dial_all, self)
+
+    def reaches(self, other: Endpoint) -> bool:
+        """Whether this node dials the other's address, and is accepted, as in `TcpNetwork`."""
+        if self._file is None:
+            return True
+        if other.name not in self._members:
+            return False
+        known = (self._members.get(other.name), self._file.get(other.name))
+        listens = other._file.get(other.name).raft
+        expected = self.name in other._members or other._members.removal(self.name) is not None
+        return any(one and one.raft == listens for one in known) and (
+            expected or self._members.index > 0
+        )
 
     def send(self, peer: str, message: Any) -> bool:
         self.process.call_now(self._network.send, self, peer, message)

@@ -4,8 +4,8 @@ All of `timeball.cluster.node.Node` runs, except its sockets, the event loop mon
 of the garbage collector. The network, disk, clocks and randomness are injected, and HTTP uses
 simulated streams.
 
-A supervisor restarts a node that has halted. If a node refuses to start because its files are
-corrupted, the supervisor wipes its disk, as the runbook says.
+A supervisor restarts a node that has halted, unless it was removed. If a node refuses to start
+because its files are corrupted, the supervisor wipes its disk, as the runbook says.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from timeball.cluster.config import Address, Limits, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Corrupted, DiskFull
+from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -66,7 +66,8 @@ class SimNode(Node):
     def __init__(self, settings: Settings, name: str, place: Place, **parts: Any) -> None:
         with mock.patch.object(group, "StateMachine", return_value=StateMachine(place.level)):
             super().__init__(settings, name, **parts)
-        self.forwarder._send = Passing(place.web, name, place.process)
+        passing = Passing(place.web, name, place.process)
+        self.forwarder._send, self.forwarder._ask = passing, passing.ask
         self.forwarder._claims, self.forwarder._cleanups = InOrder(), InOrder()
 
     async def start(self) -> None:
@@ -85,7 +86,7 @@ class Place:
         settings: Settings,
         raft: RaftSettings,
         rng: random.Random,
-        witness: Callable[[Place], Observer],
+        witnesses: Callable[[Place], list[Observer]],
         log: Callable[..., None],
     ) -> None:
         self.name = name
@@ -104,12 +105,17 @@ class Place:
         """The highest feature level that its next process supports."""
         self.wanted = False
         """Whether it should be up."""
+        self.in_service = True
+        """False for a spare machine, which nothing starts."""
+        self.removed = False
+        """Whether its node has stopped because it was removed."""
+        self.settings = settings
+        """The configuration file, which its next process reads."""
         self._loop = loop
         self._network = network
-        self._settings = settings
         self._raft = raft
         self._rng = rng
-        self._witness = witness
+        self._witnesses = witnesses
         self._log = log
         self._endpoint: Endpoint
 
@@ -119,17 +125,18 @@ class Place:
     def start(self) -> None:
         """Start the node's process."""
         self.wanted = True
-        if self.up:
+        if self.up or not self.in_service:
             return
         self.up = True
         self.lives += 1
+        self.removed = False
         self.process = process = Process(self._loop, f"{self.name}/{self.lives}")
-        self._endpoint = Endpoint(self._network, self.name, process)
-        process.call_at(self._loop.time(), self._begin, process)
+        self._endpoint = Endpoint(self._network, self.name, process, self.settings.members())
+        process.call_at(self._loop.time(), self._begin, process, self.settings)
 
-    def _begin(self, process: Process) -> None:
+    def _begin(self, process: Process, settings: Settings) -> None:
         node = SimNode(
-            self._settings,
+            settings,
             self.name,
             self,
             wall_clock_ms=self.wall_clock_ms,
@@ -139,8 +146,8 @@ class Place:
             disk=self.disk,
             raft=self._raft,
         )
-        node.group.consensus.add_observer(self._witness(self))
-        node.group.consensus.add_observer(_Supervisor(self, process))
+        for observer in (*self._witnesses(self), _Supervisor(self, process)):
+            node.group.consensus.add_observer(observer)
         self.node = node
         self._loop.create_task(self._start(node, process))
 
@@ -151,11 +158,12 @@ class Place:
             self._log("damaged", self.name, str(damage.reason))
             self._loop.call_at_for(None, self._loop.time(), self._end_damaged, process)
             return
-        except (OSError, DiskFull) as error:
+        except (OSError, DiskFull, Removed) as error:
+            self.removed |= isinstance(error, Removed)
             self._log("cannot start", self.name, type(error).__name__)
             self._loop.call_at_for(None, self._loop.time(), self._end, process)
             return
-        self.web.listen(self.name, process, node.http)
+        self.web.listen(self.name, process, node.http, node.me.http.port)
         self._log("up", self.name, self.lives, node.group.consensus.applied_index)
 
     def halted(self, process: Process, reason: str) -> None:
@@ -166,7 +174,7 @@ class Place:
         """Restart a process that has exited by itself."""
         if process is self.process and process.alive:
             self.kill()
-            self.wanted = True
+            self.wanted = not self.removed
             again = self._loop.time() + SUPERVISOR_S
             self._loop.call_at_for(None, again, self._start_again)
 

@@ -27,6 +27,7 @@ from support.sim.clients.administrator import Administrator, BulkAdministrator
 from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, Worker
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.durable_workload import DurableWorkload
+from support.sim.clients.members import MembersOperator
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
@@ -36,10 +37,11 @@ from support.sim.clients.workflows import (
     WorkflowClient,
     check_at_rest,
 )
-from support.sim.faults import CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, Plan, node_names
+from support.sim.faults import CHANGES, CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, Plan, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
+from support.sim.machines import Machines, MembersWitness
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
 from timeball.bench.verify.history import AnyEvent, FinalState
@@ -85,6 +87,8 @@ class Outcome(msgspec.Struct):
     """How much the checks of workflows saw, by kind."""
     durable: dict[str, int]
     """How much the checks of durable executions saw, by kind."""
+    members: dict[str, int]
+    """The changes of the members and of the leader, by kind."""
 
 
 class Simulation:
@@ -106,7 +110,9 @@ class Simulation:
         self._clock = CheckerClock()
         self.network = Network(self.loop, self._new_rng(), self._consensus_checker.violated)
         self.web = Web(self.network)
+        self.violated = self._consensus_checker.violated
         self.places = self._make_places()
+        self.machines = Machines(self)
         for link in permutations(self.places, 2):
             self.network.between(*link).bytes_per_s = plan.bytes_per_s
         self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
@@ -115,7 +121,7 @@ class Simulation:
         self._around = Environment(
             loop=self.loop,
             web=self.web,
-            nodes=list(self.places),
+            nodes=self.machines.urls,
             judge_us=self._clock.read_us if self._skewed else self._true_us,
             true_ms=self._true_ms,
             earliest_lead_ms=-self._max_skew_ms - (BORROWED_TIME_LAG_MS if jumps else 0),
@@ -134,6 +140,8 @@ class Simulation:
         self.limited = 0
         """Leases that were checked against the limits of their queue."""
         self._injector = Injector(self, self._new_rng())
+        self.inject = self._injector.begin
+        self.members_operator = MembersOperator(self, self._around)
         self._auditor: Client
 
     def _new_rng(self) -> random.Random:
@@ -142,8 +150,8 @@ class Simulation:
 
     def _make_places(self) -> dict[str, Place]:
         plan = self.plan
-        names = node_names(plan.nodes)
-        settings = settings_for(names, plan.short_retention)
+        names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
+        settings = settings_for(first, plan.short_retention)
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,
@@ -164,14 +172,14 @@ class Simulation:
                 self.network,
                 self.web,
                 name,
-                settings,
+                settings if name in first else settings_for([*first, name], plan.short_retention),
                 raft,
                 self._new_rng(),
-                lambda place: _Witness(self, place),
+                lambda place: [_Witness(self, place), MembersWitness(self.machines, place)],
                 self.log,
             )
-            place.skew_ms = skew_ms
-            if plan.has(UPGRADE):
+            place.skew_ms, place.in_service = skew_ms, name in first
+            if plan.has(UPGRADE) and name in first:
                 place.level = DURABLE_TASKS - 1
             places[name] = place
         return places
@@ -264,6 +272,7 @@ class Simulation:
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
             workflows=dict(self._workflows.counts),
             durable=dict(self.durable.checker.counts),
+            members=dict(+self.machines.checker.counts),
         )
 
     async def _audit(self) -> None:
@@ -274,6 +283,8 @@ class Simulation:
         self._injector.heal()
         if not self._workers and self.plan.submitters:
             self._start_worker()
+        if any(map(self.plan.has, CHANGES)):
+            await self.members_operator.settle()
         await self._all_ended()
         if self.plan.timekeepers or self.plan.early_pauses:
             self._consensus_checker.violations += await Closing(self._auditor).close()
@@ -311,7 +322,7 @@ class Simulation:
             view = None if leader is None else await self._view(leader)
             if view is None or any(queue.scheduled or queue.leased for queue in view.queues):
                 continue
-            nodes = [place.joined for place in self.places.values()]
+            nodes = [self.places[name].joined for name in self.machines.urls]
             if (
                 None not in nodes
                 and len({node.group.consensus.applied_index for node in nodes}) == 1
@@ -344,7 +355,7 @@ class Simulation:
     async def _read_final_state(self) -> FinalState | None:
         asked_us = self._true_ms() * 1000
         nodes = []
-        for name in self.places:
+        for name in self.machines.urls:
             view = await self._view(name, digest=True)
             if view is not None:
                 nodes.append(view)
@@ -357,7 +368,7 @@ class Simulation:
             jobs=[job for job in jobs if job.queue not in SEPARATE],
             executions=[one for one in executions if one.queue not in SEPARATE],
             nodes=nodes,
-            expected_nodes=self.plan.nodes,
+            expected_nodes=len(self.machines.urls),
         )
 
     async def _all(self, path: str, kind: Any) -> list[Any] | None:
@@ -407,14 +418,6 @@ class Simulation:
 
         if place.up:
             place.process.call_at(self.loop.time(), ask)
-
-    def others_hold_everything(self, place: Place) -> bool:
-        """Whether every other node has its data, so that one node may lose its disk."""
-        return all(
-            other.joined is not None and other.joined.group.consensus._engine.membership.votes
-            for other in self.places.values()
-            if other is not place
-        )
 
     def set_skew(self, place: Place, skew_ms: int) -> None:
         self._clock.read_us()
