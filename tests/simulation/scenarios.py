@@ -24,10 +24,10 @@ if __name__ == "__main__":
 from msgspec.structs import replace
 
 from support.sim import run
-from support.sim.clients import durable, timekeeper
+from support.sim.clients import durable, members, timekeeper
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
-from support.sim.faults import LEADER, QUIET_MS, Fault, Plan
+from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault, Plan
 from support.sim.run import OPERATED_EVERY, simulate
 from support.sim.unsafe import unsafe
 from timeball.client.messages import Every
@@ -133,6 +133,13 @@ OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
 MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
 CALLS = durable_runs([Step("call", child=Program("", [[Step("sleep", 400)]]))])
+REMOVAL = Scenario(3, Fault(QUIET_MS, "remove", LEADER), patches=[(members, "SETTLE_S", 3.0)])
+TRUNCATION = Scenario(
+    6,
+    Fault(QUIET_MS, INTERRUPT, LEADER, "isolate", 2_500),
+    Fault(QUIET_MS, "move", "n1"),
+    patches=[(members, "SETTLE_S", 3.0)],
+)
 
 BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "acks-before-sync": (BLACKOUTS, {"lost", "applied"}),
@@ -192,6 +199,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "deadlines-are-rounded": (STEPS, {"sleep_early"}),
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
     "call-creates-two-children": (CALLS, {"child_once"}),
+    "truncated-change-stays": (TRUNCATION, {"members"}),
+    "removed-node-is-not-notified": (REMOVAL, {"removed"}),
 }
 """For each bug: its scenario, and the rules of which it must violate one."""
 

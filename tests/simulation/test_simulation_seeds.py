@@ -39,6 +39,7 @@ def test_simulation_seeds_violate_no_guarantee(
     output = capfd.readouterr().out
     assert output.endswith("seeds: 10 violations: 0\n")
     assert re.search(r"^durable: .*\b[1-9]\d* checkpoints", output, re.MULTILINE), output
+    assert re.search(r"^members: .* promotions, .* removals", output, re.MULTILINE), output
 
 
 def test_same_seed_gives_the_same_trace_within_one_process():

@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 from timeball.cluster.raft.clock_vote import MAX_SKEW_MS, Reading, cautious_clock, majority_clock
 from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.guarded_clock import SETTLE_S, TOLERANCE_MS, GuardedClock
+from timeball.cluster.raft.members import MEMBERS_PREFIX
 from timeball.cluster.raft.transport.messages import ClockProbe, ClockReply, Introduction, Message
 
 _logger = logging.getLogger(__name__)
@@ -276,7 +277,8 @@ class ClockMonitor:
         """After a restart nothing is applied until there is a leader, but the log is there."""
         storage = self._engine.storage
         for index in range(storage.log.last_index, storage.log.held_index, -1):
-            if data := storage.entry(index).data:
+            data = storage.entry(index).data
+            if data and not data.startswith(MEMBERS_PREFIX):  # a change has no log time
                 return data
         return b""
 

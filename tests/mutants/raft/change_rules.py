@@ -307,4 +307,12 @@ RULES = (
         "",
         ["test_clocks_of_non_voters_make_no_majority"],
     ),
+    Mutant(
+        "log-time-is-read-from-a-change",
+        "A node that looks for its latest log time skips changes of the members.",
+        "cluster/raft/core/clock_monitor.py::ClockMonitor._last_entry",
+        " and not data.startswith(MEMBERS_PREFIX)",
+        "",
+        ["test_restart_with_differing_clocks_reads_no_log_time_from_a_change"],
+    ),
 )

@@ -172,6 +172,27 @@ async def test_clocks_of_non_voters_make_no_majority(non_voters):
 
 
 @virtual
+async def test_restart_with_differing_clocks_reads_no_log_time_from_a_change():
+    cluster, read = Cluster("ab"), []
+    await cluster.start()
+    await cluster.elected()
+    cluster.leader.consensus.append(b"write")
+    await add(cluster.leader, "c")
+    await asyncio.sleep(0.5)
+    for name, ahead_ms in (("a", 0), ("b", 3_600_000)):
+
+        def wall_ms(ahead_ms=ahead_ms):
+            return int(cluster.loop.time() * 1000) + ahead_ms
+
+        guarded = GuardedClock(wall_ms, cluster.loop.time, alone=False)
+        cluster[name].options = {"clocks": Clocks(guarded, lambda entry: read.append(entry) or 0)}
+        cluster.kill(name)
+    await cluster.start("a", "b")
+    await cluster.elected()
+    assert set(read) == {b"write"}
+
+
+@virtual
 async def test_second_change_waits_until_the_first_is_committed():
     cluster = await started("abcde")
     leader, (x, y, *_) = cluster.leader, cluster.followers()

@@ -12,7 +12,7 @@ from typing import Any
 
 from mutants.dispatch import task_rules, timetable_rules
 from mutants.mutant import Mutant
-from mutants.raft import flow_rules
+from mutants.raft import change_rules, flow_rules
 from mutants.state import debounce_rules, idempotency_rules, outbox_rules, workflow_rules
 
 ROOT = Path(__file__).parents[3]
@@ -30,12 +30,15 @@ _OTHERS = (
     "submit-merges-into-a-leased-job",
     "merge-keeps-the-due-time",
     "outbox-stale-send-is-accepted",
+    "truncated-change-stays",
+    "removed-node-is-not-notified",
 )
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
     for mutant in (
         *timetable_rules.RULES,
         *debounce_rules.RULES,
+        *change_rules.RULES,
         *flow_rules.RULES,
         *idempotency_rules.RULES,
         *outbox_rules.RULES,
