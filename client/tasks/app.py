@@ -19,12 +19,12 @@ from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
-from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
 from timeball.client.times import Duration, caller_level
+from timeball.client.values.annotations import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -22,10 +22,9 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.sensitive import MASK, Masker
-from timeball.client.tasks.annotations import signature_of
 from timeball.client.tasks.simple_calls import SimpleCalls
-from timeball.client.tasks.value_types import ANY, ValueType
-from timeball.client.tasks.values import (
+from timeball.client.values.annotations import signature_of
+from timeball.client.values.plain import (
     Altered,
     apply_hints,
     convert,
@@ -34,7 +33,8 @@ from timeball.client.tasks.values import (
     to_plain,
     with_native_types,
 )
-from timeball.client.tasks.values import TypeHint as TypeHint
+from timeball.client.values.plain import TypeHint as TypeHint
+from timeball.client.values.value_types import ANY, ValueType
 
 _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
 

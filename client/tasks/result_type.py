@@ -19,11 +19,17 @@ import msgspec
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.outcomes import Prepared
 from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, ResultTypes, split_result
-from timeball.client.tasks.annotations import signature_of
-from timeball.client.tasks.decoders import has_other_keys
-from timeball.client.tasks.value_types import ANY, ValueType, compare_result, decode_result, type_of
-from timeball.client.tasks.values import pack, with_native_types
 from timeball.client.transport.flow import encode_request
+from timeball.client.values.annotations import signature_of
+from timeball.client.values.decoders import has_other_keys
+from timeball.client.values.plain import pack, with_native_types
+from timeball.client.values.value_types import (
+    ANY,
+    ValueType,
+    compare_result,
+    decode_result,
+    type_of,
+)
 
 _defined: weakref.WeakValueDictionary[int, ResultType] = weakref.WeakValueDictionary()
 _numbers = itertools.count()

@@ -24,7 +24,7 @@ from timeball.client.messages import ParentResult, ResultTypes, split_result
 from timeball.client.tasks.arguments import InvalidArguments, Parameters, TypeHint
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.result_type import ResultType
-from timeball.client.tasks.value_types import (
+from timeball.client.values.value_types import (
     ANY,
     ValueType,
     decode_result,

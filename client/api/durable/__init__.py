@@ -50,7 +50,7 @@ class DurableCalls(LeaseCalls):
             Conflict: The execution has ended, or has too many unread messages.
             InvalidRequest: The value would not arrive as it is, or is too large.
         """
-        from timeball.client.tasks.durable.message_values import encode_message
+        from timeball.client.values.message_values import encode_message
 
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__

@@ -33,10 +33,10 @@ from timeball.client.tasks.durable.checkpoint_values import (
     return_type,
     value_type,
 )
-from timeball.client.tasks.durable.message_values import decode_message
-from timeball.client.tasks.value_types import ValueType
 from timeball.client.times import Duration, duration_ms, instant
 from timeball.client.transport.flow import encode_request
+from timeball.client.values.message_values import decode_message
+from timeball.client.values.value_types import ValueType
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step
 

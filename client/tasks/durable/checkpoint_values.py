@@ -11,11 +11,11 @@ from weakref import WeakKeyDictionary
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
-from timeball.client.tasks.annotations import resolve, signature_of
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.simple_calls import is_storable
-from timeball.client.tasks.value_types import ValueType, compare_result, decode_result
-from timeball.client.tasks.values import to_builtins, to_plain
+from timeball.client.values.annotations import resolve, signature_of
+from timeball.client.values.plain import to_builtins, to_plain
+from timeball.client.values.value_types import ValueType, compare_result, decode_result
 
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
 _cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)

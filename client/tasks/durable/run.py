@@ -55,9 +55,9 @@ from timeball.client.messages import (
 )
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
-from timeball.client.tasks.durable.message_values import encode_message
 from timeball.client.tasks.durable.names import Names, checked_name
 from timeball.client.transport.scopes import current_loop
+from timeball.client.values.message_values import encode_message
 
 log = logging.getLogger("timeball.worker")
 

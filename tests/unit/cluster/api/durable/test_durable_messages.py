@@ -22,8 +22,8 @@ from timeball.client import (
     PermissionDenied,
     task,
 )
-from timeball.client.tasks.durable.message_values import decode_message, encode_message
-from timeball.client.tasks.value_types import ValueType
+from timeball.client.values.message_values import decode_message, encode_message
+from timeball.client.values.value_types import ValueType
 from timeball.cluster.state.schema.durable import MAX_UNREAD_MESSAGES
 from timeball.cluster.state.schema.operations import SendMessage
 

@@ -17,7 +17,7 @@ import msgspec
 
 from timeball.client import pydantic_models
 from timeball.client.messages.validation import explain, one_of
-from timeball.client.tasks.annotations import (
+from timeball.client.values.annotations import (
     expand,
     fields_of,
     is_alias,
@@ -25,7 +25,7 @@ from timeball.client.tasks.annotations import (
     members,
     parts,
 )
-from timeball.client.tasks.values import can_decode, convert, to_builtins, with_native_types
+from timeball.client.values.plain import can_decode, convert, to_builtins, with_native_types
 
 Decoder = Callable[[Any], Any]
 """Raises ValueError, which says where the value differs from the annotation."""

@@ -13,8 +13,8 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from timeball.client.messages import ResultTypes
-from timeball.client.tasks.annotations import expand, members, parts, resolve
-from timeball.client.tasks.decoders import (
+from timeball.client.values.annotations import expand, members, parts, resolve
+from timeball.client.values.decoders import (
     LISTS,
     MAPPINGS,
     SETS,
@@ -22,7 +22,7 @@ from timeball.client.tasks.decoders import (
     has_other_keys,
     needs_only_msgspec,
 )
-from timeball.client.tasks.values import Altered, apply_hints, find_hints
+from timeball.client.values.plain import Altered, apply_hints, find_hints
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)

@@ -11,8 +11,14 @@ from typing import Any
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
-from timeball.client.tasks.value_types import ANY, ValueType, compare_result, decode_result, type_of
-from timeball.client.tasks.values import to_plain
+from timeball.client.values.plain import to_plain
+from timeball.client.values.value_types import (
+    ANY,
+    ValueType,
+    compare_result,
+    decode_result,
+    type_of,
+)
 
 
 def encode_message(value: Any, annotation: Any = None) -> Any:
