@@ -143,6 +143,8 @@ class Injector:
     def _wipe(self, fault: Fault, place: Place) -> Undo | None:
         if not self._run.machines.may_lose_disk(place):
             return None
+        members = self._run.machines.checker
+        members.counts["disks emptied after a change"] += members.current.index > 0
         self._run.kill(place)
         place.disk.wipe()
         return place.start

@@ -139,6 +139,10 @@ class Machines:
                 fault = Fault(fault.at_ms, fault.other, name, "", fault.for_ms, fault.amount)
                 run.loop.call_at_for(None, run.loop.time() + fault.amount, run.inject, fault)
 
+    def on_installed(self, name: str, index: int, members: Members | None) -> None:
+        self.checker.holds(name, index, members)
+        self.checker.counts["snapshots with members installed"] += members is not None
+
     def on_removed(self, name: str, added_index: int) -> None:
         self.checker.stops(name, added_index)
         self._run.places[name].removed = True
@@ -186,13 +190,14 @@ class MembersWitness(Observer):
         if disk.emptied and self._engine.membership.votes:
             self._report(setattr, disk, "emptied", False)
         if self._machines.checker.current.index:
-            self.on_installed(index)
+            members = self._engine.storage.members_at(index)
+            self._report(self._machines.checker.holds, self._place.name, index, members)
             if self._engine.leadership is not None and term == self._engine.term:
                 self._report(self._machines.checker.leads, self._place.name, index)
 
     def on_installed(self, index: int) -> None:
         members = self._engine.storage.members_at(index)
-        self._report(self._machines.checker.holds, self._place.name, index, members)
+        self._report(self._machines.on_installed, self._place.name, index, members)
 
     def on_removed(self, reason: str) -> None:
         added_index = self._engine.storage.metadata.added_index
