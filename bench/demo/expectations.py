@@ -177,6 +177,18 @@ def _workflow(run: Run) -> tuple[bool, str]:
     return workflow.state == "succeeded" and before > 0 and after > 0, seen
 
 
+def _durable(run: Run) -> tuple[bool, str]:
+    kills = leader_kills(run)
+    charges = [start for start in run.of(HandlerStarted) if start.label == workload.CHECKPOINT]
+    for view in _executions(run, workload.DURABLE):
+        deliveries = run.deliveries.get(view.execution_id, [])
+        if kills and deliveries and deliveries[0].at_us < kills[0].at_us < deliveries[-1].at_us:
+            seen = f"resumptions: {len(deliveries) - 1}; checkpoint runs: {len(charges)}"
+            is_right = view.result == {"approved_by": workload.APPROVER}
+            return is_right and len(charges) == 1, f"{seen}; {view.state}"
+    return False, "no durable task waited through the leader's death"
+
+
 def _all_kinds(run: Run) -> tuple[bool, str]:
     kinds = (workload.IMMEDIATE, workload.DELAYED, workload.INTERVAL, workload.CRON)
     labels: dict[str, int] = {}
@@ -191,6 +203,7 @@ _PLAN: dict[str, tuple[str, Callable[[Run], tuple[bool, str]]]] = {
     "leader_killed": ("Leader killed (SIGKILL) under load", _leader_killed),
     "leader_returned": ("Killed leader restarted and caught up", _leader_returned),
     "workflow_survived": ("Workflow runs through the leader's death", _workflow),
+    "durable_task_resumed": ("Durable task waits through the leader's death", _durable),
     "worker_killed": ("Worker killed (SIGKILL) during a job", _worker_killed),
     "worker_stopped": ("Worker stopped past its lease, completes late", _zombie),
     "job_failed_twice": ("Job fails twice before it succeeds", _flaky),

@@ -67,11 +67,13 @@ class Scenario:
             await workload.submit_base_load(self._client, begin_ms, begin_ms + LOAD_MS)
             group.create_task(workload.submit_stream(self._client, stop))
             await self._submit_specials()
+            durable, _ = await self._started(workload.DURABLE)
             await self._fail_twice()
             await self._replay_poison()
             await self._kill_worker()
             await self._stop_worker()
             await self._kill_leader()
+            await self._approve(durable)
             await asyncio.sleep(STREAM_AFTER_RETURN_S)
             stop.set()
         self._show("Waiting for the last executions")
@@ -171,6 +173,11 @@ class Scenario:
         await self._cluster.restart(leader.node)
         await self._nodes.caught_up(leader.node, STEP_S)
         await self._client.wait_for_workflow(workflow_id, wait_ms=int(STEP_S * 1_000))
+
+    async def _approve(self, execution_id: str) -> None:
+        self._show("Sending the message that a durable task has waited for through all faults")
+        await self._client.send_message(execution_id, "approval", workload.APPROVER)
+        await self._succeeded(execution_id)
 
     # --- helpers -----------------------------------------------------------------------------
 

@@ -39,16 +39,12 @@ class Handlers:
 
     async def __call__(self, context: ExecutionContext) -> Any:
         label = context.payload["label"]
-        recorder = self._client.recorder
-        recorder.record(
-            HandlerStarted(
-                **recorder.stamp(),
-                execution_id=context.execution_id,
-                token=context.token,
-                label=label,
-            )
-        )
+        await self._record_start(context, label)
         match label:
+            case workload.DURABLE:
+                await context.checkpoint("charge", self._record_start, context, workload.CHECKPOINT)
+                await context.sleep("cooling off", workload.DURABLE_SLEEP_MS)
+                return {"approved_by": await context.receive("approval", str)}
             case workload.FLAKY if context.attempt <= workload.FLAKY_FAILURES:
                 raise ConnectionError(f"attempt {context.attempt}: a required service is down")
             case workload.POISON if not self._cure.exists():
@@ -62,7 +58,18 @@ class Handlers:
                 await asyncio.sleep(workload.SLOW_S)
             case workload.ZOMBIE:
                 await asyncio.sleep(workload.ZOMBIE_REPEAT_S)
-        return {"by": recorder.source}
+        return {"by": self._client.recorder.source}
+
+    async def _record_start(self, context: ExecutionContext, label: str) -> None:
+        recorder = self._client.recorder
+        recorder.record(
+            HandlerStarted(
+                **recorder.stamp(),
+                execution_id=context.execution_id,
+                token=context.token,
+                label=label,
+            )
+        )
 
     def _complete_when_lost(self, context: ExecutionContext) -> None:
         """Report a success under a lost lease, like a program that ignores leases.

@@ -26,10 +26,15 @@ CRASH = "crash"
 ZOMBIE = "zombie"
 SLOW = "slow"
 STEP = "step"
+DURABLE = "durable"
+CHECKPOINT = "checkpoint"
+"""Recorded when the function of the durable job's checkpoint runs."""
 
 ZOMBIE_REPEAT_S = 1.5
 """How long the second holder works: the first reports late while it does."""
 SLOW_S = 0.4
+DURABLE_SLEEP_MS = 200
+APPROVER = "ann"
 FLAKY_FAILURES = 2
 POISON_ATTEMPTS = 3
 KEY = "invoice-2024-17"

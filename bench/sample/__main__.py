@@ -64,6 +64,18 @@ async def run_reports(client: Client) -> None:
         await asyncio.sleep(30)
 
 
+async def return_orders(client: Client) -> None:
+    """Start a return, a durable task, every half minute. Every other one is left for the user."""
+    for is_inspected in itertools.cycle((True, False)):
+        job = None
+        with suppress(TimeballError):
+            job = await tasks.handle_return.submit(client, random.randrange(100_000))
+        await asyncio.sleep(30)
+        if job is not None and is_inspected:
+            with suppress(TimeballError):
+                await job.send_message("inspection", "as new")
+
+
 async def main() -> None:
     """Run until every worker has stopped."""
     # The failures are intended, and are there to be found in the web UI.
@@ -74,7 +86,8 @@ async def main() -> None:
             Worker(client, name=name, tasks=[each for each in everything if each.queue in queues])
             for name, queues in WORKERS.items()
         ]
-        producers = [asyncio.create_task(each(client)) for each in (place_orders, run_reports)]
+        sources = (place_orders, run_reports, return_orders)
+        producers = [asyncio.create_task(each(client)) for each in sources]
         try:
             await asyncio.gather(*(worker.run(grace_ms=0) for worker in workers))
         finally:

@@ -7,7 +7,16 @@ import logging
 import random
 from datetime import timedelta
 
-from timeball.client import Cron, Every, NonRetryable, Retry, RetryLater, current_execution, task
+from timeball.client import (
+    Cron,
+    Every,
+    NonRetryable,
+    ReceiveTimeout,
+    Retry,
+    RetryLater,
+    current_execution,
+    task,
+)
 
 log = logging.getLogger("shop")
 
@@ -57,6 +66,33 @@ async def resize_image(path: str, widths: list[int]) -> list[str]:
         await _take(0.4)
         current_execution().progress({"done": done, "total": len(widths)})
     return [f"{width}/{path}" for width in widths]
+
+
+async def _print_label(order: int) -> str:
+    log.info("printing the return label of order %d", order)
+    await _take(0.5)
+    return f"RET-{order}"
+
+
+@task(queue="payments", expires_after_ms=UNCLAIMED)
+async def refund(order: int) -> dict[str, str]:
+    """Pay an order back."""
+    await _take(2)
+    return {"refund": f"re_{order}"}
+
+
+@task(queue="payments", expires_after_ms=UNCLAIMED)
+async def handle_return(order: int) -> dict[str, str]:
+    """A durable task: wait for the parcel, and for the message `inspection` with a condition."""
+    run = current_execution()
+    label = await run.checkpoint("print label", _print_label, order)
+    await run.sleep("parcel in transit", timedelta(seconds=20))
+    try:
+        condition = await run.receive("inspection", str, timeout_ms=timedelta(minutes=5))
+    except ReceiveTimeout:
+        condition = "not inspected"
+    paid = await run.call("refund", refund.step(order))
+    return {"label": label, "condition": condition, **paid}
 
 
 @task(queue="reports", schedule=Every(timedelta(seconds=20), overlap="skip"))

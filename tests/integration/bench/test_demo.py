@@ -40,6 +40,7 @@ def test_demo_passes_all_its_checks_and_runs_every_planned_event(tmp_path: Path)
     assert all(report["planned"].values())
     assert len(report["planned"]) >= 10
     assert report["planned"]["workflow_survived"]
+    assert report["planned"]["durable_task_resumed"]
     assert report["executions"] >= 500
     for name in ("stale_refused", "redelivered", "failovers", "retries", "replayed", "cancelled"):
         assert report[name] >= 1, name

@@ -147,7 +147,7 @@ def test_create_that_returns_an_earlier_job_counts_as_a_suppressed_duplicate() -
 
 def test_planned_demo_failure_is_not_counted_as_survived_without_evidence() -> None:
     planned = judge(run_of())
-    assert len(planned) == 10
+    assert len(planned) == 11
     assert not any(each.survived for each in planned)
     assert all(each.seen for each in planned)
 
