@@ -147,7 +147,9 @@ class _Trial:
     async def _order(self, order: int, delay_s: float, gate: str = "") -> None:
         """Some approvals arrive before their `receive`. Order 0 waits for the new code."""
         await asyncio.sleep(delay_s)
-        job = await fulfil.submit(self._client, order, gate)
+        # With a timeout, a short sleep suspends instead of staying in its worker.
+        task = fulfil.with_options(timeout_ms=600_000) if order % 4 else fulfil
+        job = await task.submit(self._client, order, gate)
         await asyncio.sleep(random.uniform(0, 3 * SLEEP_MS / 1_000))
         if order == 0:
             await self._redeployed.wait()

@@ -139,6 +139,11 @@ class Fetcher:
         """Why the latest claim failed, if it did."""
         return self._error if self._failures else None
 
+    @property
+    def has_spare_slots(self) -> bool:
+        """Whether half of the slots are free, and the queue has no limits that a lease uses up."""
+        return self._may_prefetch and 2 * self.runner.busy <= self.runner.concurrency
+
     def wake(self) -> None:
         """Open more claims if there is capacity, once the current callbacks have run."""
         if not self._refill_scheduled and len(self.claims) < self._max_open:

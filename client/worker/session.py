@@ -28,7 +28,7 @@ from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
-from timeball.client.worker.lease import NEVER_MS, Lease
+from timeball.client.worker.lease import NEVER_MS, Lease, clock_of
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner, Route, RunnerEnvironment
@@ -110,7 +110,8 @@ class Session:
         )
         self._checkpoints = CheckpointWriter(client, keeper, self._fail)
         target = ProxyTarget(client, self._checkpoints.write)
-        durable = partial(DurableRun, writer_of(target))
+        writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
+        durable = partial(DurableRun, writer)
         access = WorkerAccess(
             options.name, ClientProxy(target.perform), target, is_caused_by_signal, durable
         )
@@ -194,6 +195,15 @@ class Session:
         """List the leases whose handlers have not ended; from any thread."""
         in_slots = [lease for one in self.fetchers.values() for lease in list(one.runner.running)]
         return list({*in_slots, *self.interruptions.running()})
+
+    def _may_stay(self, context: ExecutionContext) -> bool:
+        """Whether a short sleep in its slot neither delays other work nor endangers its job."""
+        if self.stopping or asyncio.get_running_loop() is not self.loop:
+            return False
+        delivery = context.delivery
+        if delivery.timeout_ms or delivery.attempt >= delivery.max_attempts:
+            return False
+        return self.fetchers[delivery.queue].has_spare_slots
 
     def is_full(self) -> bool:
         """Return whether every slot is occupied; from any thread."""

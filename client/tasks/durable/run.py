@@ -5,6 +5,7 @@
 
 A blocking call that must wait suspends at once. An async one parks, and the run suspends when no
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
+A short async sleep may instead stay in the worker, which times it.
 
 A suspension, or an error that makes a replay unsafe, is recorded here before it is raised. Later
 calls raise it again and `end` reports it, so a handler that catches it cannot change the outcome.
@@ -39,7 +40,7 @@ from timeball.client.errors import (
     QueueDraining,
     from_problem,
 )
-from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
 from timeball.client.handlers.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.handlers.durable.methods import INSIDE
 from timeball.client.handlers.durable.suspension import Snooze, Suspended
@@ -63,6 +64,8 @@ log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
 
+MAX_STAY_MS = 3_000
+"""The longest sleep that may keep its slot."""
 _FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
 _FULL_QUEUE_MS = 1_000
 """How long a run suspends if there is no room for its child, so that its slot can make room."""
@@ -80,6 +83,9 @@ class Writer(NamedTuple):
     blocking: Callable[[CheckpointWrite], CheckpointResult]
     may_block_loop: bool = False
     """For a plain task that an async test runs in its own thread."""
+    may_stay: Callable[[ExecutionContext], bool] = lambda _: False
+    """Whether an execution may keep its slot during a short sleep."""
+    clock: Callable[[], float] = time.monotonic
 
 
 def writer_of(target: ProxyTarget) -> Writer:
@@ -129,6 +135,10 @@ class DurableRun:
         self._in_flight = 0
         """Calls that are running their function or writing."""
         self._parked: dict[asyncio.Future[None], str] = {}
+        self._staying = 0
+        """Parked sleeps that keep the run from suspending."""
+        self._recording: set[asyncio.Task[None]] = set()
+        """The writes that mark such sleeps as done. They count as in flight."""
         self._branches: set[asyncio.Task[Any]] = set()
         """The tasks that have made calls that were not replayed."""
         self._watcher: asyncio.Handle | None = None
@@ -167,7 +177,7 @@ class DurableRun:
         """Suspend, to run again in a new generation."""
         self.refuse_in_checkpoint("restart")
         self._raise_if_decided()
-        if self._in_flight or self._parked or self._unawaited:
+        if self._in_flight > len(self._recording) or self._parked or self._unawaited:
             self._fail("restart would drop durable calls that have not finished; await them first")
         if self._context.follow_ups is not None:
             self._fail("restart would drop follow-ups, which need a success; use call instead")
@@ -286,6 +296,7 @@ class DurableRun:
         self, call: DurableCall, stored: Checkpoint | None, blocking: bool
     ) -> Checkpoint:
         """Create a checkpoint if need be, and wait until it is no longer pending."""
+        is_new, called_s = stored is None, self._writer.clock()
         self._add_in_flight(1)
         try:
             if not blocking:
@@ -294,6 +305,8 @@ class DurableRun:
                 stored = await self._write(call, await self._create(call, blocking), blocking)
         finally:
             self._add_in_flight(-1)
+        if is_new and not blocking and stored is not None and self._may_stay(call, stored):
+            return await self._stay(call, stored, called_s)
         poll_ms = _FIRST_POLL_MS
         while stored is None or stored.status == "pending":
             if blocking:
@@ -377,7 +390,44 @@ class DurableRun:
                 )
             )
 
-    async def _park(self, call: DurableCall, wait_ms: int) -> None:
+    def _may_stay(self, call: DurableCall, stored: Checkpoint) -> bool:
+        if call.kind != "sleep" or stored.status != "pending":
+            return False
+        is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
+        return is_short and self._writer.may_stay(self._context)
+
+    async def _stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> Checkpoint:
+        """Sleep from the time of the call. The task goes on while the end is being stored."""
+        clock = self._writer.clock
+        ends_s = called_s + call.poll()["delay_ms"] / 1_000
+        due_s = clock() + (stored.remaining_ms or 0) / 1_000
+        self._staying += 1
+        try:
+            while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
+                await self._park(call, 1_000 * left_s)
+        finally:
+            self._staying -= 1
+            if self._parked:
+                self._watch_soon(asyncio.get_running_loop())
+        self._add_in_flight(1)
+        # Not `create_task`: it must not count as one of the handler's branches.
+        task = asyncio.Task(self._record_end(call, due_s - clock()))
+        self._recording.add(task)
+        task.add_done_callback(self._recorded)
+        done = self._stored[call.name] = replace(stored, status="done", remaining_ms=None)
+        return done
+
+    async def _record_end(self, call: DurableCall, after_s: float) -> None:
+        """If this fails, the sleep stays pending, and a replay finds it due."""
+        await asyncio.sleep(after_s)
+        with suppress(Exception, ExecutionCancelled, Suspended):
+            await self._write(call, call.poll(), False)
+
+    def _recorded(self, task: asyncio.Task[None]) -> None:
+        self._recording.discard(task)
+        self._add_in_flight(-1)
+
+    async def _park(self, call: DurableCall, wait_ms: float) -> None:
         self._raise_if_stopped(False)
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
@@ -399,7 +449,7 @@ class DurableRun:
     def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
         """Suspend as soon as every branch waits for a parked call."""
         is_over = self._ended or self._is_decided() or self._context.is_interrupted
-        if is_over or self._in_flight or not self._parked:
+        if is_over or self._in_flight or self._staying or not self._parked:
             return
         self._branches = {task for task in self._branches if not task.done()}
         roots = set(map(branches.root_of, self._branches))

@@ -84,6 +84,14 @@ RULES = (
         NOT_EARLY,
     ),
     Mutant(
+        "durable-short-sleep-ends-early",
+        "A sleep that stays in its worker lasts its whole duration.",
+        "client/tasks/durable/run.py::DurableRun._stay",
+        "> 1e-6",
+        "> 5",
+        ["test_short_sleeps_end_on_time_without_a_suspension"],
+    ),
+    Mutant(
         "durable-leased-ahead",
         "A suspended execution is not leased before its due time.",
         "cluster/state/apply/leases.py::_lease",

@@ -155,7 +155,7 @@ async def test_branches_that_follow_each_other_may_share_a_name():
 
         values = [await branch(0), *await asyncio.gather(branch(1))]
         values += [*await asyncio.gather(branch(2)), await branch(3)]
-        await run.sleep("pause", 10)
+        await run.sleep("pause", HOUR)
         return values
 
     assert (await outcome_of(body))[0] == [0, 1, 2, 3]

@@ -150,7 +150,7 @@ async def test_a_caught_error_in_a_loop_does_not_shift_later_values(caplog):
                 found[n] = await run.checkpoint("square", square, n)
             except ValueError:
                 continue
-        await run.sleep("pause", 10)
+        await run.sleep("pause", DAY)
         return found
 
     async with running(squares) as (_, client):
@@ -177,7 +177,7 @@ async def test_a_retry_loop_around_a_checkpoint_cannot_repeat_its_effect():
                 continue
         else:
             return "gave up"
-        await run.sleep("pause", 10)
+        await run.sleep("pause", DAY)
         return "charged"
 
     async with running(retrying) as (_, client):
@@ -201,7 +201,7 @@ async def test_a_value_that_no_longer_fits_fails_until_the_code_does():
             value = await run.checkpoint("charge", versions.pop(0))
         except CheckpointMismatch:
             return "swallowed"
-        await run.sleep("pause", 10)
+        await run.sleep("pause", DAY)
         return value
 
     async with running(deployed) as (_, client):
