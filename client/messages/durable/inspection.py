@@ -74,7 +74,7 @@ class CheckpointView(Answer, frozen=True, kw_only=True):
 
 
 class CheckpointList(Answer, frozen=True, kw_only=True):
-    """One page of an execution's checkpoints, oldest first."""
+    """One page of an execution's checkpoints. `total` counts all of them, whatever the filter."""
 
     checkpoints: list[CheckpointView]
     total: int

@@ -128,7 +128,7 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
     {
       title: "Backlog",
       figure: count(all.findLast((bucket) => bucket.scheduled != null)?.scheduled),
-      note: "waiting, due or not",
+      note: "waiting or suspended",
       times,
       format: compact,
       lines: [

@@ -11,7 +11,7 @@ import { toast } from "./actions.js";
 
 /** @type {[Tone, string[]][]} */
 const TONES = [
-  ["good", ["succeeded", "completed", "active", "leader", "healthy"]],
+  ["good", ["succeeded", "completed", "done", "active", "leader", "healthy"]],
   ["busy", ["running", "leased", "open"]],
   [
     "warning",

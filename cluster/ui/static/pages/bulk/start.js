@@ -19,7 +19,7 @@ const TYPING_PAUSE_MS = 400;
 const WAITING = ["any", "unfinished", "scheduled", "retry"];
 /** @type {Partial<Record<Kind, string[]>>} The searched states in which each action has matches. */
 const STATES = {
-  cancel: [...WAITING, "leased", "running"],
+  cancel: [...WAITING, "suspended", "leased", "running"],
   run_now: WAITING,
   move: WAITING,
   retry: ["any", "finished", "dead"],
@@ -32,7 +32,7 @@ const EFFECTS = {
   retry: "This runs the dead letters that match again, with a new budget of attempts.",
   move: "This moves the waiting executions that match. They keep their ids and due times.",
   empty:
-    "This cancels everything that waits in the queue, and cannot be undone. Running jobs, schedules and dead letters stay.",
+    "This cancels everything that waits in the queue or is suspended, and cannot be undone. Running jobs, schedules and dead letters stay.",
 };
 const NOTHING = { matched: 0, changed: 0, asked_to_stop: 0, left_alone: [] };
 

@@ -51,7 +51,7 @@ export function attemptDetails(attempt, open) {
   return html`<details class="attempt" key=${attempt.token} open=${open}>
     <summary>
       <strong>Attempt ${number}</strong>
-      ${badge(outcome === "open" ? "running" : outcome)}
+      ${badge(attempt.suspended ? "suspended" : outcome === "open" ? "running" : outcome)}
       <span class="muted">${duration(attemptMs(attempt))} on ${worker}</span>
     </summary>
     <div class="body">

@@ -1,8 +1,10 @@
-/** Cancels an execution's job, or runs it again. */
+/** Cancels an execution's job, runs it again, sends it a message or ends its sleep. */
 
 import { actionButton, dialogButton, formDialog } from "../../components/actions.js";
+import { field, jsonField } from "../../components/forms.js";
 import { path, send } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
+import { parseVerbatim } from "../../lib/json.js";
 import { href } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
@@ -21,36 +23,103 @@ const NOT_REPLAYED = {
  * @param {Api.JobView | undefined} job
  */
 export function executionControls(execution, job) {
-  const { execution_id: id, state, finished_at, workflow_id } = execution;
+  const { execution_id: id, state, finished_at, workflow_id, checkpoints = 0 } = execution;
   if (workflow_id && (finished_at || !execution.step)) {
     return html`<a class="button" href=${href("workflows", workflow_id)}>Open workflow</a>`;
   }
   if (!finished_at) {
     const possible = can("submit") && job && !execution.cancel_requested;
-    return (
+    const waits = execution.waiting_for ?? [];
+    const durable = waits.length > 0 || checkpoints > 0 || Boolean(execution.unread_messages);
+    return [
+      can("submit") && durable && dialogButton("Send message", "", () => sendDialog(id, waits)),
+      waits.some(({ kind }) => kind === "sleep" || kind === "snooze") && endSleepButton(id),
       possible &&
-      dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job))
-    );
+        dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
+    ];
   }
   /** @type {(() => Promise<string>) | undefined} */
   let repeat;
   if (state === "dead" && can("admin")) repeat = () => replay(id);
   else if (can("submit") && job?.timetable && job.state === "active") repeat = () => trigger(job);
+  const resumes = state === "dead" && can("admin") && checkpoints > 0;
   const copyable = can("submit") && job && !job.step_count;
   return [
-    repeat && actionButton("Run again", "", repeat),
+    repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
     copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
   ];
 }
 
-/** @param {string} id */
-async function replay(id) {
+/**
+ * @param {string} id
+ * @param {string} [checkpoint]
+ */
+async function replay(id, checkpoint) {
+  const body = { execution_ids: [id], from_checkpoint: checkpoint };
   /** @type {Api.ReplayAnswers} */
-  const { results } = await send("POST", "v1/dead/replay", { execution_ids: [id] });
+  const { results } = await send("POST", "v1/dead/replay", body);
   const { status, refusal } = results[0];
   if (status !== "replayed")
     throw new Error(`Cannot run it again: ${refusal || NOT_REPLAYED[status] || status}.`);
   return "It will run again.";
+}
+
+/**
+ * @param {string} id
+ * @param {string} name
+ */
+export function replayFromDialog(id, name) {
+  const submit = () => replay(id, name);
+  return formDialog(
+    { title: `Replay from checkpoint ${name}?`, confirm: "Replay", danger: true, submit },
+    html`<p>
+      This discards that checkpoint and all later ones. Their steps run again, with new idempotency
+      keys, and their messages become unread. It cannot be undone.
+    </p>`,
+  );
+}
+
+/**
+ * @param {string} id
+ * @param {string} [name] Without it, all sleeps end.
+ */
+export function endSleepButton(id, name) {
+  async function submit() {
+    await send("POST", path`v1/executions/${id}/end-sleep`, { name });
+    return "Ended the sleep.";
+  }
+  const title = name ? `End sleep ${name} now?` : "End every sleep of this execution now?";
+  const content = html`<p>The task continues as if the time had passed. This cannot be undone.</p>`;
+  return (
+    can("admin") &&
+    dialogButton("End sleep", name ?? "", () =>
+      formDialog({ title, confirm: "End now", submit }, content),
+    )
+  );
+}
+
+/**
+ * @param {string} id
+ * @param {readonly Api.Wait[]} waits
+ */
+function sendDialog(id, waits) {
+  // With one id, the form sends one message however often it is submitted.
+  const messageId = crypto.getRandomValues(new Uint32Array(4)).join("-");
+  /** @param {Record<string, string>} values */
+  async function submit({ name, value }) {
+    const body = { execution_id: id, name, value: parseVerbatim(value), message_id: messageId };
+    /** @type {Api.MessageSent} */
+    const { duplicate } = await send("POST", "v1/messages", body);
+    return duplicate
+      ? "An earlier attempt sent it, with the values that the form had then."
+      : "Sent the message.";
+  }
+  const hint =
+    'JSON, such as {"by": "ann"} or "text". The execution keeps it until its task receives it.';
+  return formDialog({ title: "Send a message", confirm: "Send", submit }, [
+    field("Name", "name", waits.find((wait) => wait.message)?.message, { required: true }),
+    jsonField("Value", "value", "null", { hint, rows: 6, object: false }),
+  ]);
 }
 
 /** @param {Api.JobView} job */

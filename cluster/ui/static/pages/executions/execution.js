@@ -14,7 +14,9 @@ import { useEffect } from "../../vendor/preact-hooks.js";
 import { getQueue } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptTimeline } from "./attempts.js";
+import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
+import { shownState, waitList } from "./waits.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Polled} from "../../lib/polling.js" */
@@ -29,7 +31,7 @@ export function ExecutionPage({ id }) {
   const job = usePoll(async () => jobId && get(path`v1/jobs/${jobId}`), [jobId], 10_000);
   return html`
     <${PageHeader} title=${execution?.task || job.data?.timetable?.name || "Execution"}
-      parent=${["executions", "Executions"]} status=${execution && badge(execution.state)} subtitle=${id}>
+      parent=${["executions", "Executions"]} status=${execution && badge(shownState(execution))} subtitle=${id}>
       ${execution && executionControls(execution, job.data)}
     <//>
     ${loaded(polled, (found) => details(found, job))}`;
@@ -40,7 +42,14 @@ export function ExecutionPage({ id }) {
  * @param {Polled<Api.JobView | undefined>} job
  */
 function details(execution, job) {
-  const { attempts, finished_at, state } = execution;
+  const {
+    execution_id: id,
+    attempts,
+    finished_at,
+    state,
+    checkpoints = 0,
+    unread_messages = 0,
+  } = execution;
   const waits = state === "scheduled" || state === "retry";
   // A recurring job may have been edited since this run.
   const payloadTitle =
@@ -49,6 +58,8 @@ function details(execution, job) {
     ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
     ${waits && html`<${Waiting} execution=${execution} />`}
     <div class="card body">${summary(execution, job.data)}</div>
+    ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
+    ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
     <${Card} title="Attempts">
       ${attempts.length ? html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
       ${attempts.toReversed().map((attempt, place) => attemptDetails(attempt, place === 0))}
@@ -79,6 +90,7 @@ function summary(execution, job) {
       workflow_id &&
         html`<a href=${href("workflows", workflow_id, { step: execution.step })}>${execution.step ?? workflow_id}</a>`,
     ],
+    ["Called by", execution.parent_id && link("executions", execution.parent_id)],
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],
     ["Attempts", `${execution.attempts_used} of ${execution.max_attempts}`],
@@ -99,8 +111,9 @@ function summary(execution, job) {
 }
 
 /** @param {{execution: Api.ExecutionView}} props */
-function Waiting({ execution: { queue, due, due_at, state } }) {
+function Waiting({ execution: { queue, due, due_at, state, waiting_for } }) {
   const { data } = usePoll(async () => (due && can("read") ? getQueue(queue) : null), [due]);
+  if (waiting_for && !due) return notice("info", waitList(waiting_for));
   if (!due)
     return notice(
       "info",
@@ -109,7 +122,7 @@ function Waiting({ execution: { queue, due, due_at, state } }) {
   const reason = data?.wait_reason;
   return notice(
     "warning",
-    `It has been due since ${dateTime(due_at)}, and waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
+    `${waiting_for ? "Its wait ended at" : "It has been due since"} ${dateTime(due_at)}, and ${waiting_for ? "it " : ""}waits in queue ${queue}. ${reason ? `${reason.text}.` : ""}`,
   );
 }
 

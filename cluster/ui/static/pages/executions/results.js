@@ -9,6 +9,7 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { href } from "../../lib/router.js";
 import { now, toMs } from "../../lib/time.js";
+import { dueAt, shownState, waitSummary } from "./waits.js";
 
 /** @param {Api.AttemptView | undefined} attempt */
 export function attemptMs(attempt) {
@@ -29,9 +30,10 @@ function identity({ execution_id: id, task, job_name, step }) {
 }
 
 /** @param {Api.FoundExecution} execution */
-function content({ summary, state, attempts, reason }) {
-  const last = state !== "succeeded" && attempts.findLast((attempt) => errorText(attempt));
-  const outcome = last ? errorText(last) : words(reason);
+function content({ summary, state, attempts, reason, waiting_for }) {
+  const last =
+    state !== "succeeded" && !waiting_for && attempts.findLast((attempt) => errorText(attempt));
+  const outcome = last ? errorText(last) : waiting_for ? waitSummary(waiting_for) : words(reason);
   return [
     summary && html`<code class="arguments">${summary}</code>`,
     outcome &&
@@ -48,7 +50,7 @@ export function executionTable(label, executions) {
   const time = finished === executions.length ? "Finished" : finished ? "Finished or due" : "Due";
   return table(label, executions, (one) => one.execution_id, [
     { title: "Execution", kind: "execution", cell: identity },
-    { title: "State", cell: (one) => badge(one.state) },
+    { title: "State", cell: (one) => badge(shownState(one)) },
     { title: "Arguments and error", kind: "fill below content", cell: content },
     {
       title: "Queue and worker",
@@ -64,7 +66,7 @@ export function executionTable(label, executions) {
       cell: ({ attempts, attempts_used: used, max_attempts: allowed }) =>
         html`${used} of ${allowed}${attempts.length > 0 && html`<small title="Duration of the last attempt">${duration(attemptMs(attempts.at(-1)))}</small>`}`,
     },
-    { title: time, kind: "when", cell: (one) => ago(one.finished_at ?? one.due_at) },
+    { title: time, kind: "when", cell: (one) => ago(one.finished_at ?? dueAt(one)) },
   ]);
 }
 

@@ -25,6 +25,7 @@ const STATES = {
   skipped: "Skipped",
   unfinished: "Not finished",
   scheduled: "Scheduled",
+  suspended: "Suspended",
   retry: "Waiting to retry",
   leased: "Leased",
   running: "Running",

@@ -40,10 +40,11 @@ function limitsText(queue) {
 }
 
 /** @param {Queue} queue */
-function tallies({ name: queue, scheduled, ready, leased, dead }) {
+function tallies({ name: queue, scheduled, suspended = 0, ready, leased, dead }) {
   const search = (/** @type {string} */ state) => href("executions", "", { queue, state });
   return {
-    waiting: tally(scheduled, search("unfinished")),
+    waiting: tally(scheduled - suspended, search("unfinished")),
+    suspended: tally(suspended, search("suspended")),
     due: tally(ready),
     running: tally(leased),
     dead: tally(dead, href("dead", "", { queue }), "bad"),
@@ -60,6 +61,11 @@ export function queueTable(queues, full) {
     { title: "Queue", kind: full ? "" : "fill", cell: (queue) => link("queues", queue.name) },
     { title: "State", cell: (queue) => badge(queue.state) },
     { title: "Waiting", kind: "number", cell: (queue) => tallies(queue).waiting },
+    queues.some((queue) => queue.suspended) && {
+      title: "Suspended",
+      kind: "number",
+      cell: (queue) => tallies(queue).suspended,
+    },
     { title: "Due", kind: "number", cell: (queue) => tallies(queue).due },
     { title: "Oldest due", kind: "number optional", cell: (queue) => duration(queue.waitedMs) },
     { title: "Running", kind: "number", cell: (queue) => tallies(queue).running },
@@ -97,12 +103,13 @@ export function QueuePage({ id }) {
 /** @param {Queue} queue */
 function queueDetails(queue) {
   const reason = queue.wait_reason;
-  const { waiting, due, running, dead } = tallies(queue);
+  const { waiting, suspended, due, running, dead } = tallies(queue);
   return html`
     ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>Held back.</strong> ${reason.text}.`)}
     <div class="card body">
       ${facts([
         ["Waiting", waiting],
+        ["Suspended", queue.suspended ? suspended : null],
         ["Due", due],
         ["Oldest due", duration(queue.waitedMs)],
         ["Running", running],

@@ -4,6 +4,7 @@ import { toneOf } from "../../components/values.js";
 import { plural, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { dateTime } from "../../lib/time.js";
+import { shownState, waitSummary } from "../executions/waits.js";
 
 export const STRIP_LENGTH = 20;
 
@@ -34,12 +35,14 @@ const FATES = {
  * The state of an occurrence's execution, or the reason why it has none.
  * @param {Api.FateView} outcome
  */
-export function stateOf({ fate, state }) {
-  return ["coalesced", "missed", "planned"].includes(fate) ? fate : (state ?? fate);
+export function stateOf(outcome) {
+  const { fate } = outcome;
+  return ["coalesced", "missed", "planned"].includes(fate) ? fate : (shownState(outcome) ?? fate);
 }
 
 /** @param {Api.FateView} outcome */
-export function explanation({ fate, reason, state }) {
+export function explanation({ fate, reason, state, waiting_for }) {
+  if (waiting_for) return `${waitSummary(waiting_for)}.`;
   if (state === "dead") return DEATHS[reason] ?? `It failed: ${words(reason)}.`;
   return (fate !== "missed" && REASONS[reason]) || FATES[fate] || words(reason);
 }

@@ -69,7 +69,9 @@ async function answer(job, atMs) {
  */
 async function answerFromRun(id) {
   /** @type {Api.ExecutionView} */
-  const { attempts, state, nominal_at, due, due_at, queue } = await get(path`v1/executions/${id}`);
+  const { attempts, state, nominal_at, due, due_at, queue, waiting_for } = await get(
+    path`v1/executions/${id}`,
+  );
   /** @type {(tone: Answer["tone"], text: string) => Answer} */
   const say = (tone, text) => ({ tone, text, execution: id });
   if (attempts.length) {
@@ -77,6 +79,7 @@ async function answerFromRun(id) {
     const ran = `It did run, ${duration(lagMs)} after its time`;
     if (state === "succeeded") return say("good", `${ran}, and succeeded.`);
     if (state === "cancelled") return say("warning", `${ran}, and was cancelled.`);
+    if (waiting_for) return say("info", `${ran}, and is suspended.`);
     if (state !== "dead") return say("info", `${ran}, and has not finished.`);
     return say("bad", `${ran}, and failed. ${errorText(attempts[attempts.length - 1])}`);
   }

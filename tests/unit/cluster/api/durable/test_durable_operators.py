@@ -99,3 +99,17 @@ async def test_a_message_that_a_replay_returns_is_listed_before_later_ones(histo
     await run.fail()
     await client.replay([run.id], from_checkpoint="go")
     assert [one.value async for one in client.unread_messages(run.id)] == ["first", "second"]
+
+
+@virtual
+async def test_checkpoints_are_paged_newest_first_and_filtered_by_name(history_nodes):
+    nodes = history_nodes()
+    run = await Run.start(await nodes.ready())
+    for name in ("Item 1", "other", "item 2", "item 3"):
+        await run.write(name)
+    target = f"/v1/executions/{run.id}/checkpoints?order=newest&contains=ITEM&limit=2"
+    first = await nodes.admin("GET", f"{target}&consistency=strong")
+    await run.write("item 4")
+    second = await nodes.admin("GET", f"{target}&cursor={first['cursor']}")
+    names = [one["name"] for one in first["checkpoints"] + second["checkpoints"]]
+    assert (names, first["total"], second["cursor"]) == (["item 3", "item 2", "Item 1"], 4, None)

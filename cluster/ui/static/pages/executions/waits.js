@@ -1,0 +1,46 @@
+/** What a suspended execution waits for. */
+
+import { ago, link, timestamp } from "../../components/values.js";
+import { html } from "../../lib/html.js";
+
+/**
+ * The state to show. The API calls a suspended execution "scheduled".
+ * @template {string | null | undefined} State
+ * @param {{state?: State, waiting_for?: readonly Api.Wait[] | null}} execution
+ */
+export function shownState({ state, waiting_for }) {
+  return waiting_for ? "suspended" : /** @type {State} */ (state);
+}
+
+/**
+ * When an unfinished execution is due; null if it waits without a deadline.
+ * @param {Api.ExecutionView} execution
+ */
+export function dueAt({ waiting_for, due_at }) {
+  return waiting_for && !waiting_for[0]?.until_at ? null : due_at;
+}
+
+/** @param {Api.Wait} wait */
+function waitText({ kind, name, message }) {
+  if (kind === "snooze") return "its snooze";
+  return kind === "receive" ? `message “${message}”` : `${kind} “${name}”`;
+}
+
+/**
+ * One line for a list.
+ * @param {readonly Api.Wait[]} waits
+ */
+export function waitSummary(waits) {
+  return `Waits for ${waits.slice(0, 1).map(waitText)}${waits.length > 1 ? " and more" : ""}`;
+}
+
+/** @param {readonly Api.Wait[]} waits */
+export function waitList(waits) {
+  const item = (/** @type {Api.Wait} */ wait) =>
+    html`<li>
+      ${waitText(wait)}${wait.child_id && [" (", link("executions", wait.child_id), ")"]}
+      ${wait.until_at ? [" until ", timestamp(wait.until_at), " (", ago(wait.until_at), ")"] : ", with no deadline"}
+    </li>`;
+  return html`<strong>Suspended.</strong> It holds no worker, and waits for${waits.length > 1 && " any of"}:
+    <ul class="waits">${waits.map(item)}</ul>`;
+}

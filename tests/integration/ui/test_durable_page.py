@@ -1,0 +1,78 @@
+"""The page of a durable execution: its waits, checkpoints and messages, and who may act on them."""
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import expect
+
+from timeball.client import Failure
+from timeball.client.messages import CheckpointWrite, Suspension
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def cluster(tmp_path_factory):
+    """One node, so that no read lags behind a write."""
+    options = {"names": ("a",), "secure": True}
+    async with LocalCluster.in_directory(tmp_path_factory.mktemp("durable"), **options) as cluster:
+        yield cluster
+
+
+async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, cluster, client):
+    async def claim():
+        [held] = (
+            await client.claim(worker="w", queue="orders", wait_ms=20_000, lease_ms=300_000)
+        ).executions
+        return held.execution_id, held.token
+
+    run = (await client.create(queue="orders")).execution_id
+    hold = await claim()
+    writes = [CheckpointWrite(*hold, f"step {n}", value=n) for n in range(30)]
+    writes += [
+        CheckpointWrite(*hold, MARKUP, value=MARKUP),
+        CheckpointWrite(*hold, "pause", "sleep", delay_ms=86_400_000),
+        CheckpointWrite(*hold, "approval", "receive"),
+    ]
+    await client.write_checkpoints(writes)
+    await client.suspend([Suspension(*hold, ["approval"])])
+    await client.send_message(run, "early", MARKUP)
+
+    reader = await client.create_api_key("reader", ["read"])
+    tab = await open_tab(cluster.urls[0], reader.key)
+    await tab.go("executions?state=suspended")
+    listed = tab.page.get_by_role("row").filter(has_text=run)
+    await expect(listed).to_contain_text("Waits for message “approval”")
+    await expect(listed.locator("time")).to_have_count(0)
+    await listed.get_by_role("link").click()
+    await tab.shows("message “approval”, with no deadline")
+    await expect(tab.page.get_by_role("table", name="Unread messages")).to_contain_text(MARKUP)
+    rows = tab.page.get_by_role("table", name="Checkpoints").locator("tbody tr")
+    await expect(rows.nth(2)).to_contain_text(f'"{MARKUP}"')
+    await tab.click("Next page")
+    await expect(rows.locator("td:first-child")).to_have_text(
+        [f"step {n}" for n in range(7, -1, -1)]
+    )
+    await tab.page.get_by_label("Filter checkpoints by name").fill("PAUS")
+    await expect(rows).to_have_count(1)
+    assert await tab.button("Send message").or_(tab.button("End sleep pause")).count() == 0
+
+    await tab.click("Sign out")
+    await tab.sign_in(cluster.api_key)
+    await tab.page.get_by_label("Filter checkpoints by name").fill("pause")
+    await tab.click("End sleep pause")
+    await tab.click("End now")
+    await expect(rows).to_contain_text("done", ignore_case=True)
+    await tab.click("Send message")
+    await tab.page.get_by_role("textbox", name="Value").fill('{"id": 9007199254740993}')
+    await tab.click("Send")
+    await client.fail([Failure(*await claim(), non_retryable=True)])
+    await tab.click("Replay from pause")
+    await tab.click("Replay")
+    await tab.shows("No checkpoint matches")
+    unread = {
+        one.name: one.value async for one in client.unread_messages(run, consistency="strong")
+    }
+    assert unread == {"early": MARKUP, "approval": {"id": 2**53 + 1}}
