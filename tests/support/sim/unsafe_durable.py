@@ -75,7 +75,8 @@ def _newest_message_first() -> list[Patch]:
 
     def add_in_front(self: Table, message: Any) -> None:
         add(self, message)
-        self._mailbox[message.name].rotate()
+        of_name = self._mailbox[message.name]
+        of_name.insert(0, of_name.pop())
 
     return [(Table, "add_message", add_in_front)]
 
