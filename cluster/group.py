@@ -29,7 +29,7 @@ from timeball.cluster.budget import BudgetKeeper
 from timeball.cluster.config import Settings
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.urgency import may_wait
+from timeball.cluster.dispatch.urgency import blocks_proposer, may_wait
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
@@ -156,6 +156,7 @@ class RaftGroup(Observer):
             objection=self._check_proposal,
             clock_settling=guarded_clock.settling,
             may_wait=partial(may_wait, self.state),
+            blocks_proposer=blocks_proposer,
         )
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)

@@ -1,4 +1,4 @@
-"""Decides which operations may wait for a later log entry (decision 0004).
+"""Decides which operations may wait for a later log entry, and which should not (decision 0004).
 
 A worker that runs a stream of scheduled jobs reports every few milliseconds. Its slots are free
 without the result, so these reports can share the entries that lease the next jobs.
@@ -10,7 +10,12 @@ from __future__ import annotations
 
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.definitions import ALLOW
-from timeball.cluster.state.schema.operations import Succeed
+from timeball.cluster.state.schema.operations import Succeed, WriteCheckpoints
+
+
+def blocks_proposer(operation: object) -> bool:
+    """Whether a handler waits for the result. A worker has one batch of checkpoints in flight."""
+    return isinstance(operation, WriteCheckpoints)
 
 
 def may_wait(state: StateMachine, operation: object) -> bool:

@@ -3,7 +3,8 @@
 An idle node writes an entry at the end of the loop iteration in which an operation arrived. Under
 load, entries are spaced apart and few are in flight, so operations accumulate and entries grow. The
 spacing is shorter after a small entry (there is little to collect) and after a full one (the next
-is full too). A client that submits one job at a time gains nothing from spacing and skips it.
+is full too). A client that submits one job at a time gains nothing from spacing and skips it, as
+does an operation that blocks its proposer, if the load is light and no entry is in flight.
 Operations that are not urgent keep a longer spacing, so they usually join the entry of another.
 *Sources* are polled at the moment an entry is assembled, so that they match waiting claims to ready
 executions against the latest state.
@@ -69,6 +70,7 @@ _MAX_PATIENCE_S = 0.03
 
 _LOAD_SHARE = 0.2
 """Weight of the latest entry in the moving average `GroupCommit.load`."""
+_LIGHT_LOAD = 0.25
 
 _FAULT_PAUSE_S = 0.05
 _CLOCK_PAUSE_S = 0.005
@@ -95,6 +97,7 @@ class GroupCommit(Observer):
         objection: Returns the error for an operation that must not be proposed, or None.
         clock_settling: Returns True while the time is in doubt. No entry is written then.
         may_wait: Returns True for an operation that is not urgent.
+        blocks_proposer: Returns True for one whose proposer sends no more until it has the result.
     """
 
     def __init__(
@@ -109,6 +112,7 @@ class GroupCommit(Observer):
         objection: Objection = lambda _op: None,
         clock_settling: Callable[[], bool] = lambda: False,
         may_wait: Callable[[Any], bool] = lambda _op: False,
+        blocks_proposer: Callable[[Any], bool] = lambda _op: False,
     ) -> None:
         settings.validate()
         self._replica = replica
@@ -120,6 +124,7 @@ class GroupCommit(Observer):
         self._objection = objection
         self._clock_settling = clock_settling
         self._may_wait = may_wait
+        self._blocks_proposer = blocks_proposer
         self._sources: list[Source] = []
         self._new_work = ProposalQueue()
         self._in_progress_work = ProposalQueue()
@@ -259,11 +264,11 @@ class GroupCommit(Observer):
             self._watch_deadlines()
             if not (self._urgent or self._may_wait(op)):
                 self._hurry()
-            if (
-                is_new_work
-                and self._single_submit
-                and self._new_work.slots + self._in_flight_slots == 1
-            ):
+            if is_new_work:
+                if self._single_submit and self._new_work.slots + self._in_flight_slots == 1:
+                    self._single_submit = False
+                    self._skip_spacing()
+            elif not self._in_flight and self.load < _LIGHT_LOAD and self._blocks_proposer(op):
                 self._skip_spacing()
             self._schedule()
 
@@ -281,7 +286,6 @@ class GroupCommit(Observer):
 
     def _skip_spacing(self) -> None:
         """Write the next entry at once: its submitter sends nothing more until it has a result."""
-        self._single_submit = False
         self._not_before = float("-inf")
         self._cancel_flush()
 

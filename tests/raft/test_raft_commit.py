@@ -81,6 +81,7 @@ class Bench:
             last_log_time=lambda: self.state_log_time,
             clock=lambda: self.loop.time() + self.stall_s,
             may_wait=lambda op: op == "patient",
+            blocks_proposer=lambda op: op == "blocking",
         )
         self.replica.observer.on_leadership(3)
 
@@ -204,6 +205,32 @@ async def test_deferrable_operations_join_an_urgent_entry(cause):
         bench.commit.propose("urgent")
     await turn()
     assert bench.entries() == [["first"], ["patient", "urgent"]]
+
+
+@virtual
+async def test_blocking_operation_skips_the_spacing_unless_an_entry_is_in_flight():
+    bench = Bench()
+    for _ in range(3):
+        bench.commit.propose("blocking")
+        await turn()
+        bench.replica.commit()
+    for _ in range(2):
+        bench.commit.propose("blocking")
+        await turn()
+    assert bench.replica.times == [0] * 4
+
+
+@virtual
+async def test_blocking_operation_keeps_the_spacing_under_load():
+    bench = Bench(entry_weight=100)
+    for _ in range(5):
+        await asyncio.sleep(0.01)
+        bench.commit.propose("busy", weight=70)
+        await turn()
+        bench.replica.commit()
+    bench.commit.propose("blocking")
+    await turn()
+    assert bench.entries() == [["busy"]] * 5
 
 
 @virtual
