@@ -22,6 +22,8 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 class Web:
     """Stands in for the sockets of clients and of forwarders. No host name is ever resolved."""
 
+    max_wait_s = VirtualNetwork(None).max_wait_s
+
     def __init__(self, nodes):
         self._nodes = nodes
 
