@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.config.join_marker import JoinMarker
 from timeball.cluster.dev.companion import Companion
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
@@ -136,8 +137,17 @@ async def _serve(settings: Settings, name: str) -> int:
 
 async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     memory = plan_memory(settings.process.memory_mib, settings.nodes_on_host_of(name))
+    marker = JoinMarker(settings, name)
+    marked = [] if settings.join else marker.found()
+    if marked:
+        _log.warning(
+            "%s lacks `join = true`, but the members of this cluster have changed, so node %s will "
+            "not start a new cluster from an empty data directory; copy the current file here, "
+            "or, to start a new cluster, delete %s",
+            *(settings.path, name, " and ".join(map(str, marked))),
+        )
     node = Node(
-        settings,
+        replace(settings, join=True) if marked else settings,
         name,
         wall_clock_ms=wall_clock_ms,
         clock=time.monotonic,
@@ -145,6 +155,8 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         timers=timers,
         memory=memory,
     )
+    if not settings.join:
+        node.group.roster.on_change.append(marker.update)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.request_stop)

@@ -88,13 +88,17 @@ class Roster(Observer):
         if not members.index or me.name not in members:
             return None
         stored = {node.name: node for node in self.nodes}
+        moved = not _same(me, stored[me.name])
         if differences := list(_differences(self._nodes_in_file(), stored)):
+            effect = "the stored members are in effect"
+            if moved:
+                effect = "this node still listens on its old addresses, where no other node looks"
             return (
                 f"the configuration file of node {me.name} is out of date: "
-                f"{', '.join(differences)}; the stored members are in effect; run "
-                "`timeball cluster update-config`, and copy the file to this node"
+                f"{', '.join(differences)}; {effect}; run `timeball cluster update-config`, and "
+                f"copy the file to this node{'; then restart it' if moved else ''}"
             )
-        if not _same(me, stored[me.name]):
+        if moved:
             return f"node {me.name} has new addresses, but still uses the old ones: restart it"
         return None
 

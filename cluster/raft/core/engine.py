@@ -191,7 +191,7 @@ class Engine(PySyncObjAdapter):
     def leave(self, reason: str) -> None:
         """Halt, because this node was removed from the cluster."""
         self._notify(lambda observer: observer.on_removed(reason))
-        self.halt(reason)
+        self.halt(reason, logging.INFO)
 
     # Role changes.
 
@@ -473,12 +473,12 @@ class Engine(PySyncObjAdapter):
         """Handle a write that failed on a full disk and changed nothing."""
         self.disk_monitor.on_disk_full(error)
 
-    def halt(self, reason: str) -> None:
+    def halt(self, reason: str, log_level: int = logging.CRITICAL) -> None:
         """Stop permanently: nothing more is sent, applied, accepted or written."""
         if self.halted is not None:
             return
         self.halted = reason
-        _logger.critical("node %s: halted: %s", self.name, reason)
+        _logger.log(log_level, "node %s: halted: %s", self.name, reason)
         leadership, self.leadership = self.leadership, None
         self._candidacy.abandon()
         self._set_role("follower", leader=None)

@@ -10,6 +10,7 @@ from timeball.client import Client
 from timeball.client.messages import Success
 from timeball.cluster.config import load_settings
 from timeball.cluster.config.editing import node_table
+from timeball.cluster.config.join_marker import JoinMarker
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 from timeball.cluster.node import EXIT_REMOVED
 
@@ -73,3 +74,35 @@ async def test_one_node_grows_to_three_and_leaves_and_its_work_survives(tmp_path
     timeball("cert", "issue", "--config", config)
     async with LocalCluster(config) as restored:
         await assert_has(restored, ["a", "c"], first.execution_id)
+
+
+async def test_emptied_first_node_with_its_original_file_starts_no_second_cluster(tmp_path):
+    cluster = LocalCluster.in_directory(tmp_path, names=["a"], secure=True)
+    original = cluster.config.read_text()
+    async with cluster:
+        await cluster.add_node("b")
+    cluster.config.write_text(original)
+    shutil.rmtree(tmp_path / "a")
+    emptied = LocalCluster(cluster.config)
+    try:
+        await emptied.start_node("a")
+        async with asyncio.timeout(120):
+            while (view := await emptied.view("a")) is None:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert "waits to be contacted by its cluster" in view.obstacle
+    finally:
+        await emptied.close()
+    assert (
+        f"to start a new cluster, delete {cluster.config}.a.join"
+        in emptied.log_path("a").read_text()
+    )
+
+
+async def test_join_marker_is_written_where_possible_and_deleted_for_a_single_node(tmp_path):
+    settings = LocalCluster.in_directory(tmp_path, names=["a", "b", "c"]).settings
+    (tmp_path / "a.join").symlink_to(tmp_path / "missing" / "file")
+    marker = JoinMarker(settings, "a")
+    marker.update(settings.nodes)
+    assert marker.found() == [tmp_path / f"{settings.path.name}.a.join"]
+    marker.update(settings.nodes[:1])
+    assert marker.found() == []

@@ -73,4 +73,12 @@ RULES = (
         "False",
         ["test_node_that_was_alone_ignores_its_own_clock_step_once_it_has_peers"],
     ),
+    Mutant(
+        "join-marker-is-ignored",
+        "An emptied node whose cluster has changed starts no new one, whatever its file says.",
+        "cluster/cli.py::_run_node",
+        "replace(settings, join=True) if marked else settings",
+        "settings",
+        ["test_emptied_first_node_with_its_original_file_starts_no_second_cluster"],
+    ),
 )

@@ -132,6 +132,18 @@ async def test_nodes_with_stale_files_follow_the_stored_members_and_say_so(growi
 
 
 @virtual
+async def test_moved_node_with_its_old_file_asks_for_a_restart(growing):
+    async with growing() as nodes:
+        leader, moved, _ = await roles(nodes)
+        await nodes.client().move_member(moved, http=f"{moved}.test:7999")
+        roster = nodes.nodes[moved].group.roster
+        await nodes.wait(roster.config_warning)
+        assert "still listens on its old addresses" in roster.config_warning()
+        assert roster.config_warning().endswith("then restart it")
+        assert "restart" not in nodes.nodes[leader].group.roster.config_warning()
+
+
+@virtual
 async def test_node_that_was_alone_ignores_its_own_clock_step_once_it_has_peers(growing):
     async with growing("a") as nodes:
         await nodes.grow("b")
@@ -147,6 +159,7 @@ async def test_removed_node_stops_with_its_own_exit_code_and_never_starts_again(
         await nodes.client().remove_member(leaving)
         assert await nodes.exits[leaving] == EXIT_REMOVED
         assert f"node {leaving} has stopped: node '{leaving}' was removed" in caplog.text
+        assert "CRITICAL" not in {record.levelname for record in caplog.records}
         metrics = (await nodes.ask(ADMIN, "GET", "/metrics", node=leader)).body.decode()
         assert f'peer="{leaving}"' not in metrics
         assert "timeball_raft_members 2.0" in metrics
