@@ -189,6 +189,9 @@ def with_changes(chosen: Plan, only: Collection[str] = ()) -> Plan:
         return chosen
     nodes = rng.choice([1, 1, 2, chosen.nodes, chosen.nodes, chosen.nodes])
     faults = _changes(rng, nodes, chosen.length_ms)
+    for change in [fault for fault in faults if fault.kind in CHANGES and rng.random() < 0.3]:
+        at_ms = min(change.at_ms + rng.choice([1, 5, 300, 1_000]), chosen.length_ms - 1)
+        faults.append(Fault(at_ms, "wipe", ANY, "", rng.choice([20, 600, 3_000])))
     faults = [fault for fault in faults if not only or fault.kind in only]
     for fault in chosen.faults:
         if fault.kind in (UPGRADE, LEAP):
