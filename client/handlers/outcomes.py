@@ -219,6 +219,9 @@ def _message(error: BaseException, masker: Masker | None = None) -> str:
         if text.startswith(prefix):
             text = text[len(prefix) :].removeprefix(":").strip()
             break
+    if isinstance(error, BaseExceptionGroup):  # its own text only counts its members
+        first = error.exceptions[0]
+        text += f": {type(first).__name__}: {_message(first, masker)}"
     if masker is not None:
         text = masker.mask(text)
     if len(text) > MAX_ERROR_MESSAGE:

@@ -243,6 +243,8 @@ class InlineWorker:
             if context.durable is None and not isinstance(error, Snooze):
                 raise
             result = context.start_durable().end(error)
+            if isinstance(result, Exception) and result.__cause__ is error:
+                raise result from error  # a retry would be unsafe
             if not context.suspending or isinstance(error, KeyboardInterrupt):
                 raise
         finally:

@@ -111,7 +111,8 @@ class ValueCall(DurableCall):
         try:
             return {"value": encode_value(self._type, value)}
         except ValueError as error:
-            hint = ", as the function's return type" if self._type.kind is Any else ""
+            needs_type = self._type.kind is Any and "annotat" in str(error)
+            hint = ", as the function's return type" if needs_type else ""
             raise CheckpointError(
                 f"the function of checkpoint {self.name!r} has run, but its value cannot be "
                 f"stored: {error}{hint}"
@@ -168,7 +169,11 @@ class ReceiveCall(DurableCall):
         try:
             return decode_message(self._type, stored.value)
         except ValueError as error:
-            raise self.mismatch(f"its message is not of the given type ({error})") from None
+            raise CheckpointMismatch(
+                f"the message of {self.name!r} is not of the given type ({error}). Every retry "
+                "and replay gets the same message: make the type accept it, or catch "
+                "CheckpointMismatch and receive the next one"
+            ) from None
 
     def may_repeat(self, failed: DurableCall) -> bool:
         return isinstance(failed, ReceiveCall)

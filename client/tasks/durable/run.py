@@ -57,6 +57,7 @@ from timeball.client.messages import (
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
 from timeball.client.tasks.durable.names import Names, checked_name
+from timeball.client.tasks.durable.raised import Raised
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.message_values import encode_message
 
@@ -129,8 +130,7 @@ class DurableRun:
         self._snoozes: list[Snooze] = []
         self._ended = False
         self._unawaited: dict[str, None] = {}
-        self._raised: list[str] = []
-        """The checkpoints whose functions have raised."""
+        self._raised = Raised(context)
         self._caught: Counter[object] = Counter()
         self._in_flight = 0
         """Calls that are running their function or writing."""
@@ -163,6 +163,7 @@ class DurableRun:
                 call.name = self._names.number(call, task or threading.current_thread())
             except (CheckpointError, CheckpointMismatch) as error:
                 self._fail(error)
+        self._raised.note_call(call.name)
         if blocking:
             return run_sync(self._perform(call, blocking))
         self._unawaited[call.name] = None
@@ -246,26 +247,23 @@ class DurableRun:
         if isinstance(outcome, Snooze):
             self.expect(outcome)
         if self.suspension is None:
+            if unsafe := self._raised.unsafe_retry(outcome, self._stored):
+                return unsafe
             is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
             return outcome if is_failure or self._error is None else self._error
         execution = self._context.execution_id
         if isinstance(outcome, Exception) and not isinstance(original_error(outcome), Suspended):
             trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
-        elif self._raised and not self.suspension.restart:
-            log.warning(
-                "execution %s suspends after checkpoint %r has raised, so that function runs again "
-                "when it resumes; to prevent that, catch the error inside the function",
-                execution,
-                self._raised[0],
-            )
-        self._raised.clear()
+        elif not self.suspension.restart:
+            self._raised.warn_of_suspension()
+        self._raised = Raised(self._context)
         return Suspended()
 
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
         self._names = Names()
-        self._raised.clear()
+        self._raised = Raised(self._context)
 
     # --- one call ----------------------------------------------------------------------------
 
@@ -283,7 +281,7 @@ class DurableRun:
                 if not self._is_decided():
                     self._names.note_unfinished(call)
                     if call.kind == "value" and isinstance(error, Exception):
-                        self._raised.append(call.name)
+                        self._raised.add(call.name, error)
                 raise
         try:
             return call.result(_copied(stored))

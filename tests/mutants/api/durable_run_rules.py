@@ -32,6 +32,14 @@ RULES = (
         ["test_a_retry_loop_around_a_checkpoint_cannot_repeat_its_effect"],
     ),
     Mutant(
+        "replay-succeeds-after-its-steps-were-undone",
+        "An attempt is not retried after it has reacted to the error of a checkpoint.",
+        "client/tasks/durable/raised.py::Raised.unsafe_retry",
+        "if reaction in stored:",
+        "if False:",
+        ["test_a_task_that_has_undone_its_steps_is_not_retried"],
+    ),
+    Mutant(
         "replay-stores-after-a-suspension",
         "A handler that has caught its suspension stores nothing more.",
         f"{RUN}._raise_if_stopped",
