@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -275,3 +276,9 @@ async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator
         yield page
         if (cursor := page.cursor) is None:
             return
+
+
+def log_warnings(texts: list[str]) -> None:
+    """Log the warnings of a write that has taken effect, which must not raise."""
+    for text in texts:
+        logging.getLogger("timeball.client").warning("%s", text)

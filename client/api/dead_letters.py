@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from datetime import datetime, timedelta
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, paginate
+from timeball.client.api.base import BaseClient, log_warnings, paginate
 from timeball.client.errors import TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.older_servers import needing_durable_tasks
@@ -91,7 +91,9 @@ class DeadLetterCalls(BaseClient):
             body = encode_request({"execution_ids": batch, **options})
             call = Call("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
-                results.extend((await self._call(call)).results)
+                response = await self._call(call)
+            log_warnings(response.warnings)
+            results.extend(response.results)
         return results
 
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
@@ -170,6 +172,7 @@ class DeadLetterCalls(BaseClient):
 
         try:
             async for page in paginate(move):
+                log_warnings(page.warnings)
                 moved += page.moved
                 matched += page.matched
                 deferred += page.deferred

@@ -9,7 +9,7 @@ from itertools import islice
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import paginate, segment
+from timeball.client.api.base import log_warnings, paginate, segment
 from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.headers import has_context
@@ -168,7 +168,9 @@ class WorkflowCalls(ExecutionCalls):
         Other finished steps keep their results. Raises `NotFound`, or `Conflict` while it runs.
         """
         path = f"{_path(workflow_id)}/retry"
-        return await self._call(Call("POST", path, messages.WorkflowChanged))
+        changed = await self._call(Call("POST", path, messages.WorkflowChanged))
+        log_warnings(changed.warnings)
+        return changed
 
     async def parent_results(
         self, execution_id: str, *, page_size: int = MAX_BATCH

@@ -47,10 +47,12 @@ class Replayed(Answer, frozen=True, omit_defaults=True):
     """Set with "not_dead" for a step, or if there is no checkpoint named `from_checkpoint`."""
 
 
-class ReplayAnswers(Answer, frozen=True):
+class ReplayAnswers(Answer, frozen=True, omit_defaults=True):
     """The results of a replay, in request order."""
 
     results: list[Replayed]
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """Names the dead children that are no longer stored, and so start from the top."""
 
 
 class Purge(Request, frozen=True):

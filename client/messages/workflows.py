@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 
+import msgspec
 from msgspec import Meta
 
 from timeball.client.messages.base import Answer, Duration, Key, Request, Time
@@ -96,11 +97,13 @@ class WorkflowCancel(Request, frozen=True, omit_defaults=True):
     force: bool = False
 
 
-class WorkflowChanged(Answer, frozen=True):
+class WorkflowChanged(Answer, frozen=True, omit_defaults=True):
     """The result of a cancel or a retry. "unchanged" means that there was nothing to do."""
 
     workflow_id: str
     status: Literal["changed", "unchanged"]
+    warnings: list[str] = msgspec.field(default_factory=list)
+    """Names the dead steps and children that are no longer stored, and so start from the top."""
 
 
 class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):

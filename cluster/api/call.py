@@ -42,6 +42,7 @@ class Call:
         "request",
         "scope",
         "services",
+        "warnings",
     )
 
     def __init__(
@@ -67,6 +68,8 @@ class Call:
         """None if the caller may use every queue."""
         self.archived_steps: dict[int, tuple[int, str]] | None = None
         """The workflow and step of each job that this request has read from the archive."""
+        self.warnings: tuple[str, ...] = ()
+        """What a replay has found that its response should mention."""
 
     @property
     def key_name(self) -> str:

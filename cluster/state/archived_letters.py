@@ -8,6 +8,8 @@ dead. Otherwise nothing is applied and the leader reads again, so no letter runs
 A record with many checkpoints exceeds an entry. The leader stages it in parts, and the operation
 carries only its hash. Only one record is staged at a time, so a wrong hash also means: read again.
 
+A durable letter comes with the children that it resumes, and a workflow's retry with its steps.
+
 Every archive removes a letter when it sees the `REPLAYED` or `PURGED` event.
 """
 
@@ -18,6 +20,8 @@ from typing import Final
 
 from timeball.cluster.state.apply import budget, dead_letters
 from timeball.cluster.state.apply.durable import replays
+from timeball.cluster.state.apply.retention import RETENTION, delete_dead
+from timeball.cluster.state.apply.workflows import scheduled
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
 from timeball.cluster.state.model.counts import Counters
@@ -33,10 +37,18 @@ from timeball.cluster.state.schema.operations import (
     PurgeDead,
     Replay,
     ReplayArchived,
+    RetryWorkflow,
     StageLetter,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
-from timeball.cluster.state.snapshot.dead_letter import DeadLetter, decode_letter
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.state.snapshot.dead_letter import (
+    DeadLetter,
+    Family,
+    Related,
+    decode_family,
+    decode_letter,
+)
 from timeball.cluster.state.store import EndedJob, Store
 
 LettersMoved = list[ItemResult] | ChangeStatus
@@ -110,8 +122,16 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
     if operation.moved != letters_moved(store.counters):
         return ChangeStatus.OUTDATED
     letters: dict[tuple[int, int], DeadLetter] = {}
+    related: list[Related] = []
+    runs: dict[tuple[int, int], list[Related]] = {}  # the steps of each scheduled workflow
     for job_id, nominal_ms, token, carried in operation.executions:
-        record = _take_staged(store, carried)
+        family = _family_of(store, carried)
+        if family is None:
+            return ChangeStatus.OUTDATED
+        record = family.record
+        related += family.related
+        if family.related and family.related[0].job in store.workflows.steps_by_job:
+            runs[job_id, nominal_ms] = family.related
         if token and store.execution(job_id, nominal_ms) is None:
             if not record:
                 return ChangeStatus.OUTDATED  # it has left memory since it was read there
@@ -121,27 +141,125 @@ def replay_archived(store: Store, operation: ReplayArchived) -> LettersMoved:
             if letter.execution.job.state is JobState.ACTIVE and store.jobs.get(job_id) is None:
                 return ChangeStatus.OUTDATED  # its job has ended, and may have been cancelled
             letters[job_id, nominal_ms] = letter
-    if letters and not _has_capacity(store, [one.execution.job for one in letters.values()]):
-        return ChangeStatus.FULL
-    demand: dict[str, Usage] = {}
-    for one in letters.values():
-        add_usage(demand, one.execution.job.queue, 0, one.execution.size)
-    no_room = budget.refusal_of_all(store, demand)
+    archived = _decode_related(store, related)
+    no_room = _refusal(store, [*letters.values(), *archived.values()])
     if no_room is not None:
         return no_room
-    return _replay_all(store, operation, letters)
+    of_runs = {one.job for steps in runs.values() for one in steps}
+    children = [one for one in related if one.job not in of_runs]
+    recalled = _recall(store, children, archived)
+    results = _replay_all(store, operation, letters, children)
+    _drop_unused(store, recalled)
+    for (job_id, nominal_ms, _, _), result in zip(operation.executions, results, strict=True):
+        if result is ItemResult.ACCEPTED and (job_id, nominal_ms) in runs:
+            _recall_steps(store, runs[job_id, nominal_ms], archived)
+    return results
+
+
+def retry_workflow(store: Store, operation: RetryWorkflow) -> WorkflowResult:
+    """Retry a workflow, putting back the dead steps that resume and have left memory."""
+    if not operation.family:
+        return scheduled.retry_workflow(store, operation)
+    family = _family_of(store, operation.family)
+    archived = {} if family is None else _decode_related(store, family.related)
+    if family is None or (archived and operation.moved != letters_moved(store.counters)):
+        return WorkflowResult(ChangeStatus.OUTDATED, operation.workflow)
+    no_room = _refusal(store, list(archived.values()))
+    if no_room is not None:
+        return WorkflowResult(no_room, operation.workflow)
+    result = scheduled.retry_workflow(store, operation)
+    if result.status is ChangeStatus.CHANGED:
+        _recall_steps(store, family.related, archived)
+    return result
+
+
+def _recall_steps(store: Store, related: list[Related], letters: dict[int, DeadLetter]) -> None:
+    """Put steps back for a retry, which may take several entries. Their children resume now."""
+    recalled = _recall(store, related, letters)
+    _accept_results(store, related)
+    steps = store.workflows.steps_by_job
+    children = [(one.job, one.nominal_ms, 0) for one in related if one.job not in steps]
+    dead_letters.replay(store, Replay(children))
+    _drop_unused(store, [one for one in recalled if one.job.id not in steps])
+
+
+def _family_of(store: Store, carried: bytes) -> Family | None:
+    """Return what an operation carries; None if the leader has to read again."""
+    encoded = _take_staged(store, carried)
+    if store.level < feature_levels.DURABLE_TASKS:
+        return Family(encoded, [])
+    family = decode_family(encoded)
+    in_memory = [one for one in family.related if not one.record and one.result is None]
+    if (carried and not encoded) or any(store.jobs.get(one.job) is None for one in in_memory):
+        return None
+    return family
+
+
+def _decode_related(store: Store, related: list[Related]) -> dict[int, DeadLetter]:
+    """Return the dead children and steps that are not in memory, by job id."""
+    letters = {}
+    for one in related:
+        if one.record and store.jobs.get(one.job) is None:
+            letter = decode_letter(one.record, one.job, one.nominal_ms, store.applied_index)
+            if letter is not None and letter.definition is None:
+                letters[one.job] = letter
+    return letters
+
+
+def _refusal(store: Store, letters: list[DeadLetter]) -> ChangeStatus | None:
+    """Return why there is no room for these letters; None if there is."""
+    if letters and not _has_capacity(store, [one.execution.job for one in letters]):
+        return ChangeStatus.FULL
+    demand: dict[str, Usage] = {}
+    for one in letters:
+        add_usage(demand, one.execution.job.queue, 0, one.execution.size)
+    return budget.refusal_of_all(store, demand)
+
+
+def _recall(
+    store: Store, related: list[Related], letters: dict[int, DeadLetter]
+) -> list[Execution]:
+    """Put children and steps back into memory, where their replay will find them."""
+    recalled = []
+    for one in related:
+        letter = letters.pop(one.job, None)
+        if letter is not None and _put_back(store, letter, "", with_workflow=True) is None:
+            letter.execution.finished_ms = store.log_time_ms  # dead letters are in this order
+            recalled.append(letter.execution)
+    return recalled
+
+
+def _accept_results(store: Store, related: list[Related]) -> None:
+    for one in related:
+        if one.result is not None:
+            replays.accept_result(store, one.result[0], one.job, one.result[1])
+
+
+def _drop_unused(store: Store, recalled: list[Execution]) -> None:
+    """Leave the children that were not replayed after all to the archive."""
+    for execution in recalled:
+        if execution.state is ExecutionState.DEAD:
+            delete_dead(store, execution, RETENTION)
 
 
 def _replay_all(
-    store: Store, operation: ReplayArchived, letters: dict[tuple[int, int], DeadLetter]
+    store: Store,
+    operation: ReplayArchived,
+    letters: dict[tuple[int, int], DeadLetter],
+    related: list[Related],
 ) -> list[ItemResult]:
     names = [(job_id, nominal_ms) for job_id, nominal_ms, _, _ in operation.executions]
     found = [letters[one].execution if one in letters else store.execution(*one) for one in names]
     results, from_checkpoint = [ItemResult.UNKNOWN] * len(names), operation.from_checkpoint
+    _accept_results(store, related)
     for place in replays.children_first(found):
         letter = letters.pop(names[place], None)
+        if letter is not None and related and store.execution(*names[place]) is not None:
+            letter = None  # it came with its parent too
         refusal = None if letter is None else _put_back(store, letter, from_checkpoint)
         if refusal is None:
+            if letter is not None and letter.execution.table is not None:
+                _accept_results(store, related)
             replay = Replay([operation.executions[place][:3]], from_checkpoint)
             results[place] = dead_letters.replay(store, replay)[0]
         else:
@@ -163,14 +281,16 @@ def _has_capacity(store: Store, jobs: list[Job]) -> bool:
     )
 
 
-def _put_back(store: Store, letter: DeadLetter, from_checkpoint: str) -> ItemResult | None:
+def _put_back(
+    store: Store, letter: DeadLetter, from_checkpoint: str, *, with_workflow: bool = False
+) -> ItemResult | None:
     """Make a letter a dead execution in memory, unless its replay would be refused."""
     execution = letter.execution
     stored = store.job_to_change(execution.job.id)
     job = execution.job = stored or execution.job
     if stored is not None and (stored.recurrence is None or letter.definition is None):
         return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
-    if job.id in store.workflows.steps_by_job:
+    if job.id in store.workflows.steps_by_job and not with_workflow:
         return ItemResult.IN_WORKFLOW
     if not replays.has_checkpoint(execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT

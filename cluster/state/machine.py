@@ -152,7 +152,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.UploadGraph: graphs.upload_graph,
     operations.CreateWorkflow: lifecycle.create_workflow,
     operations.CancelWorkflow: lifecycle.cancel_workflow,
-    operations.RetryWorkflow: scheduled.retry_workflow,
+    operations.RetryWorkflow: archived_letters.retry_workflow,
     operations.StartWorkflowRuns: scheduled.start_runs,
     operations.ContinueWorkflows: agenda.continue_workflows,
     operations.SucceedWithFollowUps: follow_ups.succeed_with_follow_ups,

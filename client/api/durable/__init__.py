@@ -63,9 +63,10 @@ class DurableCalls(LeaseCalls):
             value=encode_message(value, value_type),
             message_id=self.new_request_id() if message_id is None else message_id,
         )
+        request_id = "" if idempotency_key is None else self.new_request_id()
         while True:
             body, safe = encode_request(message), Repeat.ALWAYS_SAFE
-            call = Call("POST", "/v1/messages", messages.MessageSent, body, repeat=safe)
+            call = Call("POST", "/v1/messages", messages.MessageSent, body, request_id, repeat=safe)
             try:
                 with needing_durable_tasks():
                     return await self._call(call)

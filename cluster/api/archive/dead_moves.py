@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
-from timeball.cluster.api.archive.letter_records import record_of
+from timeball.cluster.api.archive.letter_records import children_of, record_of
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
@@ -113,6 +113,7 @@ async def _move_some(
             for job, at_ms in named
         ]
         targets = await _without_foreign_runs(call, action, targets)
+        await _warn_of_lost_children(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
         return _verdicts(call, await submit(operation), targets)
 
@@ -159,6 +160,7 @@ async def move_matching(
         operation: AdminOperation
         if _only_memory(call):
             targets = await _without_foreign_runs(call, action, targets)
+            await _warn_of_lost_children(call, action, targets)
             operation = action([_death(one) for one in targets])
         else:
             if again and targets:
@@ -189,6 +191,13 @@ async def replay_of(
     operation, _ = await _operation(call, Replay, moved, targets)
     assert isinstance(operation, ReplayArchived)
     return operation.executions
+
+
+async def _warn_of_lost_children(call: Call, action: Action, targets: Sequence[_Target]) -> None:
+    """Without an archive, a child that has left memory is gone."""
+    for job_id, _, dead, _ in targets:
+        if action is Replay and job_id != NO_JOB and dead and dead.state is ExecutionState.DEAD:
+            await children_of(call, dead.table)
 
 
 def _write(call: Call, part: int) -> Write[LettersMoved]:
@@ -272,7 +281,8 @@ async def _operation(
         if target.archived is not None and target.archived.step is not None:
             letters.append((target.job_id, target.nominal_ms, 0, b""))  # it cannot run on its own
             continue
-        record, length = await record_of(call, target.archived) if target.archived else (b"", 0)
+        dead = target.dead
+        record, length = (b"", 0) if dead is None else await record_of(call, dead, target.archived)
         letters.append((*_death(target), record))
         size += length
         if size >= MAX_RECORD_BYTES:

@@ -1,38 +1,178 @@
-"""Builds the record with which a dead letter in the archive is replayed."""
+"""Builds the records with which dead letters in the archive are replayed.
+
+A durable task resumes only if its table is at hand. So a replay carries the dead children that have
+left memory, and the retry of a workflow carries its dead steps.
+"""
 
 from __future__ import annotations
 
+import logging
+from collections import deque
+from typing import Final
+
+import msgspec
 from msgspec.structs import replace
 
+from timeball.client.errors import Conflict, Unavailable
 from timeball.cluster.api.archive.lookups import required
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.state.apply.durable.endings import call_outcome
-from timeball.cluster.state.archived_letters import PART_BYTES, staging
+from timeball.cluster.state.archived_letters import MAX_PARTS, PART_BYTES, staging
 from timeball.cluster.state.model.durable import Table
-from timeball.cluster.state.model.records import JobRecord
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
+from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_of
+from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.durable import CheckpointStatus
-from timeball.cluster.state.snapshot.dead_letter import encode_letter
+from timeball.cluster.state.snapshot.dead_letter import Family, Related, encode_letter
+
+_log = logging.getLogger(__name__)
+
+_MAX_BYTES: Final = MAX_PARTS * PART_BYTES
+_MAX_WARNINGS: Final = 10
+_NOT_RESUMED: Final = (
+    durable.CHILD_CANCELLED,
+    durable.CHILD_EXPIRED,
+    durable.CHILD_RESULT_TOO_LARGE,
+)
 
 
-async def record_of(call: Call, archived: Archived) -> tuple[bytes, int]:
+async def record_of(call: Call, dead: Execution, archived: Archived | None) -> tuple[bytes, int]:
     """Return what `ReplayArchived` carries for a letter, and the size of the letter's record.
 
     A record that exceeds `PART_BYTES` may be staged, so it must be the last of its operation.
     """
-    services, job, ended = call.services, archived.execution.job, None
-    if job.recurrence is not None and services.state.job(job.id) is None:
-        ended = await required(services.archive.job(job.id)) or job
-    record = encode_letter(await _with_ended_calls(call, archived), archived.execution, ended)
-    if archived.execution.table is None or len(record) <= PART_BYTES:
+    services, job, ended = call.services, dead.job, None
+    record, table = b"", dead.table
+    if archived is not None:
+        if job.recurrence is not None and services.state.job(job.id) is None:
+            ended = await required(services.archive.job(job.id)) or job
+        record, table = await _encoded(call, archived, ended)
+    if (run := services.state.workflows.get(workflow_id_of(dead))) is not None:
+        related = await _steps_of(call, run)
+    elif table is None:
         return record, len(record)
+    else:
+        in_memory = services.state.execution(job.id, dead.nominal_ms)
+        related = await children_of(call, in_memory.table if in_memory else table)
+    if related:
+        record = msgspec.msgpack.encode(Family(record, related))
+    is_durable = related or table is not None
+    return await _staged(call, record) if is_durable else record, len(record)
+
+
+async def children_of(call: Call, table: Table | None) -> list[Related]:
+    """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
+    return await _related(call, _failed_children(table))
+
+
+async def family_of(call: Call, workflow: Workflow) -> bytes:
+    """Return what `RetryWorkflow` carries for the durable steps that it resumes."""
+    related = await _steps_of(call, workflow)
+    return await _staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
+
+
+async def _steps_of(call: Call, workflow: Workflow) -> list[Related]:
+    has_level = call.services.state.level >= feature_levels.DURABLE_TASKS
+    if not (has_level and workflow.finished_ms and workflow.counts[DEAD]):
+        return []
+    steps = [
+        (end.job, end.nominal_ms)
+        for subgraph in workflow.subgraphs.values()
+        for place, end in enumerate(subgraph.ends)
+        if end is not None
+        and subgraph.states[place] == DEAD
+        # After a failed parent, a step gets new input and is a new job.
+        and not any(map(subgraph.has_failed, subgraph.graph.steps[place].after))
+    ]
+    return await _related(call, steps)
+
+
+async def _staged(call: Call, record: bytes) -> bytes:
+    if len(record) <= PART_BYTES:
+        return record
+    _require_fitting(len(record))
     parts, reference = staging(record)
     for part in parts:
-        await services.propose(part)
-    return reference, len(record)
+        await call.services.propose(part)
+    return reference
 
 
-async def _with_ended_calls(call: Call, archived: Archived) -> JobRecord:
+def _require_fitting(size: int) -> None:
+    if size > _MAX_BYTES:
+        raise Conflict(
+            f"the dead children or steps that would resume have left memory and exceed"
+            f" {_MAX_BYTES >> 20} MiB: first replay some of the children, or purge some of the"
+            " steps, which then start from the top"
+        )
+
+
+def _failed_children(table: Table | None) -> list[tuple[int, int]]:
+    """Return the children that a replay tries again, except those that are always created anew."""
+    failed = [] if table is None else [table.checkpoints[name] for name in table.recent_failures]
+    return [
+        one.child
+        for one in failed
+        if one.child is not None and not (one.error and one.error.error_type in _NOT_RESUMED)
+    ]
+
+
+async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
+    """Find the durable ones of these children or steps, and in turn their failed children."""
+    services, waiting, size = call.services, deque(named), 0
+    related: list[Related] = []
+    while waiting:
+        job_id, nominal_ms = waiting.popleft()
+        if (job := services.state.job(job_id)) is not None:
+            for execution in services.state.executions_of(job):
+                if execution.table is not None:
+                    related.append(Related(job_id, execution.nominal_ms))
+                if execution.state is ExecutionState.DEAD:
+                    waiting += _failed_children(execution.table)
+            continue
+        archived = await _read(call, job_id, nominal_ms)
+        if archived is None or (table := archived.execution.table) is None:
+            continue
+        if archived.execution.state is ExecutionState.DEAD:
+            record, table = await _encoded(call, archived, None)
+            related.append(Related(job_id, nominal_ms, record))
+            waiting += _failed_children(table)
+            size += len(record)
+        elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
+            related.append(
+                Related(job_id, nominal_ms, result=(table.parent, archived.execution.result))
+            )
+            size += len(archived.execution.result)
+        _require_fitting(size)
+    return related
+
+
+async def _read(call: Call, job_id: int, nominal_ms: int) -> Archived | None:
+    """Read a child or a step from the archive, and warn if it is gone."""
+    archive, execution_id = call.services.archive, encode_execution_id(str(job_id), nominal_ms)
+    is_off = archive.status().state == "off"
+    archived = None if is_off else await required(archive.execution(job_id, nominal_ms))
+    if archived is None:
+        warning = (
+            f"{execution_id} is no longer stored: it runs as a new job, without any checkpoints"
+        )
+        if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
+            call.warnings += (warning,)
+            _log.warning("replay: %s", warning)
+    elif archived.execution.table is not None and not archive.status().has_all_dead_letters:
+        detail = archive.status().detail
+        raise Unavailable(f"{execution_id} cannot resume from an incomplete history: {detail}")
+    return archived
+
+
+async def _encoded(call: Call, archived: Archived, ended: Job | None) -> tuple[bytes, Table | None]:
+    """Return a letter's record, and the table in it."""
+    record, table = await _with_ended_calls(call, archived)
+    return encode_letter(record, archived.execution, ended), table
+
+
+async def _with_ended_calls(call: Call, archived: Archived) -> tuple[JobRecord, Table | None]:
     """Add the outcomes of the children that ended after the letter was archived.
 
     The state machine does this for the children that are still in memory.
@@ -40,7 +180,7 @@ async def _with_ended_calls(call: Call, archived: Archived) -> JobRecord:
     record, services = archived.record, call.services
     stored = archived.execution.table
     if stored is None or not stored.children:
-        return record
+        return record, stored
     table = Table.from_record(stored.stored())
     for name, job_id in stored.children.items():
         named = table.checkpoints[name].child
@@ -52,4 +192,4 @@ async def _with_ended_calls(call: Call, archived: Archived) -> JobRecord:
             table.put(replace(outcome, finished_ms=child.execution.finished_ms))
             if outcome.status is CheckpointStatus.FAILED:
                 table.recent_failures.append(name)
-    return replace(record, execution=replace(record.execution, table=table.stored()))
+    return replace(record, execution=replace(record.execution, table=table.stored())), table

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import uuid
+
+import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
@@ -16,13 +19,14 @@ from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import MAY_BE_GONE, conflict_at
+from timeball.cluster.api.parameters import REQUEST_ID_HEADER
 from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.archive.queries import Filter
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, Origin, origin_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.durable import WriteStatus
@@ -38,6 +42,7 @@ endpoints = Endpoints("durable tasks")
     summary="Send a message to an execution",
     permission=permissions.SUBMIT,
     body=messages.NewMessage,
+    parameters=(REQUEST_ID_HEADER,),
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
     problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
 )
@@ -46,6 +51,9 @@ async def send_message(call: Call) -> HandlerResult:
     body: messages.NewMessage = call.body()
     require_level(services.state)
     value, message_id = pack_value(body.value, "value"), body.message_id or uuid.uuid4().hex
+    request_id = _request_id(call, body)
+    if (first := _first_recipient(call, request_id)) is not None:
+        return _sent(call, first, message_id, duplicate=True)
     try:
         execution = await _recipient(call, body)
     except NotFound:
@@ -54,8 +62,15 @@ async def send_message(call: Call) -> HandlerResult:
     job, execution_id = execution.job, _id_of(execution)
     if job.options.workflow is not None:
         raise Conflict(f"execution {execution_id} runs a workflow: send to one of its steps")
+    if _is_planned(execution, services.now_ms()):
+        raise Conflict(
+            f"execution {execution_id} is not due yet, and a change of its schedule would remove it"
+            " with its messages: send when it is due"
+        )
     written: Written = await services.propose(
-        operations.SendMessage(job.id, execution.nominal_ms, body.name, message_id, value)
+        operations.SendMessage(
+            job.id, execution.nominal_ms, body.name, message_id, value, request_id
+        )
     )
     status = written.status
     if status is WriteStatus.UNKNOWN:  # only the archive has it, or it was just withdrawn
@@ -68,14 +83,47 @@ async def send_message(call: Call) -> HandlerResult:
         raise write_error(services.state, written, job.queue)
     if status is WriteStatus.STORED and call.principal and call.principal.has(permissions.ADMIN):
         await record_action(call, execution_id, "sendMessage")
+    execution_id = _first_recipient(call, request_id) or execution_id
+    return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
+
+
+def _sent(call: Call, execution_id: str, message_id: str, *, duplicate: bool) -> HandlerResult:
     return HandlerResult(
         messages.MessageSent(
             execution_id=execution_id,
             message_id=message_id,
-            duplicate=status is WriteStatus.DUPLICATE,
-            applied_index=services.applied_index,
+            duplicate=duplicate,
+            applied_index=call.services.applied_index,
         )
     )
+
+
+def _is_planned(execution: Execution, now_ms: int) -> bool:
+    """Whether it is an occurrence that a pause or an update of its job would withdraw."""
+    is_ahead = execution.state not in TERMINAL and not execution.token and execution.due_ms > now_ms
+    return (
+        is_ahead
+        and execution.job.recurrence is not None
+        and origin_of(execution) is Origin.TIMETABLE
+    )
+
+
+def _request_id(call: Call, body: messages.NewMessage) -> str:
+    """Return the id of a send's receipt, or "". Only a key can name another job in a retry."""
+    request_id = parse_request_id(call.request)
+    if not (request_id and body.idempotency_key and body.message_id):
+        return ""
+    digest = hashlib.blake2b(call.request.body, digest_size=8).hexdigest()
+    return f"{call.scoped(request_id)}\n{digest}"
+
+
+def _first_recipient(call: Call, request_id: str) -> str | None:
+    """Return the execution that has already got the message of this request."""
+    recorded = call.services.state.receipt(request_id) if request_id else None
+    if recorded is None:
+        return None
+    job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
+    return encode_execution_id(str(job_id), nominal_ms)
 
 
 async def _recipient(call: Call, body: messages.NewMessage) -> Execution:

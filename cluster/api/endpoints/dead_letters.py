@@ -77,7 +77,7 @@ async def replay_dead(call: Call) -> HandlerResult:
     if checkpoint := body.from_checkpoint or "":
         require_level(call.services.state)
     results = await _act_on_ids(call, Replay, body.execution_ids, _render_replayed, checkpoint)
-    return HandlerResult(messages.ReplayAnswers(results=results))
+    return HandlerResult(messages.ReplayAnswers(results, list(call.warnings)))
 
 
 @endpoints.declare(
@@ -165,7 +165,7 @@ async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
             moved=verdicts.count(ItemResult.ACCEPTED),
             cursor=cursor,
             applied_index=services.applied_index,
-            warnings=warnings_for(body),
+            warnings=[*warnings_for(body), *call.warnings],
             history=history_status(call) if some_left_memory(services.state) else None,
             deferred=deferred,
         )

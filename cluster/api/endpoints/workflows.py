@@ -7,7 +7,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, NotFound
+from timeball.client.errors import Conflict, NotFound, Overloaded
+from timeball.cluster.api.archive.letter_records import family_of
 from timeball.cluster.api.archive.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -51,6 +52,7 @@ from timeball.cluster.api.workflows.errors import no_such_workflow, refusal_erro
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.archive.queries import WorkflowFilter
+from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -309,18 +311,26 @@ async def retry_workflow(call: Call) -> HandlerResult:
                 f"workflow {encode_workflow_id(workflow.id)} has left memory, so it can be read but"
                 " not retried: create it again"
             )
-        return await write.propose(operations.RetryWorkflow(workflow.id))
+        moved = letters_moved(call.services.state.counters)
+        family = await family_of(call, workflow)
+        retry = operations.RetryWorkflow(workflow.id, moved if family else 0, family)
+        return await write.propose(retry)
 
-    return _render_change(call, await write.run(attempt))
+    async with call.services.dead_letter_lock:
+        return _render_change(call, await write.run(attempt))
 
 
 def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
     workflow_id = encode_workflow_id(result.id)
     match result.status:
         case ChangeStatus.CHANGED:
-            return HandlerResult(messages.WorkflowChanged(workflow_id, "changed"))
+            return HandlerResult(
+                messages.WorkflowChanged(workflow_id, "changed", list(call.warnings))
+            )
         case ChangeStatus.UNCHANGED:
             return HandlerResult(messages.WorkflowChanged(workflow_id, "unchanged"))
+        case ChangeStatus.OUTDATED:
+            raise Overloaded("dead letters changed during this request: retry", status=503)
         case ChangeStatus.UNKNOWN:
             raise no_such_workflow(call.request.parameters["workflow_id"])
         case ChangeStatus.BEGUN if result.subject == OVERLAP:

@@ -17,6 +17,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
+from timeball.cluster.state.model.workflows import RESET
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
@@ -78,7 +79,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     store.count_other_bytes()
     allowed = allowed_bytes(store, memory.dead, _DEAD_PART)
     for _ in range(min(steps, len(store.dead))):
-        if memory.dead <= allowed:
+        if memory.dead <= allowed or _is_about_to_resume(store):
             break
         delete_dead(store, next(iter(store.dead)), RETENTION)
     allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
@@ -126,7 +127,19 @@ def _trim_dead(store: Store, steps: int) -> None:
     for _ in range(min(steps, len(dead))):
         if len(dead) <= settings.keep_dead and store.dead_bytes <= settings.keep_dead_bytes:
             return
+        if _is_about_to_resume(store):
+            return
         delete_dead(store, next(iter(dead)), RETENTION)
+
+
+def _is_about_to_resume(store: Store) -> bool:
+    """Whether the oldest dead letter is a durable step that a retry has not reached yet."""
+    oldest = next(iter(store.dead))
+    step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
+    if step is None:
+        return False
+    agenda = step[0].workflow.agenda
+    return RESET in [task[0] for task in agenda]
 
 
 def delete_dead(store: Store, execution: Execution, reason: str) -> None:

@@ -625,11 +625,21 @@ class CancelWorkflow(AdminOperation, frozen=True, tag=34):
 
 
 class RetryWorkflow(AdminOperation, frozen=True, tag=35):
-    """Run an ended workflow again, from its failed steps. Result: `WorkflowResult`."""
+    """Run an ended workflow again, from its failed steps. Result: `WorkflowResult`.
+
+    `family` has the durable steps that resume (see `snapshot.dead_letter`), and `moved` is then as
+    in `ReplayArchived`.
+    """
 
     LEVEL = feature_levels.WORKFLOWS
 
     workflow: int
+    moved: int = 0
+    family: bytes = b""
+
+    def required_level(self) -> int:
+        """Return the level of durable tasks, if it carries steps."""
+        return feature_levels.DURABLE_TASKS if self.family else self.LEVEL
 
 
 class ContinueWorkflows(Operation, frozen=True, tag=36):
@@ -835,7 +845,10 @@ class Suspend(Operation, frozen=True, tag=62):
 
 
 class SendMessage(Operation, frozen=True, tag=63):
-    """Send a MessagePack `value` to an execution, once for each `message_id`. Result: `Written`."""
+    """Send a MessagePack `value` to an execution, once for each `message_id`. Result: `Written`.
+
+    A `request_id` gets a receipt, so that a repeat is a duplicate whichever execution it names.
+    """
 
     LEVEL = feature_levels.DURABLE_TASKS
 
@@ -844,6 +857,7 @@ class SendMessage(Operation, frozen=True, tag=63):
     name: str
     message_id: str
     value: bytes = b""
+    request_id: str = ""
 
 
 class EndSleep(AdminOperation, frozen=True, tag=64):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.schema.definitions import Definition
+from timeball.cluster.state.schema.durable import Parent
 from timeball.cluster.state.snapshot.job_loader import JobLoader
 
 
@@ -41,7 +43,35 @@ class DeadLetter(NamedTuple):
     """What an occurrence of a recurring job ran with; None for a one-shot job."""
 
 
+class Related(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A child or a workflow step that a replay needs. With neither value, it was in memory."""
+
+    job: int
+    nominal_ms: int
+    record: bytes = b""
+    """Its record, if it is a dead letter in the archive."""
+    result: tuple[Parent, bytes] | None = None
+    """Its call and its result, if it was replayed on its own and has succeeded."""
+
+
+class Family(msgspec.Struct, frozen=True, gc=False):
+    """A letter's record (b"": it is in memory), with what it needs. Parents precede children."""
+
+    record: bytes
+    related: list[Related]
+
+
+_FAMILY_START = b"\x82"
+"""A family is a map of two fields, and a record is an array."""
 _decode = msgspec.msgpack.Decoder(_Record).decode
+
+
+def decode_family(encoded: bytes) -> Family:
+    """Decode a family. Anything else is taken for the record of a letter that needs nothing."""
+    if encoded.startswith(_FAMILY_START):
+        with suppress(ValueError):
+            return msgspec.msgpack.decode(encoded, type=Family)
+    return Family(encoded, [])
 
 
 def encode_letter(record: JobRecord, execution: Execution, ended: Job | None) -> bytes:

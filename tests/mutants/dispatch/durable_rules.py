@@ -12,6 +12,22 @@ CREATED_ONCE = ["test_child_is_created_once_and_its_result_wakes_the_parent_and_
 
 RULES = (
     Mutant(
+        "durable-archived-child-starts-again",
+        "A dead child or step resumes although it has left memory.",
+        "cluster/state/archived_letters.py::_decode_related",
+        "if one.record and",
+        "if False and",
+        ["test_replay_resumes_archived_descendants"],
+    ),
+    Mutant(
+        "durable-step-is-evicted-during-its-retry",
+        "Retention spares a durable step until its workflow's retry reaches it.",
+        "cluster/state/apply/retention.py::_is_about_to_resume",
+        "if step is None:",
+        "if True:",
+        ["test_retention_spares_the_steps_of_a_retry_that_takes_several_entries"],
+    ),
+    Mutant(
         "durable-checkpoint-is-overwritten",
         "An acknowledged checkpoint never changes.",
         f"{CHECKPOINTS}::_write",
@@ -46,7 +62,7 @@ RULES = (
     Mutant(
         "durable-retried-send-duplicates",
         "A message id is accepted once.",
-        f"{CHECKPOINTS}::send_message",
+        f"{CHECKPOINTS}::_send",
         "table.has_message(operation.message_id)",
         "False",
         EACH_ONCE,
@@ -54,7 +70,7 @@ RULES = (
     Mutant(
         "durable-late-message-beats-timeout",
         "A message after the deadline stays in the mailbox.",
-        f"{CHECKPOINTS}::send_message",
+        f"{CHECKPOINTS}::_send",
         "tables.settle_if_due(store, execution, receive) is receive",
         "True",
         ["test_of_a_message_and_a_timeout_exactly_one_wins"],

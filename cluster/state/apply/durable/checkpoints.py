@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable import children, room, tables
+from timeball.cluster.state.apply.receipts import find_receipt
+from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.model.durable import (
     RECORD_BYTES,
     TABLE_BYTES,
@@ -31,7 +34,7 @@ from timeball.cluster.state.schema.durable import (
     WriteStatus,
 )
 from timeball.cluster.state.schema.operations import SendMessage, WriteCheckpoints
-from timeball.cluster.state.schema.results import ChangeStatus, Written
+from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
 from timeball.cluster.state.store import Store
 
 _NO_TABLE: Final = Table()
@@ -141,6 +144,17 @@ def _received(receive: Checkpoint, message: Message) -> Checkpoint:
 
 def send_message(store: Store, operation: SendMessage) -> Written:
     """Give a message to the oldest receive that waits for it, or keep it for a later one."""
+    request_id = operation.request_id
+    if request_id and find_receipt(store, request_id) is not None:
+        return Written(WriteStatus.DUPLICATE)
+    written = _send(store, operation)
+    if request_id and written.status is WriteStatus.STORED:
+        recipient = Recorded(b"", msgspec.msgpack.encode((operation.job, operation.nominal_ms)), "")
+        store.receipts.add(Receipt(request_id, store.log_time_ms, recipient))
+    return written
+
+
+def _send(store: Store, operation: SendMessage) -> Written:
     execution = store.execution_to_change(operation.job, operation.nominal_ms)
     if execution is None:
         return Written(WriteStatus.UNKNOWN)

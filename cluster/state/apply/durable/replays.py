@@ -23,6 +23,7 @@ from timeball.cluster.state.schema.durable import (
     CHILD_UNKNOWN,
     Checkpoint,
     CheckpointStatus,
+    Parent,
 )
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
@@ -62,6 +63,23 @@ def prepare(store: Store, execution: Execution, from_checkpoint: str, reopen: Re
         parent = replayed.pop()
         replayed += _retry_failures(store, parent, reopen)
         _settle_ended_calls(store, parent)
+        store.recharge(parent)
+
+
+def accept_result(store: Store, call: Parent, child_id: int, result: bytes) -> None:
+    """Give a dead parent the result of a failed child that has since succeeded on its own."""
+    parent = store.execution_to_change(call.job, call.nominal_ms)
+    if parent is None or parent.state is not ExecutionState.DEAD or parent.table is None:
+        return
+    table = parent.table
+    if call.checkpoint not in table.recent_failures:
+        return
+    failed = table.checkpoints[call.checkpoint]
+    if failed.child is not None and failed.child[0] == child_id and table.fits(len(result)):
+        size_before = table.size
+        table.put(replace(failed, status=CheckpointStatus.DONE, value=result, error=None))
+        table.recent_failures.remove(call.checkpoint)
+        store.dead_bytes += table.size - size_before
         store.recharge(parent)
 
 

@@ -134,6 +134,7 @@ function bulkDialog(verb, selection, total) {
     do {
       /** @type {Api.DeadMoved} */
       const page = await send("POST", `v1/dead/${route}-matching`, { ...selection, cursor });
+      if (page.warnings?.length) toast(page.warnings[0], "bad");
       moved.set(moved.value + page.moved);
       refused += page.matched - page.moved;
       cursor = page.cursor;
@@ -195,7 +196,8 @@ function retryDialog(steps) {
     for (const id of ids) {
       try {
         /** @type {Api.WorkflowChanged} */
-        const { status } = await send("POST", path`v1/workflows/${id}/retry`);
+        const { status, warnings } = await send("POST", path`v1/workflows/${id}/retry`);
+        if (warnings?.length) toast(warnings[0], "bad");
         if (status === "changed") retried += 1;
         else problems.push(`Workflow ${id} has succeeded.`);
       } catch (error) {

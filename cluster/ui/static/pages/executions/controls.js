@@ -57,11 +57,11 @@ export function executionControls(execution, job) {
 async function replay(id, checkpoint) {
   const body = { execution_ids: [id], from_checkpoint: checkpoint };
   /** @type {Api.ReplayAnswers} */
-  const { results } = await send("POST", "v1/dead/replay", body);
+  const { results, warnings = [] } = await send("POST", "v1/dead/replay", body);
   const { status, refusal } = results[0];
   if (status !== "replayed")
     throw new Error(`Cannot run it again: ${refusal || NOT_REPLAYED[status] || status}.`);
-  return "It will run again.";
+  return ["It will run again.", ...warnings].join(" ");
 }
 
 /**

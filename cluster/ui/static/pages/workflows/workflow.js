@@ -76,8 +76,8 @@ function controls({ workflow_id: id, state }) {
   /** @type {(verb: string, body: object, done: string) => Promise<string>} */
   const change = async (verb, body, done) => {
     /** @type {Api.WorkflowChanged} */
-    const { status } = await send("POST", path`v1/workflows/${id}/${verb}`, body);
-    return status === "changed" ? done : "There was nothing to do.";
+    const { status, warnings = [] } = await send("POST", path`v1/workflows/${id}/${verb}`, body);
+    return status === "changed" ? [done, ...warnings].join(" ") : "There was nothing to do.";
   };
   if (state === "succeeded") return null;
   if (state !== "running")

@@ -24,6 +24,7 @@ from timeball.client import (
 )
 from timeball.client.values.message_values import decode_message, encode_message
 from timeball.client.values.value_types import ValueType
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.durable import MAX_UNREAD_MESSAGES
 from timeball.cluster.state.schema.operations import SendMessage
 
@@ -148,6 +149,36 @@ async def test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_messa
         with pytest.raises(Conflict, match=r"has ended \(succeeded\)"):
             await client.send_message(**address)
     assert [(one.name, one.value) async for one in client.checkpoints(run.id)] == [("go", 1)]
+
+
+@virtual
+async def test_a_retried_send_does_not_reach_the_next_holder_of_its_key(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    keyed = {"idempotency_key": "k", "idempotency": Idempotency(until="job_ends")}
+    first = await Run.start(client, **keyed)
+    sender = nodes.client()
+    sender.new_request_id = lambda: "the same in each try"
+    assert not (await sender.send_message(None, "go", idempotency_key="k")).duplicate
+    await first.complete()
+    second = await Run.start(client, **keyed)
+    again = await sender.send_message(None, "go", idempotency_key="k")
+    assert (again.execution_id, again.duplicate) == (first.id, True)
+    assert not (await client.execution(second.id)).unread_messages
+    assert (await client.execution(first.id)).unread_messages == 1
+    StateMachine().load(nodes.nodes["a"].group.state.dump())
+
+
+@virtual
+async def test_an_occurrence_that_may_still_be_withdrawn_takes_no_message(history_nodes):
+    client = await history_nodes().ready()
+    job = await client.create(queue="mail", schedule=Every(60_000))
+    await (await Run.claim(client)).complete()
+    [planned] = [one async for one in client.executions(job=job.job_id) if one.state == "scheduled"]
+    with pytest.raises(Conflict, match="not due yet"):
+        await client.send_message(planned.execution_id, "go")
+    await asyncio.sleep(61)
+    assert not (await client.send_message(planned.execution_id, "go")).duplicate
 
 
 @virtual

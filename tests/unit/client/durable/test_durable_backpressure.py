@@ -1,0 +1,55 @@
+"""A worker waits while the cluster has no room for a checkpoint or a suspension."""
+
+import pytest
+
+from timeball.client import Overloaded, Retry, Worker, current_execution, task
+from timeball.client.testing import VirtualCluster
+from timeball.cluster.state.apply.durable import room
+
+
+def fill_the_budget(patch, client):
+    patch.setattr(room, "has_room", lambda *_: False)
+
+
+def reject_requests(patch, client):
+    async def overloaded(*_, **__):
+        raise Overloaded("too many requests", status=429)
+
+    patch.setattr(client, "write_checkpoints", overloaded)
+    patch.setattr(client, "suspend", overloaded)
+
+
+@pytest.mark.parametrize("refuse", [fill_the_budget, reject_requests])
+@pytest.mark.parametrize("refused", ["checkpoint", "suspension"])
+async def test_a_refused_write_is_repeated_without_its_function_or_an_attempt(refuse, refused):
+    calls = []
+
+    def charge() -> str:
+        calls.append("charge")
+        return "paid"
+
+    @task(retry=Retry(max_attempts=1))
+    async def order() -> str:
+        run = current_execution()
+        calls.append("run")
+        if refused == "checkpoint":
+            return await run.checkpoint("charge", charge)
+        if not run.restart_value(str, ""):
+            run.restart(charge())  # the one suspension that needs room
+        return run.restart_value(str, "")
+
+    async with VirtualCluster(patience_s=60) as cluster:
+        client, workers_client = cluster.client(), cluster.client()
+        async with Worker(workers_client, tasks=[order], lease_ms=5_000):
+            with pytest.MonkeyPatch.context() as patch:
+                refuse(patch, workers_client)
+                job = await order.submit(client)
+                await cluster.advance(seconds=20)
+                waiting = await client.execution(job.execution_id)
+                assert (len(waiting.attempts), waiting.checkpoints) == (1, 0)
+                assert waiting.state in ("leased", "running")
+            assert await job.result() == "paid"
+        ended = await client.execution(job.execution_id)
+    assert calls == ["run", "charge"] + ["run"] * (refused == "suspension")
+    assert ended.attempts_used == 1
+    assert not any(attempt.error_type for attempt in ended.attempts)

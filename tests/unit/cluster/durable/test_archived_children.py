@@ -1,0 +1,167 @@
+"""A dead child or workflow step resumes although it has left memory."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from support.archive.durable_runs import Run
+from support.raft_harness import virtual
+from timeball.client import Cron, NewJob, Retry
+from timeball.client.messages import NewStep
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.schema import workflows
+
+STEPS = {"order": NewStep(queue="mail", retry=Retry(1))}
+
+
+async def call(parent, queue):
+    """Call a child that stores a checkpoint, and return its lease."""
+    await parent.wait_for("child", "call", job=NewJob(queue=queue, retry=Retry(1)))
+    child = await Run.claim(parent.client, queue)
+    await child.write("paid", value=queue)
+    return child
+
+
+async def die(*runs):
+    """Fail the first run, and then each parent, which its child's failure wakes."""
+    await runs[0].fail()
+    for run in runs[1:]:
+        await (await Run.claim(run.client, run.delivery.queue)).fail()
+
+
+async def evict(nodes, *runs):
+    await nodes.run(2, error="Other", queue="other")
+    await nodes.run(2, queue="other")
+    assert not any(nodes.in_memory(run.id) for run in runs)
+
+
+async def assert_resumes(nodes, run):
+    again = await Run.claim(run.client, run.delivery.queue)
+    assert (again.id, again.stored["paid"].value) == (run.id, run.delivery.queue)
+    for node in nodes.nodes.values():
+        StateMachine().load(node.group.state.dump())  # which checks the invariants
+    return again
+
+
+@pytest.mark.parametrize("way", ["id", "filter", "bulk", "all by id", "parent in memory"])
+@virtual
+async def test_replay_resumes_archived_descendants(history_nodes, way):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    parent = await Run.start(client, retry=Retry(1))
+    child = await call(parent, "ships")
+    grandchild = await call(child, "trucks")
+    await die(grandchild, child, parent)
+    if way != "parent in memory":
+        await evict(nodes, parent)
+    assert not nodes.in_memory(child.id)
+    if way == "filter":
+        assert await client.replay_matching(queue="mail") == 1
+    elif way == "bulk":
+        await client.start_bulk("retry", queue="mail")
+    else:
+        runs = [parent, child, grandchild] if way == "all by id" else [parent]
+        assert {one.status for one in await client.replay([run.id for run in runs])} == {"replayed"}
+    await (await assert_resumes(nodes, grandchild)).complete("driven")
+    assert (await assert_resumes(nodes, child)).stored["child"].value == "driven"
+    assert (await Run.claim(client)).stored["child"].status == "pending"
+
+
+@pytest.mark.parametrize("archived", [False, True], ids=["parent in memory", "parent archived"])
+@virtual
+async def test_child_that_was_replayed_alone_does_not_run_again(history_nodes, archived):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    parent = await Run.start(client, retry=Retry(1))
+    child = await call(parent, "ships")
+    await die(child, parent)
+    await client.replay([child.id])
+    await (await assert_resumes(nodes, child)).complete("shipped")
+    await nodes.run(2, queue="other")
+    if archived:
+        await evict(nodes, parent)
+    assert (nodes.in_memory(parent.id), nodes.in_memory(child.id)) == (not archived, False)
+    await client.replay([parent.id])
+    assert (await Run.claim(client)).stored["child"].value == "shipped"
+    StateMachine().load(nodes.nodes["a"].group.state.dump())
+
+
+@virtual
+async def test_child_stays_dead_if_the_replay_drops_its_call(history_nodes):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    parent = await Run.start(client, retry=Retry(1))
+    child = await call(parent, "ships")
+    await die(child, parent)
+    await client.replay([parent.id], from_checkpoint="child")
+    assert not nodes.in_memory(child.id)
+    await asyncio.sleep(0.01)
+    assert await nodes.listed(client.dead()) == [child.id]
+
+
+@virtual
+async def test_replay_warns_of_a_child_that_is_gone(history_nodes, caplog):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    parent = await Run.start(client, retry=Retry(1))
+    child = await call(parent, "ships")
+    await die(child, parent)
+    await client.purge([child.id])
+    assert (await client.replay([parent.id]))[0].status == "replayed"
+    [warning] = [one.getMessage() for one in caplog.records if one.name == "timeball.client"]
+    assert warning.startswith(f"{child.id} is no longer stored")
+
+
+@pytest.mark.parametrize("scheduled", [False, True], ids=["retry", "replay of its occurrence"])
+@virtual
+async def test_workflow_resumes_an_archived_step_and_its_child(history_nodes, scheduled):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    if scheduled:
+        yearly = Cron("0 3 1 1 *")
+        job_id = (await client.put_job("m", queue="runs", schedule=yearly, steps=STEPS)).job_id
+        await nodes.admin("POST", f"/v1/jobs/{job_id}/trigger")
+    else:
+        workflow_id = (await client.create_workflow(STEPS)).workflow_id
+    step = await Run.claim(client)
+    await step.write("paid", value="mail")
+    child = await call(step, "ships")
+    await die(child, step)
+    await evict(nodes, child, step)
+    if scheduled:
+        assert await client.replay_matching(queue="runs") == 1
+    else:
+        assert not (await client.retry_workflow(workflow_id)).warnings
+    await (await assert_resumes(nodes, child)).complete("shipped")
+    assert (await assert_resumes(nodes, step)).stored["child"].value == "shipped"
+
+
+@virtual
+async def test_retention_spares_the_steps_of_a_retry_that_takes_several_entries(
+    history_nodes, monkeypatch
+):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    workflow_id = (await client.create_workflow(dict.fromkeys("abcd", STEPS["order"]))).workflow_id
+    steps = [await Run.claim(client) for _ in range(4)]
+    for step in steps:
+        await step.write("paid", value="mail")
+        await step.fail()
+    monkeypatch.setattr(workflows, "WORK_PER_ENTRY", 1)
+    monkeypatch.setattr(workflows, "WORK_PER_TOUCHED", 0)
+    await client.retry_workflow(workflow_id)
+    StateMachine().load(nodes.nodes["a"].group.state.dump())
+    assert {(await Run.claim(client)).id for _ in steps} == {step.id for step in steps}
+
+
+@virtual
+async def test_workflow_retry_warns_of_a_step_that_is_gone(history_nodes):
+    client = await history_nodes().ready()
+    workflow_id = (await client.create_workflow(STEPS)).workflow_id
+    step = await Run.claim(client)
+    await step.fail()
+    await client.purge([step.id])
+    [warning] = (await client.retry_workflow(workflow_id)).warnings
+    assert warning.startswith(f"{step.id} is no longer stored")
