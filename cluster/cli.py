@@ -39,6 +39,7 @@ from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStor
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
+from timeball.cluster.runtime.loop_errors import log_loop_error
 from timeball.cluster.runtime.memory_limits import MIB, plan_memory
 from timeball.cluster.runtime.timers import LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
@@ -158,6 +159,7 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
     if not settings.join:
         node.group.roster.on_change.append(marker.update)
     loop = asyncio.get_running_loop()
+    loop.set_exception_handler(log_loop_error)
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, node.request_stop)
     try:
