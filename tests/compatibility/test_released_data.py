@@ -1,4 +1,4 @@
-"""The data directories that a release wrote open with every record intact.
+"""The data directories that a release wrote open with every record intact, also on a new node.
 
 Three real nodes run in this process, on the real disk and over TCP. Their wall clock continues from
 the moment at which the recorded cluster stopped, so no lease, key or record has expired meanwhile.
@@ -13,14 +13,73 @@ import re
 import time
 
 import aiohttp
+import msgspec
 import pytest
 
 from compatibility import facts, sample_data, server_interface
+from timeball.client.messages import Membership
 from timeball.cluster.config import load_settings
 from timeball.cluster.dev.local_cluster import free_ports
 from timeball.cluster.node import Node
+from timeball.cluster.provisioning.member_files import update_config
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+
+GROWN = ("0.1.0", "0.4.0")
+"""Releases whose cluster also gets a new node: the first, and the first with an archive."""
+
+
+class Cluster:
+    """The running nodes of one configuration, each with its API."""
+
+    def __init__(self, config, stopped_ms, session):
+        self.nodes = {}
+        self.runs = []
+        self._config = config
+        self._offset_ms = stopped_ms - time.time_ns() // 1_000_000
+        self._session = session
+
+    async def start(self, name):
+        settings = load_settings(self._config)
+        node = Node(
+            settings,
+            name,
+            wall_clock_ms=lambda: time.time_ns() // 1_000_000 + self._offset_ms,
+            clock=time.monotonic,
+            rng=random.Random(name),
+            # The leader must survive a busy machine, so that no request needs to be repeated.
+            raft=RaftSettings(
+                cluster=settings.name,
+                leader_fallback_s=60.0,
+                read_deadline_s=60.0,
+                idle_timeout_s=60.0,
+            ),
+        )
+        await node.start()
+        self.runs.append(asyncio.create_task(node.run()))
+        self.nodes[node] = sample_data.Api(self._session, node.me.http_url)
+
+    async def ready(self):
+        while not all(
+            node.group.ready and node.group.state.level == SUPPORTED_LEVEL for node in self.nodes
+        ):
+            await self._pause()
+
+    async def grow(self, name):
+        """Add a node, and wait until it votes."""
+        api = next(iter(self.nodes.values()))
+        raft, http = (f"127.0.0.1:{port}" for port in free_ports(2))
+        added = await api.post("/v1/cluster/members", name=name, raft=raft, http=http)
+        update_config(self._config, msgspec.convert(added, Membership))
+        await self.start(name)
+        while not all(one["votes"] for one in added["members"]):
+            await self._pause()
+            added = await api.call("GET", "/v1/cluster/members")
+        await self.ready()
+
+    async def _pause(self):
+        assert not any(run.done() for run in self.runs), "a node has halted"
+        await asyncio.sleep(0.02)
 
 
 @contextlib.asynccontextmanager
@@ -30,41 +89,17 @@ async def running(config, stopped_ms):
     config.write_text(
         re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(next(ports)), config.read_text())
     )
-    settings = load_settings(config)
-    offset_ms = stopped_ms - time.time_ns() // 1_000_000
-    nodes = [
-        Node(
-            settings,
-            member.name,
-            wall_clock_ms=lambda: time.time_ns() // 1_000_000 + offset_ms,
-            clock=time.monotonic,
-            rng=random.Random(member.name),
-            # The leader must survive a busy machine, so that no request needs to be repeated.
-            raft=RaftSettings(
-                cluster=settings.name,
-                leader_fallback_s=60.0,
-                read_deadline_s=60.0,
-                idle_timeout_s=60.0,
-            ),
-        )
-        for member in settings.nodes
-    ]
-    runs = []
-    try:
-        for node in nodes:
-            await node.start()
-            runs.append(asyncio.create_task(node.run()))
-        while not all(
-            node.group.ready and node.group.state.level == SUPPORTED_LEVEL for node in nodes
-        ):
-            assert not any(run.done() for run in runs), "a node has halted"
-            await asyncio.sleep(0.02)
-        async with aiohttp.ClientSession() as session:
-            yield {node: sample_data.Api(session, node.me.http_url) for node in nodes}
-    finally:
-        for node in nodes:
-            node.request_stop()
-        await asyncio.gather(*runs)
+    async with aiohttp.ClientSession() as session:
+        cluster = Cluster(config, stopped_ms, session)
+        try:
+            for member in load_settings(config).nodes:
+                await cluster.start(member.name)
+            await cluster.ready()
+            yield cluster
+        finally:
+            for node in cluster.nodes:
+                node.request_stop()
+            await asyncio.gather(*cluster.runs)
 
 
 def restricted(value, recorded):
@@ -105,11 +140,14 @@ async def test_data_directories_of_a_release_open_with_their_records_and_metrics
     monkeypatch.setattr("timeball.cluster.node.configure_gc", lambda: None)
     sample_data.unpack((release / "data.zip.base64").read_text("ascii"), tmp_path)
     recorded = facts.read(release / "cluster.json")
-    async with running(tmp_path / "timeball.toml", recorded["stopped_ms"]) as nodes:
+    async with running(tmp_path / "timeball.toml", recorded["stopped_ms"]) as cluster:
+        nodes = cluster.nodes
         # A node that cannot read its snapshot falls back to the journal, which would hide it.
         loaded = {node.me.name: node.group.consensus.stats.last_snapshot_index for node in nodes}
         assert loaded == recorded["snapshots"]
 
+        if release.name in GROWN:
+            await cluster.grow("new")
         for node, api in nodes.items():
             for path, record in facts.read(release / "records.json").items():
                 assert restricted(await api.get(path), record) == record, (node.me.name, path)
