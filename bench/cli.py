@@ -27,6 +27,7 @@ from timeball.bench.harness.console import (
 from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
+from timeball.bench.members.commands import members
 from timeball.bench.ratios.commands import schedule_apply, workflow
 from timeball.bench.restore.commands import restore
 from timeball.bench.timetables.commands import timetables
@@ -44,6 +45,7 @@ bench.add_command(durable)
 bench.add_command(growth)
 bench.add_command(hangups)
 bench.add_command(history)
+bench.add_command(members)
 bench.add_command(restore)
 bench.add_command(schedule_apply)
 bench.add_command(timetables)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Self
 
 from timeball.bench.verify.history import (
     CancelAcknowledged,
@@ -38,17 +39,23 @@ class RecordingClient(Client):
         *,
         timeout_ms: int = 30_000,
         attempt_timeout_ms: int = 2_000,
+        backoff: Backoff | None = QUICK,
         name: str | None = None,
     ) -> None:
         """`name` prefixes request ids when several clients share a recorder."""
         super().__init__(
-            urls, backoff=QUICK, timeout_ms=timeout_ms, attempt_timeout_ms=attempt_timeout_ms
+            urls, backoff=backoff, timeout_ms=timeout_ms, attempt_timeout_ms=attempt_timeout_ms
         )
         self.recorder = recorder
         self._name = name or recorder.source
         self._requests = 0
         self._first_sent_us: dict[str, int] = {}
         """First send time of each claim that has had no response, by request id."""
+
+    @classmethod
+    def with_defaults(cls, urls: Sequence[str], recorder: Recorder) -> Self:
+        """Return a client with the timeouts and retry delays that an application gets."""
+        return cls(urls, recorder, attempt_timeout_ms=5_000, backoff=None)
 
     def name_request(self) -> str:
         """A new request id, for a `submit` that may have to be repeated."""

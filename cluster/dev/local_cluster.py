@@ -331,15 +331,18 @@ class LocalCluster:
 
     # --- changing the members -----------------------------------------------------------------
 
-    async def add_node(self, name: str, *, wait: bool = True, timeout_s: float = JOIN_S) -> None:
-        """Add a node on free ports, as `timeball cluster add` does, and start it.
+    async def add_node(
+        self, name: str, *, ports: Sequence[int] = (), wait: bool = True, timeout_s: float = JOIN_S
+    ) -> None:
+        """Add a node, as `timeball cluster add` does, and start it.
 
-        With `wait`, return once it votes. Raises ChangeRefused, NodeFailed and TimeoutError.
+        `ports` are its Raft and HTTP ports; by default, free ones. With `wait`, return once it
+        votes. Raises ChangeRefused, NodeFailed and TimeoutError.
         """
         from timeball.cluster.provisioning.member_files import prepare_files  # slow to import
 
         taken = {one.port for node in self.settings.nodes for one in (node.raft, node.http)}
-        ports = [port for port in free_ports(len(taken) + 2) if port not in taken]
+        ports = ports or [port for port in free_ports(len(taken) + 2) if port not in taken]
         raft, http = (f"{LOOPBACK}:{port}" for port in ports[:2])
         planned = MemberView(name=name, raft=raft, http=http, votes=False)
         await asyncio.to_thread(prepare_files, self.config, await self.members(), planned)

@@ -1,0 +1,229 @@
+"""Grows one node to three and five, and shrinks to three other ones, under a steady load."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from timeball.bench.chaos.round import LOGGED_ERRORS
+from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, in_time, node_observer
+from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.bench.members import checks, worker
+from timeball.bench.verify.checkers import CHECKERS
+from timeball.bench.verify.history import FinalState, Recorder, read_history, wall_clock_us
+from timeball.bench.verify.run import Run, instant_ms
+from timeball.client import Client, Conflict
+from timeball.client.errors import TimeballError
+from timeball.client.messages import FoundExecution, NewJob, NewStep
+from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
+
+CHANGES = ("+b", "+c", "+d", "+e", "-a", "+f", "-b", "-c")
+BATCHES_PER_S = 50
+BATCHES_PER_WORKFLOW = 25
+LIMIT_S = 120.0
+EXIT_REMOVED = 5
+_IN_MEMORY = 10_000
+"""The default retention of memory. A small trial lowers it to the jobs of one pause."""
+_RULES = ("early", "double_accepted", "stale_accepted", "tokens", "undelivered", "replicas")
+_SHOWN = 5
+
+
+class Change(msgspec.Struct):
+    """One change of the members, and the worst lateness from then until the next."""
+
+    change: str
+    leader_before: str
+    at_ms: int
+    seconds: float
+    worst_late_ms: int = 0
+
+
+class NodeHistory(msgspec.Struct):
+    """How many finished executions one of the last nodes returned."""
+
+    executions: int
+    from_before_it_joined: int
+    workflows: int
+
+
+class Report(msgspec.Struct):
+    """The figures of one run."""
+
+    jobs: int = 0
+    jobs_per_s: int = 0
+    workflows: int = 0
+    periodic_runs: int = 0
+    failed_calls: int = 0
+    median_late_ms: int = 0
+    worst_late_ms: int = 0
+    kept_in_memory: int = 0
+    changes: list[Change] = []
+    nodes: dict[str, NodeHistory] = {}
+    violations: list[str] = []
+
+
+class Trial:
+    """One run, in a directory of its own."""
+
+    def __init__(
+        self, rate: int, pause_s: float, directory: Path, show: Callable[[str], None]
+    ) -> None:
+        self._rate, self._pause_s, self._directory, self._show = rate, pause_s, directory, show
+        self._report = Report(kept_in_memory=min(_IN_MEMORY, int(rate * pause_s)))
+        limits = {"keep_finished": self._report.kept_in_memory}
+        self._cluster = LocalCluster.in_directory(
+            directory, names=["a"], secure=True, limits=limits
+        )
+        first = self._cluster.settings.node("a")
+        ports = (port for port in free_ports(12) if port not in (first.raft.port, first.http.port))
+        self._ports = {name: (next(ports), next(ports)) for name in "bcdef"}
+        self._urls = self._cluster.urls
+        self._urls += [f"https://{LOOPBACK}:{http}" for _, http in self._ports.values()]
+        self._workflows: set[str] = set()
+        self._failed_calls: list[str] = []
+
+    async def run(self) -> Report:
+        """Raises WaitTimedOut if a step takes longer than `LIMIT_S`."""
+        os.environ.update(self._cluster.client_environment)
+        process = WorkerProcess("worker", self._directory)
+        with Recorder(self._directory / "client.history.jsonl", "client") as recorder:
+            async with self._cluster, RecordingClient.with_defaults(self._urls, recorder) as client:
+                try:
+                    await process.start_module(worker.__name__, str(process.history), *self._urls)
+                    periodic = await in_time("the periodic tasks", _periodic_jobs(client), LIMIT_S)
+                    await self._change_under_load(client)
+                    for job_id in periodic:
+                        await client.cancel(job_id)
+                    urls = {name: self._cluster.url(name) for name in self._cluster.names}
+                    async with node_observer(urls, recorder) as nodes:
+                        await nodes.idle(LIMIT_S)
+                finally:
+                    await process.end()
+                await self._check(recorder)
+        self._check_logs()
+        return self._report
+
+    async def _change_under_load(self, client: RecordingClient) -> None:
+        began = time.monotonic()
+        async with asyncio.TaskGroup() as calls:
+            load = calls.create_task(self._submit(client, calls))
+            for change in CHANGES:
+                await asyncio.sleep(self._pause_s)
+                await in_time(f"the change {change}", self._change(change), LIMIT_S)
+            await asyncio.sleep(self._pause_s)
+            load.cancel()
+        self._report.jobs_per_s = round(self._report.jobs / (time.monotonic() - began))
+
+    async def _submit(self, client: RecordingClient, calls: asyncio.TaskGroup) -> None:
+        """This is an open loop: a slow response does not delay the next request."""
+        began = time.monotonic()
+        for batch in itertools.count(1):
+            numbers = range(self._report.jobs, batch * self._rate // BATCHES_PER_S)
+            self._report.jobs = numbers.stop
+            if jobs := [NewJob(payload={"number": number}) for number in numbers]:
+                calls.create_task(self._call(client.submit("", jobs)))
+            if batch % BATCHES_PER_WORKFLOW == 0:
+                calls.create_task(self._call(self._submit_workflow(client)))
+            await asyncio.sleep(began + batch / BATCHES_PER_S - time.monotonic())
+
+    async def _submit_workflow(self, client: Client) -> None:
+        steps = {name: NewStep(payload=name, after=after) for name, after in checks.STEPS.items()}
+        self._workflows.add((await client.create_workflow(steps)).workflow_id)
+
+    async def _call(self, call: Awaitable[object]) -> None:
+        try:
+            await call
+        except (TimeballError, RuntimeError) as error:
+            self._failed_calls.append(f"a call failed: {error!r}")
+
+    async def _change(self, change: str) -> None:
+        cluster, name = self._cluster, change[1:]
+        leader, at_ms = await cluster.leader(), wall_clock_us() // 1000
+        if change.startswith("+"):
+            async with Client([cluster.url(leader)]) as client:
+                with suppress(Conflict):  # it is writing one already
+                    await client.take_snapshot()  # so that the log lacks the early jobs
+            await cluster.add_node(name, ports=self._ports[name])
+        else:
+            await cluster.remove_node(name)
+            if (code := await cluster.wait(name)) != EXIT_REMOVED:
+                self._report.violations.append(f"the removed node {name} exited with {code}")
+        seconds = round(wall_clock_us() / 1e6 - at_ms / 1e3, 1)
+        self._report.changes.append(Change(change, leader, at_ms, seconds))
+        self._show(f"{change} took {seconds} s; the nodes are {', '.join(cluster.names)}")
+
+    async def _check(self, recorder: Recorder) -> None:
+        cluster, report = self._cluster, self._report
+        urls = {name: cluster.url(name) for name in cluster.names}
+        async with node_observer(urls, recorder) as nodes:
+            views = await nodes.agreed(LIMIT_S)
+        final = FinalState(
+            asked_us=wall_clock_us(), jobs=[], executions=[], nodes=views, expected_nodes=len(urls)
+        )
+        run = Run(read_history(self._directory.glob("*.history.jsonl")), final)
+        for name in urls:
+            self._show(f"Reading the history of node {name}")
+            history = await self._check_node(name, run)
+        run.final.executions.extend(history)
+        for rule in _RULES:
+            violations = CHECKERS[rule](run).violations[:_SHOWN]
+            report.violations += [f"{rule}: {one.subject}: {one.detail}" for one in violations]
+        report.workflows = len(self._workflows)
+        report.periodic_runs = sum(one.task in worker.PERIODS_MS for one in history)
+        self._check_lateness(checks.lateness_ms(run))
+
+    async def _check_node(self, name: str, run: Run) -> list[FoundExecution]:
+        async with Client([self._cluster.url(name)]) as client:
+            state = (await client.statistics(consistency="strong")).history.state
+            history = [one async for one in client.search_executions(page_size=PAGE_SIZE)]
+            listed = client.workflows(state="succeeded", page_size=PAGE_SIZE)
+            workflows = {one.workflow_id async for one in listed}
+        faults = checks.history_faults(run, self._workflows, history)
+        if state != "complete":
+            faults.append(f"its history is {state}")
+        if workflows != self._workflows:
+            faults.append(f"it lists {len(workflows)} of {len(self._workflows)} workflows")
+        self._report.violations += [f"node {name}: {fault}" for fault in faults]
+        joined_ms = next(one.at_ms for one in self._report.changes if one.change == f"+{name}")
+        earlier = sum(instant_ms(one.finished_at or one.due_at) < joined_ms for one in history)
+        self._report.nodes[name] = NodeHistory(len(history), earlier, len(workflows))
+        return history
+
+    def _check_lateness(self, lateness: list[tuple[int, int]]) -> None:
+        report = self._report
+        report.median_late_ms = lateness[len(lateness) // 2][0]
+        report.worst_late_ms = lateness[-1][0]
+        for late_ms, at_ms in lateness:
+            if before := [one for one in report.changes if one.at_ms <= at_ms]:
+                before[-1].worst_late_ms = late_ms
+        if late := sum(late_ms > checks.LATE_LIMIT_MS for late_ms, _ in lateness):
+            report.violations.append(f"{late} jobs were over {checks.LATE_LIMIT_MS} ms late")
+
+    def _check_logs(self) -> None:
+        """A worker logs a warning when one of its calls fails."""
+        for path in sorted(self._directory.glob("*.log")):
+            lines = path.read_text("utf-8", "replace").splitlines()
+            if path.stem == "worker":
+                self._failed_calls += [f"the worker logged: {line}" for line in lines]
+                continue
+            errors = [line for line in lines if any(mark in line for mark in LOGGED_ERRORS)]
+            self._report.violations += [f"node {path.stem} logged: {e}" for e in errors[:_SHOWN]]
+        self._report.failed_calls = len(self._failed_calls)
+        self._report.violations += self._failed_calls[:_SHOWN]
+
+
+async def _periodic_jobs(client: Client) -> list[str]:
+    """Wait until the worker has declared its periodic tasks, which are the first jobs."""
+    while True:
+        jobs = [job.job_id async for job in client.jobs()]
+        if len(jobs) == len(worker.PERIODS_MS):
+            return jobs
+        await asyncio.sleep(IDLE_POLL_S)
