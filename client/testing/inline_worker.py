@@ -37,7 +37,8 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
-from timeball.client.tasks.durable.run import DurableRun, Writer
+from timeball.client.tasks.durable.run import DurableRun
+from timeball.client.tasks.durable.writers import Writer
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
@@ -244,7 +245,7 @@ class InlineWorker:
                 raise
             result = context.start_durable().end(error)
             if isinstance(result, Exception) and result.__cause__ is error:
-                raise result from error  # a retry would be unsafe
+                raise result from error  # a retry would be futile
             if not context.suspending or isinstance(error, KeyboardInterrupt):
                 raise
         finally:

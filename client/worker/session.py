@@ -20,7 +20,8 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
-from timeball.client.tasks.durable.run import DurableRun, writer_of
+from timeball.client.tasks.durable.run import DurableRun
+from timeball.client.tasks.durable.writers import writer_of
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.checkpoints import CheckpointWriter
 from timeball.client.worker.declarer import Declarer

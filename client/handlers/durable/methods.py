@@ -63,8 +63,8 @@ class DurableMethods:
         """Call a function and store its value, or return the value that is stored under `name`.
 
         The function may be async or plain; a plain one runs in a thread. Its return annotation is
-        the value's type. If it raises, nothing is stored. It may run again until its value is
-        stored, so give its side effects the `checkpoint_key`.
+        the value's type. Its error is stored only if the task goes on to another durable call. It
+        may run again until its outcome is stored, so give its side effects the `checkpoint_key`.
 
         Raises:
             CheckpointError: The value cannot be stored, or the call could not be replayed.

@@ -53,6 +53,8 @@ class DurableCall:
     kind: CheckpointKind
     name = ""
     """The numbered name, once the run has given it one."""
+    repeats = ""
+    """The name of the failed call that this one tries again, and whose key it shares."""
 
     def __init__(self, given_name: str) -> None:
         self.given_name = given_name

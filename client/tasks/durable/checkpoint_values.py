@@ -17,6 +17,9 @@ from timeball.client.values.annotations import resolve, signature_of
 from timeball.client.values.plain import to_builtins, to_plain
 from timeball.client.values.value_types import ValueType, compare_result, decode_result
 
+RAISED_KEY = "$raised"
+"""Marks the value of a checkpoint that holds an error; see `stored_errors`."""
+
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
 _cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
 
@@ -65,9 +68,14 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     types = compare_result(value, plain, kind)
     if types.altered:
         raise ValueError("value" + types.altered.removeprefix("result"))
-    if types == ResultTypes() and split_result(plain)[1] is None:
+    if types == ResultTypes() and split_result(plain)[1] is None and not is_raised(plain):
         return plain
     return {TYPES_KEY: to_builtins(types), "value": plain}
+
+
+def is_raised(stored: Any) -> bool:
+    """Return whether a stored value is an error."""
+    return isinstance(stored, dict) and RAISED_KEY in stored
 
 
 def decode_value(kind: ValueType, stored: Any) -> Any:

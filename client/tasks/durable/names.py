@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from dataclasses import dataclass
 
 from timeball.client.handlers.durable.errors import CheckpointError, CheckpointMismatch
@@ -42,7 +43,7 @@ class Names:
     def __init__(self) -> None:
         self._uses: dict[str, _Use] = {}
 
-    def number(self, call: DurableCall, branch: object) -> str:
+    def number(self, call: DurableCall, branch: object, stored_errors: Container[str]) -> str:
         """Return "poll", "poll#2" and so on. `branch` is the caller's asyncio task or thread."""
         name = call.given_name
         if (use := self._uses.get(name)) is None:
@@ -53,7 +54,9 @@ class Names:
                 f'swap; give each branch its own names, such as f"{name} {{item}}"'
             )
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
-            raise _repeated(use.unfinished)
+            if use.unfinished.name not in stored_errors:
+                raise _repeated(use.unfinished)
+            call.repeats, use.unfinished = use.unfinished.repeats or use.unfinished.name, None
         use.branch, use.tick = branch, next(TICKS)
         use.count += 1
         # A name that looks numbered always gets a number, so that it cannot equal another's repeat.
@@ -72,7 +75,7 @@ def _repeated(call: DurableCall) -> Exception:
             "timeout_ms instead of cancelling it"
         )
     return CheckpointMismatch(
-        f"checkpoint {call.name!r} has raised, and is called again with the same arguments. A "
-        "replay would run the first call again even if the second is stored. Catch the error "
-        "inside the function, or let it fail the attempt, which is then retried"
+        f"checkpoint {call.name!r} has raised, and is called again with the same arguments. "
+        "Put a durable sleep between the calls, catch the error inside the function, or let it "
+        "fail the attempt, which is then retried"
     )

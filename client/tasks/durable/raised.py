@@ -1,79 +1,98 @@
-"""The errors of checkpoints' functions, and what the task did about them.
+"""The errors of checkpoints' functions, and which of them must be stored.
 
-Such an error is not stored, so the next run calls the function again, and it may then succeed. If
-the task has meanwhile undone its earlier steps, it would go on as if they still held.
+An error that only fails the attempt is not stored, so the retry calls the function again. If the
+task goes on to another durable call, the error is stored first. Otherwise the function could
+succeed in the next run, although the task has undone its earlier steps.
 """
 
 from __future__ import annotations
 
-import logging
+import asyncio
 import sys
-from collections.abc import Container, Iterator
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from typing import NamedTuple
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable.errors import CheckpointError
+from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, is_final, original_error
+from timeball.client.tasks.durable.branches import is_ordered
+from timeball.client.tasks.durable.stored_errors import how_to_run_again
 
-log = logging.getLogger("timeball.worker")
+
+class _Failure(NamedTuple):
+    error: Exception
+    branch: object
+    tick: int
 
 
 class Raised:
-    """The checkpoints whose functions have raised in one call of a handler."""
+    """The checkpoints that have raised in one call of a handler. Each dict is by name."""
 
     def __init__(self, context: ExecutionContext) -> None:
         self._context = context
-        self._errors: dict[int, tuple[str, Exception]] = {}
-        """Each checkpoint's name and error, by the error's id."""
-        self._reactions: dict[str, list[str]] = {}
-        """By checkpoint, the calls in the `except` and `finally` blocks that its error entered."""
+        self._open: dict[str, _Failure] = {}
+        """Those that the task has not gone on from."""
+        self._due: dict[str, Exception] = {}
+        """Those to store before the next durable call."""
+        self.stored: dict[str, Exception] = {}
+        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    def add(self, name: str, error: Exception) -> None:
-        """Record that the function of checkpoint `name` has raised."""
-        self._errors[id(error)] = name, error
+    def add(self, name: str, error: Exception, branch: object) -> None:
+        """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""
+        self._open[name] = _Failure(error, branch, next(TICKS))
 
-    def note_call(self, name: str) -> None:
-        """Record a durable call, if its caller is handling one of the errors."""
-        if self._errors:
-            for raised, _ in self._behind(sys.exception()):
-                self._reactions.setdefault(raised, []).append(name)
+    def note_call(self, branch: object) -> None:
+        """Record that `branch` makes a durable call."""
+        for name, failure in list(self._open.items()):
+            if _may_know(branch, failure):
+                self._due[name] = failure.error
+                self._open.pop(name, None)
 
-    def warn_of_suspension(self) -> None:
-        """Warn that the resumption will run a function again."""
-        for name, _ in list(self._errors.values())[:1]:
-            log.warning(
-                "execution %s suspends after checkpoint %r has raised, so that function runs again "
-                "when it resumes; to prevent that, catch the error inside the function",
-                self._context.execution_id,
-                name,
-            )
+    async def store(
+        self, write: Callable[[str, Exception, bool], Awaitable[None]], blocking: bool
+    ) -> None:
+        """Write the errors that the task has gone on from."""
+        if not self._due:
+            return
+        async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
+            for name, error in list(self._due.items()):
+                await write(name, error, blocking)
+                self.stored[name] = error
+                self._due.pop(name, None)
 
-    def unsafe_retry(self, outcome: object, stored: Container[str]) -> CheckpointError | None:
-        """Return the error to report instead of `outcome`, if the task has reacted to it."""
-        if not (self._reactions and isinstance(outcome, Exception)):
+    def futile_retry(self, outcome: object) -> CheckpointError | None:
+        """Return the error to report instead of `outcome`, if every retry would raise it again."""
+        if not (self.stored and isinstance(outcome, Exception)) or is_final(outcome, self._context):
             return None
-        if is_final(outcome, self._context):
-            return None
-        for name, cause in self._behind(original_error(outcome)):
-            for reaction in self._reactions.get(name, ()):
-                if reaction in stored:
-                    error = CheckpointError(
-                        f"checkpoint {name!r} raised {error_type_of(cause)}, and the task reacted "
-                        f"with {reaction!r}. A retry could succeed although {reaction!r} has run. "
-                        f"To retry {name!r} before reacting, make it a task and use `call`"
-                    )
-                    error.__cause__ = outcome
-                    return error.with_traceback(outcome.__traceback__)
+        for name, cause in list(self.stored.items()):
+            if any(each is cause for each in _members(original_error(outcome))):
+                error = CheckpointError(
+                    f"checkpoint {name!r} raised {error_type_of(cause)}, which was stored because "
+                    f"the task went on, so it is not retried. For retries, make it a task and use "
+                    f"`call`. {how_to_run_again(name, self._context)}"
+                )
+                error.__cause__ = outcome
+                return error.with_traceback(outcome.__traceback__)
         return None
 
-    def _behind(self, error: BaseException | None) -> Iterator[tuple[str, Exception]]:
-        """Yield the recorded errors among `error`, its causes and its members."""
-        pending, seen = [error], set()
-        while pending:
-            if (each := pending.pop()) is None or id(each) in seen:
-                continue
-            seen.add(id(each))
-            if id(each) in self._errors:
-                yield self._errors[id(each)]
-            pending += each.__cause__, each.__context__
-            if isinstance(each, BaseExceptionGroup):
-                pending += each.exceptions
+
+def _may_know(branch: object, failure: _Failure) -> bool:
+    """False only for a branch that runs beside one that the error has ended."""
+    failed = failure.branch
+    if not (isinstance(failed, asyncio.Task) and isinstance(branch, asyncio.Task)):
+        return True
+    # `exception()` would silence asyncio's report of an error that nobody retrieves.
+    if getattr(failed, "_exception", None) is None:
+        return True
+    is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
+    return is_unwinding or is_ordered(failed, failure.tick, branch)
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    yield error
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _members(each)

@@ -22,15 +22,15 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.api.proxy import ProxyTarget, Request
+from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import (
     Conflict,
@@ -50,14 +50,17 @@ from timeball.client.messages import (
     RESTART_CHECKPOINT,
     Checkpoint,
     CheckpointKind,
-    CheckpointResult,
     CheckpointWrite,
     Suspension,
 )
 from timeball.client.tasks.durable import branches
+from timeball.client.tasks.durable.awaited import Awaited
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
+from timeball.client.tasks.durable.checkpoint_values import is_raised
 from timeball.client.tasks.durable.names import Names, checked_name
 from timeball.client.tasks.durable.raised import Raised
+from timeball.client.tasks.durable.stored_errors import decode_error, encode_error
+from timeball.client.tasks.durable.writers import Writer, writer_over
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.message_values import encode_message
 
@@ -77,41 +80,9 @@ _WARN_S = 60.0
 _MAX_CAUGHT = 100
 
 
-class Writer(NamedTuple):
-    """Writes one checkpoint, from an event loop or blocking."""
-
-    awaited: Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
-    blocking: Callable[[CheckpointWrite], CheckpointResult]
-    may_block_loop: bool = False
-    """For a plain task that an async test runs in its own thread."""
-    may_stay: Callable[[ExecutionContext], bool] = lambda _: False
-    """Whether an execution may keep its slot during a short sleep."""
-    clock: Callable[[], float] = time.monotonic
-
-
-def writer_of(target: ProxyTarget) -> Writer:
-    """Return the writer for handlers in a worker's own process."""
-
-    async def write(item: CheckpointWrite) -> CheckpointResult:
-        if asyncio.get_running_loop() is target.loop and target.write_checkpoint is not None:
-            written = target.write_checkpoint(item)
-        else:  # a plain handler runs a loop of its own
-            written = asyncio.wrap_future(target.start(Request("checkpoint", "", (item,))))
-        result: CheckpointResult = await written
-        return result
-
-    return Writer(write, partial(_write_through, target.perform))
-
-
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
     """Return the run of a handler in a process, which writes over the pipe to its worker."""
-    write = partial(_write_through, perform)
-    return DurableRun(Writer(partial(asyncio.to_thread, write), write), context)
-
-
-def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:
-    result: CheckpointResult = perform(Request("checkpoint", "", (item,)))
-    return result
+    return DurableRun(writer_over(perform), context)
 
 
 class DurableRun:
@@ -157,17 +128,17 @@ class DurableRun:
             self._fail(f"run.sync.{method} would block the event loop; write `await run.{method}`")
         if not blocking and loop is None:
             self._fail(f"run.{method} is async; in a plain function, write run.sync.{method}")
-        task = None if blocking else asyncio.current_task()
+        branch = _branch(blocking)
         with self._lock:
             try:
-                call.name = self._names.number(call, task or threading.current_thread())
+                call.name = self._names.number(call, branch, self._raised.stored)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._fail(error)
-        self._raised.note_call(call.name)
+        self._raised.note_call(branch)
         if blocking:
             return run_sync(self._perform(call, blocking))
         self._unawaited[call.name] = None
-        return _Awaited(self, call)
+        return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name))
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -229,7 +200,7 @@ class DurableRun:
     def check(self) -> None:
         """Raise if a handler that has returned must not succeed."""
         for name in list(self._unawaited)[:1]:
-            self.forgotten(name)
+            self._forgotten(name)
         self._raise_if_decided()
 
     async def drain(self) -> None:
@@ -247,16 +218,14 @@ class DurableRun:
         if isinstance(outcome, Snooze):
             self.expect(outcome)
         if self.suspension is None:
-            if unsafe := self._raised.unsafe_retry(outcome, self._stored):
-                return unsafe
+            if futile := self._raised.futile_retry(outcome):
+                return futile
             is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
             return outcome if is_failure or self._error is None else self._error
         execution = self._context.execution_id
         if isinstance(outcome, Exception) and not isinstance(original_error(outcome), Suspended):
             trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
-        elif not self.suspension.restart:
-            self._raised.warn_of_suspension()
         self._raised = Raised(self._context)
         return Suspended()
 
@@ -267,11 +236,17 @@ class DurableRun:
 
     # --- one call ----------------------------------------------------------------------------
 
+    def _awaited(self, call: DurableCall) -> Coroutine[Any, Any, Any]:
+        self._unawaited.pop(call.name, None)
+        return self._perform(call, False)
+
     async def _perform(self, call: DurableCall, blocking: bool) -> Any:
         if self._is_decided():
             await self._slow_down(blocking)
         self._raise_if_stopped(blocking)
         stored = self._stored.get(call.name)
+        if stored is not None and stored.kind == "value" and is_raised(stored.value):
+            self._raise_stored(call, stored)
         if stored is not None and stored.kind != call.kind:
             self._fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
         if stored is None or stored.status == "pending":
@@ -280,8 +255,8 @@ class DurableRun:
             except BaseException as error:
                 if not self._is_decided():
                     self._names.note_unfinished(call)
-                    if call.kind == "value" and isinstance(error, Exception):
-                        self._raised.add(call.name, error)
+                    if call.name not in self._stored and isinstance(error, Exception):
+                        self._raised.add(call.name, error, _branch(blocking))
                 raise
         try:
             return call.result(_copied(stored))
@@ -290,15 +265,43 @@ class DurableRun:
                 raise
             self._fail(error)
 
+    def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
+        try:
+            error = decode_error(call.name, _copied(stored).value, self._context)
+        except CheckpointError as impossible:
+            self._fail(impossible)
+        self._raised.stored[call.name] = error
+        self._names.note_unfinished(call)
+        raise error
+
+    async def _store_error(self, name: str, error: Exception, blocking: bool) -> None:
+        if name in self._raised.stored:  # by another branch
+            return
+        call, record = DurableCall(name), encode_error(error, self._context)
+        call.name, call.kind = name, "value"
+        stored = await self._write(call, {"value": record}, blocking)
+        if stored is None or not is_raised(stored.value):  # the error came from its first write
+            self._fail(CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value"))
+        if "state" not in record:
+            log.warning(
+                "execution %s goes on after checkpoint %r has raised an error that cannot be "
+                "rebuilt, so it will fail if it has to resume; catch the error inside the function",
+                self._context.execution_id,
+                name,
+            )
+        self._raise_if_stopped(blocking)
+
     async def _settle(
         self, call: DurableCall, stored: Checkpoint | None, blocking: bool
     ) -> Checkpoint:
         """Create a checkpoint if need be, and wait until it is no longer pending."""
         is_new, called_s = stored is None, self._writer.clock()
+        self._raised.note_call(_branch(blocking))
         self._add_in_flight(1)
         try:
             if not blocking:
                 await self._refuse_race(call)
+            await self._raised.store(self._store_error, blocking)
             if stored is None:
                 stored = await self._write(call, await self._create(call, blocking), blocking)
         finally:
@@ -320,7 +323,7 @@ class DurableRun:
         return stored
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
-        outer = INSIDE.set((self, call.name))
+        outer = INSIDE.set((self, call.repeats or call.name))
         try:
             return await call.create(blocking)
         except CheckpointError as error:
@@ -504,9 +507,10 @@ class DurableRun:
 
     # --- decisions that the handler cannot undo ----------------------------------------------
 
-    def forgotten(self, name: str) -> None:
-        """Record that a call was never awaited."""
-        self._record(CheckpointError(f"the durable call {name!r} was never awaited; add `await`"))
+    def _forgotten(self, name: str) -> None:
+        if name in self._unawaited:
+            message = f"the durable call {name!r} was never awaited; add `await`"
+            self._record(CheckpointError(message))
 
     def _record(self, error: Exception) -> None:
         if not self._is_decided():
@@ -538,7 +542,7 @@ class DurableRun:
 
     async def _slow_down(self, blocking: bool) -> None:
         """Keep a loop that catches everything from blocking the worker."""
-        branch = threading.current_thread() if blocking else asyncio.current_task()
+        branch = _branch(blocking)
         self._caught[branch] += 1
         if self._caught[branch] <= _MAX_CAUGHT:
             return
@@ -551,35 +555,8 @@ class DurableRun:
         time.sleep(0.01) if blocking else await asyncio.sleep(0.01)  # noqa: ASYNC251
 
 
-class _Awaited(Coroutine[Any, Any, Any]):
-    """The coroutine of an async call. It reports to its run if it is dropped without a start."""
-
-    def __init__(self, run: DurableRun, call: DurableCall) -> None:
-        self._run = run
-        self._call = call
-        self._coroutine: Coroutine[Any, Any, Any] | None = None
-
-    def _started(self) -> Coroutine[Any, Any, Any]:
-        if self._coroutine is None:
-            self._run._unawaited.pop(self._call.name, None)
-            self._coroutine = self._run._perform(self._call, False)
-        return self._coroutine
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return self._started().__await__()
-
-    def send(self, value: Any) -> Any:
-        return self._started().send(value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._started().throw(*error)
-
-    def close(self) -> None:
-        self._started().close()
-
-    def __del__(self) -> None:
-        if self._coroutine is None and self._call.name in self._run._unawaited:
-            self._run.forgotten(self._call.name)
+def _branch(blocking: bool) -> object:
+    return (None if blocking else asyncio.current_task()) or threading.current_thread()
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

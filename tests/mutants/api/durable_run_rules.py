@@ -33,11 +33,11 @@ RULES = (
     ),
     Mutant(
         "replay-succeeds-after-its-steps-were-undone",
-        "An attempt is not retried after it has reacted to the error of a checkpoint.",
-        "client/tasks/durable/raised.py::Raised.unsafe_retry",
-        "if reaction in stored:",
-        "if False:",
-        ["test_a_task_that_has_undone_its_steps_is_not_retried"],
+        "The error of a checkpoint is stored before the task goes on.",
+        f"{RUN}._settle",
+        "await self._raised.store(self._store_error, blocking)",
+        "pass",
+        ["test_a_resumed_saga_takes_the_same_path"],
     ),
     Mutant(
         "replay-stores-after-a-suspension",

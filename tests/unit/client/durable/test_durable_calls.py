@@ -136,7 +136,7 @@ async def test_a_name_that_looks_numbered_does_not_collide_with_a_repeat():
         assert await (await named.submit(client)).result() == ["0", "1", "2"]
 
 
-async def test_a_caught_error_in_a_loop_does_not_shift_later_values(caplog):
+async def test_a_caught_error_in_a_loop_does_not_shift_later_values():
     def square(n: int) -> int:
         if n == 1:
             raise ValueError
@@ -155,7 +155,6 @@ async def test_a_caught_error_in_a_loop_does_not_shift_later_values(caplog):
 
     async with running(squares) as (_, client):
         assert await (await squares.submit(client)).result() == {0: 0, 2: 4, 3: 9}
-    assert "after checkpoint 'square#2' has raised" in caplog.text
 
 
 async def test_a_retry_loop_around_a_checkpoint_cannot_repeat_its_effect():

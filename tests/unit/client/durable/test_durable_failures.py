@@ -56,15 +56,15 @@ async def test_a_task_that_has_undone_its_steps_is_not_retried(form):
             run.checkpoint("pay", pay)
         except ConnectionError:
             run.checkpoint("undo", undone.append, 1)
-            raise RuntimeError("not booked") from None
+            raise
 
-    with pytest.raises(TaskFailed, match=r"'pay' raised ConnectionError.*with 'undo'") as raised:
+    with pytest.raises(TaskFailed, match=r"'pay' raised ConnectionError.*not retried") as raised:
         await run_to_end(task(blocking if form == "plain" else awaiting))
     assert (raised.value.execution.attempts_used, undone) == (1, [1])
-    assert "no route" in raised.value.execution.attempts[-1].backtrace or form == "plain"
+    assert "no route" in raised.value.execution.attempts[-1].backtrace
 
 
-def test_a_test_cluster_reports_the_unsafe_retry_too():
+def test_a_test_cluster_reports_the_futile_retry_too():
     @task
     def book() -> None:
         run = current_execution().sync
@@ -73,7 +73,7 @@ def test_a_test_cluster_reports_the_unsafe_retry_too():
         finally:
             run.checkpoint("undo", int)
 
-    with ImmediateCluster(), pytest.raises(CheckpointError, match="reacted with 'undo'"):
+    with ImmediateCluster(), pytest.raises(CheckpointError, match="--from-checkpoint pay"):
         book.enqueue().result()
 
 
@@ -92,14 +92,107 @@ async def test_an_error_that_is_final_anyway_is_reported_as_it_is(error, attempt
     assert raised.value.execution.attempts[-1].error_type == error.__name__
 
 
-async def test_a_checkpoint_outside_the_except_block_does_not_prevent_a_retry():
+class Declined(Exception):
+    def __init__(self, code):
+        super().__init__(f"declined with {code}")
+        self.code = code
+
+
+def saga(error, form="except"):
+    """Return a task that resumes after it has undone a step, and the errors that it has caught."""
+    pay, caught = failing_once(error), []
+
+    async def awaiting() -> str:
+        run = current_execution()
+        (failure,) = await asyncio.gather(run.checkpoint("pay", pay), return_exceptions=True)
+        if failure is None:
+            return "booked"
+        caught.append(failure)
+        await asyncio.gather(run.checkpoint("undo", int), run.checkpoint("notify", int))
+        await run.sleep("pause", 60_000)
+        return "undone"
+
+    def blocking() -> str:
+        run = current_execution().sync
+        try:
+            run.checkpoint("pay", pay)
+        except Exception as failure:  # noqa: BLE001 (as users write it)
+            caught.append(failure)
+            run.checkpoint("undo", int)
+            run.checkpoint("notify", failing_once(OSError()) if len(caught) == 1 else int)
+            return "undone"
+        return "booked"
+
+    return task(awaiting if form == "gather" else blocking), caught
+
+
+@pytest.mark.parametrize("form", ["except", "gather"])
+@pytest.mark.parametrize("error", [Declined(51), FileNotFoundError(2, "missing", "a.txt")])
+async def test_a_resumed_saga_takes_the_same_path(error, form):
+    book, caught = saga(error, form)
+    assert await run_to_end(book) == "undone"
+    first, again = caught
+    assert again is not first
+    assert (type(again), str(again), again.args) == (type(first), str(first), first.args)
+    assert getattr(again, "code", None) == getattr(first, "code", None)
+
+
+@pytest.mark.parametrize("code", [object(), "x" * 70_000], ids=["object", "large"])
+async def test_a_saga_whose_error_cannot_be_rebuilt_fails_when_it_resumes(code, caplog):
+    with pytest.raises(TaskFailed, match=r"'pay' raised Declined.*cannot be rebuilt"):
+        await run_to_end(saga(Declined(code), "gather")[0])
+    assert "it will fail if it has to resume" in caplog.text
+
+
+async def test_a_value_that_looks_like_a_stored_error_is_returned():
+    @task
+    async def echo() -> dict[str, str]:
+        value = await current_execution().checkpoint("value", lambda: {"$raised": "no"})
+        await current_execution().sleep("pause", 60_000)
+        return value
+
+    assert await run_to_end(echo) == {"$raised": "no"}
+
+
+async def test_a_call_that_is_tried_again_after_a_sleep_keeps_its_key():
+    keys = []
+
+    async def pay() -> None:
+        keys.append(current_execution().checkpoint_key)
+        if len(keys) < 3:
+            raise ConnectionError
+
+    @task
+    async def pay_twice() -> None:
+        run, paid = current_execution(), 0
+        while paid < 2:
+            try:
+                await run.checkpoint("pay", pay)
+                paid += 1
+            except ConnectionError:
+                await run.sleep("back off", 60_000)
+
+    await run_to_end(pay_twice)
+    assert [key == keys[0] for key in keys] == [True, True, True, False]
+
+
+async def test_a_call_of_another_branch_does_not_prevent_a_retry():
     pay = failing_once(ConnectionError())
 
     @task
     async def book() -> str:
-        run = current_execution()
-        (error,) = await asyncio.gather(run.checkpoint("pay", pay), return_exceptions=True)
-        await run.checkpoint("unrelated", int)
+        run, failing = current_execution(), asyncio.Event()
+
+        async def signal_and_pay() -> None:
+            failing.set()
+            pay()
+
+        async def other() -> None:
+            await failing.wait()
+            await run.checkpoint("unrelated", int)
+
+        paying = run.checkpoint("pay", signal_and_pay)
+        error, _ = await asyncio.gather(paying, other(), return_exceptions=True)
         if error:
             raise error
         return "booked"

@@ -1,0 +1,50 @@
+"""How a durable run writes its checkpoints, from a worker's process or from a handler's own."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from timeball.client.api.proxy import ProxyTarget, Request
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import CheckpointResult, CheckpointWrite
+
+
+class Writer(NamedTuple):
+    """Writes one checkpoint, from an event loop or blocking."""
+
+    awaited: Callable[[CheckpointWrite], Awaitable[CheckpointResult]]
+    blocking: Callable[[CheckpointWrite], CheckpointResult]
+    may_block_loop: bool = False
+    """For a plain task that an async test runs in its own thread."""
+    may_stay: Callable[[ExecutionContext], bool] = lambda _: False
+    """Whether an execution may keep its slot during a short sleep."""
+    clock: Callable[[], float] = time.monotonic
+
+
+def writer_of(target: ProxyTarget) -> Writer:
+    """Return the writer for handlers in a worker's own process."""
+
+    async def write(item: CheckpointWrite) -> CheckpointResult:
+        if asyncio.get_running_loop() is target.loop and target.write_checkpoint is not None:
+            written = target.write_checkpoint(item)
+        else:  # a plain handler runs a loop of its own
+            written = asyncio.wrap_future(target.start(Request("checkpoint", "", (item,))))
+        result: CheckpointResult = await written
+        return result
+
+    return Writer(write, partial(_write_through, target.perform))
+
+
+def writer_over(perform: Callable[[Request], Any]) -> Writer:
+    """Return the writer for a handler in a process, which uses the pipe to its worker."""
+    write = partial(_write_through, perform)
+    return Writer(partial(asyncio.to_thread, write), write)
+
+
+def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:
+    result: CheckpointResult = perform(Request("checkpoint", "", (item,)))
+    return result
