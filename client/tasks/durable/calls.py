@@ -6,9 +6,11 @@ With `blocking`, the coroutines here never suspend, as in `SyncClient`.
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import inspect
 import os
+import uuid
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -172,13 +174,27 @@ class ReceiveCall(DurableCall):
             return decode_message(self._type, stored.value)
         except ValueError as error:
             raise CheckpointMismatch(
-                f"the message of {self.name!r} is not of the given type ({error}). Every retry "
-                "and replay gets the same message: make the type accept it, or catch "
-                "CheckpointMismatch and receive the next one"
+                f"the message of {self.name!r} is not of the given type ({error})"
             ) from None
 
     def may_repeat(self, failed: DurableCall) -> bool:
         return isinstance(failed, ReceiveCall)
+
+    def skip_request(self) -> ReceiveCall:
+        """Return the receive through which an operator skips this one's message."""
+        request = ReceiveCall(f"skip-{self._digest()}", Any, None)
+        request.name = f"${request.given_name}"
+        return request
+
+    def next_message(self) -> ReceiveCall:
+        """Return the receive that replaces this one once its message is skipped."""
+        call = copy.copy(self)
+        call.name = f"$next-{self._digest()}"
+        return call
+
+    def _digest(self) -> str:
+        """The name itself may be too long for a prefix, and may need quotes in a shell."""
+        return uuid.uuid5(uuid.NAMESPACE_URL, self.name).hex[:12]
 
 
 class ChildCall(DurableCall):

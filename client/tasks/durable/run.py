@@ -261,9 +261,29 @@ class DurableRun:
         try:
             return call.result(_copied(stored))
         except CheckpointMismatch as error:
-            if call.kind == "receive":  # the sender's mistake, which the task may handle
-                raise
-            self._fail(error)
+            if not isinstance(call, ReceiveCall):
+                self._fail(error)
+            mismatch = error  # the sender's mistake, which the task may handle
+        await self._raise_unless_skipped(call, mismatch, blocking)
+        return await self._perform(call.next_message(), blocking)
+
+    async def _raise_unless_skipped(
+        self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool
+    ) -> None:
+        """Listen for an operator's request to skip a message, without waiting for it."""
+        skip = call.skip_request()
+        if (request := self._stored.get(skip.name)) is None:
+            self._add_in_flight(1)
+            try:
+                request = await self._write(skip, skip.poll(), blocking)
+            finally:
+                self._add_in_flight(-1)
+        if request is None or request.status != "done":
+            raise CheckpointMismatch(
+                f"{mismatch}. Make the type accept it, or catch CheckpointMismatch. To receive the "
+                "next message instead, replay the execution if it is dead, and then run: timeball "
+                f"execution send {self._context.execution_id} {skip.given_name}"
+            )
 
     def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
         try:
