@@ -45,7 +45,8 @@ def duration_ms(value: Duration | float, field: str) -> int:
     Raises TypeError, naming `field`, for anything but a finite number or a timedelta.
     """
     if isinstance(value, timedelta):
-        return -(-value // _MILLISECOND)
+        whole, rest = divmod(value, _MILLISECOND)  # `timedelta.max` cannot be negated
+        return whole + bool(rest)
     if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value):
         return math.ceil(value)
     raise TypeError(f"{field}: expected milliseconds or a timedelta, got {value!r}")

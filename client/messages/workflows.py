@@ -117,7 +117,7 @@ class StepView(Answer, frozen=True, omit_defaults=True, kw_only=True):
     waiting_for: tuple[str, ...] = ()
     """The first 100 of the parents that have not ended, or whose added steps have not."""
     reason: str = ""
-    """Why it is dead, cancelled or skipped, such as `parent_failed:NAME`."""
+    """Why it is dead, cancelled or skipped, such as `parent_failed:NAME`; or `suspended`."""
     job_id: str | None = None
     execution_id: str | None = None
     started_at: str | None = None

@@ -78,14 +78,17 @@ class Admission:
         admitted = []
         for lease in leases:
             delivery = lease.delivery
-            if count := expiries.get(delivery.token, 0):
-                log.warning("%s follows an attempt whose worker was lost", self._describe(lease))
+            count = expiries.get(delivery.token, 0)
             suspect = count > 0 and self._isolate_crashes
             apart = suspect and (count > 1 or delivery.attempt >= delivery.max_attempts)
             one = _Redelivery(lease, source.runner, suspect, apart)
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
-            elif (suspect and self._waiting) or not self._try_to_start(one, running):
+                continue
+            if count:  # also after a release, so the message says which attempt it means
+                lost = delivery.attempt - 1
+                log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
+            if (suspect and self._waiting) or not self._try_to_start(one, running):
                 self._waiting.append(one)
             else:
                 admitted.append(lease)

@@ -15,6 +15,7 @@ from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.durable import describe_waits
 from timeball.client.cli.hints import warn_of_short_tasks
 from timeball.client.cli.options import execution_filters
 from timeball.client.cli.options.duration import DURATION, format_duration
@@ -140,11 +141,11 @@ def _found_table(found: Sequence[FoundExecution]) -> str:
                 one.queue,
                 one.task or one.job_name,
                 one.summary,
-                one.state,
+                "suspended" if one.waiting_for else one.state,
                 one.finished_at,
                 f"{one.attempts_used}/{one.max_attempts}",
                 one.attempts[-1].worker if one.attempts else None,
-                last_error(one) or one.reason,
+                describe_waits(one.waiting_for) or last_error(one) or one.reason,
             )
             for one in found
         ],

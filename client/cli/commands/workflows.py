@@ -196,7 +196,14 @@ def _details(view: WorkflowView, *, timeline: bool = False) -> str:
     steps = output.table(
         ["step", "state", "duration", "queue", "execution", "detail"],
         [
-            (name, step.state, _took(spans.get(name)), step.queue, step.execution_id, _detail(step))
+            (
+                name,
+                _state(step),
+                _took(spans.get(name)),
+                step.queue,
+                step.execution_id,
+                _detail(step),
+            )
             for name, step in view.steps.items()
         ],
         notes=[[step.error] if step.error else [] for step in view.steps.values()],
@@ -240,6 +247,10 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
             for name, span in sorted(spans.items(), key=lambda item: item[1])
         ],
     )
+
+
+def _state(step: StepView) -> str:
+    return "suspended" if step.reason == "suspended" else step.state
 
 
 def _detail(step: StepView) -> str:

@@ -156,6 +156,8 @@ def step_view(
         if current == RUNNING:
             attempt = execution.latest
             fields["started_at"] = render_timestamp(attempt.started_ms or attempt.claimed_ms)
+        elif execution.suspended:
+            fields["reason"] = "suspended"
         elif execution.attempts:
             error = execution.latest.error
             if error is not None:

@@ -45,6 +45,8 @@ def test_cli_inspects_and_drives_a_durable_execution(shared_cluster):
         assert json.loads(cli(*get, "--json"))["stored"]["messages"][0]["value"] == {"by": "ann"}
         listed = cli("execution", "list", "--state", "suspended", "--consistency", "strong")
         assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause' until", listed)
+        found = cli("execution", "search", "state:suspended", "--consistency", "strong")
+        assert re.search(rf"(?m)^{run} .* suspended .* sleep 'pause' until", found)
 
         cli("execution", "end-sleep", run)
         client.fail([Failure(*claim(), non_retryable=True)])

@@ -4,7 +4,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import expect
 
-from timeball.client import Failure
+from timeball.client import Failure, Workflow, task
 from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -76,3 +76,17 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
         one.name: one.value async for one in client.unread_messages(run, consistency="strong")
     }
     assert unread == {"early": MARKUP, "approval": {"id": 2**53 + 1}}
+
+
+async def test_a_workflow_shows_its_suspended_step(open_tab, cluster, client):
+    @task(queue="steps")
+    def approve() -> None:
+        pass
+
+    workflow = await Workflow(approve.step()).submit(client)
+    [held] = (await client.claim(worker="w", queue="steps", wait_ms=20_000)).executions
+    await client.suspend([Suspension(held.execution_id, held.token, delay_ms=86_400_000)])
+    tab = await open_tab(cluster.urls[0], cluster.api_key)
+    await tab.go(f"workflows/{workflow.workflow_id}")
+    steps = tab.page.get_by_role("table", name="Steps")
+    await expect(steps).to_contain_text("suspended", ignore_case=True)

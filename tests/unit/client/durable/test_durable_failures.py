@@ -1,6 +1,7 @@
 """What becomes of a durable task that reacts to a failure, and how the failure is reported."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -234,3 +235,26 @@ async def test_the_error_of_a_task_group_names_its_first_member():
 
     with pytest.raises(TaskFailed, match=r"sub-exception\): ChildFailed: .* declined"):
         await run_to_end(book, decline)
+
+
+def test_a_sleep_that_is_too_long_names_its_limit():
+    @task
+    def wait() -> None:
+        current_execution().sync.sleep("pause", timedelta.max)
+
+    with ImmediateCluster(), pytest.raises(ValueError, match="sleep 'pause': at most"):
+        wait.enqueue().result()
+
+
+async def test_the_warning_about_a_lost_worker_names_the_attempt_after_a_release(caplog):
+    @task(retry=Retry(max_attempts=2))
+    async def crashing() -> None:
+        pass
+
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        job = await crashing.submit(client)
+        await client.claim(worker="lost", queue="default", lease_ms=1_000, wait_ms=1_000)
+        async with Worker(client, tasks=[crashing]):  # it releases a last attempt, to reserve it
+            await job.result()
+    assert caplog.text.count("attempt 1 lost its worker") == 1

@@ -31,6 +31,7 @@ async function loadDetails(id, rows, known, leading) {
     rows.filter(
       ({ name, state }) =>
         state === "running" ||
+        (state === "scheduled" && leading) ||
         (!["waiting", "scheduled"].includes(state) && known.get(name)?.state !== state),
     ),
   );
@@ -132,7 +133,10 @@ function stepTable(rows) {
   const failed = rows.some(({ details }) => details?.error);
   return table("Steps", rows, (row) => row.name, [
     { title: "Step", kind: failed ? "" : "fill", cell: stepLink },
-    { title: "State", cell: (row) => badge(row.state) },
+    {
+      title: "State",
+      cell: ({ state, details }) => badge(details?.reason === "suspended" ? "suspended" : state),
+    },
     { title: "Duration", kind: "number", cell: took },
     failed && {
       title: "Error",
