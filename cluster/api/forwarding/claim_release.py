@@ -73,6 +73,11 @@ class Withdrawals:
         self._pending.pop((authorization, request_id), None)
         self._in_flight.pop((authorization, request_id), None)
 
+    async def wait_until_sent(self, timeout_s: float) -> None:
+        """Wait until no withdrawal is pending or in flight, for at most `timeout_s`."""
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=timeout_s)
+
     async def stop(self) -> None:
         """Drop pending withdrawals and ignore new ones."""
         self._stopped = True

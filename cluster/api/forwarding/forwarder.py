@@ -56,6 +56,7 @@ CONNECT_TIMEOUT_S = 1.0
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
 ASK_TIMEOUT_S = 2.0
+WITHDRAW_TIMEOUT_S = 1.0
 LEADER_CHECK_S = 0.05
 """How often requests in flight are checked against the current leader."""
 HANDOVER_TIMEOUT_S = 15.0
@@ -271,6 +272,8 @@ class Forwarder:
             self._withdraw(claim)
             if not self._closing:
                 raise  # the client has disconnected
+            # The client retries at another node. It must not get leases that are then released.
+            await self._withdrawals.wait_until_sent(WITHDRAW_TIMEOUT_S)
             raise OutcomeUnknown(
                 "this node is stopping; any leases granted to the claim are being released",
                 retry_after_ms=ELECTION_MS,

@@ -398,9 +398,10 @@ async def test_slow_cancellation_of_one_forwarded_request_does_not_block_others(
     await forwarder.stop()
 
 
-async def test_stopping_node_withdraws_claims_at_the_leader_it_forwarded_them_to(
-    leader: Leader, forwarder: Forwarder
+async def test_stopping_node_withdraws_a_claim_at_its_leader_before_the_client_can_retry(
+    leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(forward, "WITHDRAW_TIMEOUT_S", LIMIT_S)
     leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
@@ -408,8 +409,7 @@ async def test_stopping_node_withdraws_claims_at_the_leader_it_forwarded_them_to
     forwarder.end_claims()
     with pytest.raises(OutcomeUnknown):
         await claiming
-    await heads(leader, 2)
-    assert leader.heads[1].startswith(WITHDRAW)
+    assert leader.heads[-1].startswith(WITHDRAW)
 
 
 async def test_stopping_node_does_not_abort_forwarded_writes_in_flight(
@@ -427,8 +427,9 @@ async def test_stopping_node_does_not_abort_forwarded_writes_in_flight(
 
 
 async def test_stopping_node_ends_forwarded_long_polls_and_rejects_new_ones(
-    leader: Leader, forwarder: Forwarder
+    leader: Leader, forwarder: Forwarder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(forward, "WITHDRAW_TIMEOUT_S", 0.01)
     leader.response = b""
     claiming = asyncio.ensure_future(forwarder.forward(claim(), write=True))
     await heads(leader, 1)
