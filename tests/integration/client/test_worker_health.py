@@ -134,9 +134,10 @@ async def test_recycling_replaces_a_busy_process_at_once_and_keeps_the_counters(
 
 
 async def test_recycling_does_not_exceed_the_concurrency_before_the_drain_time(project):
-    slow, second = await project.call("work", "go"), await project.call("work")
+    slow = await project.call("work", "go")
     worker = await project.run("worker tasks --max-jobs 1 --concurrency 1 --drain 1h")
     await worker.expect("working")
+    second = await project.call("work")  # only now, so that it cannot start first
     assert (await project.client.wait(second, wait_ms=2_000)).state != "succeeded"
     (project.directory / "go").touch()
     assert await project.result(slow) != await project.result(second)
