@@ -33,8 +33,8 @@ _MIN_DESCRIPTOR = 20
 """Scripts use the lower numbers in redirections."""
 
 
-class _NotStored(Exception):
-    """A checkpoint's command has failed. The script decides what that means."""
+class _CommandFailed(Exception):
+    """A checkpoint's command has failed. The argument is its exit code."""
 
 
 class ScriptCalls:
@@ -137,7 +137,7 @@ class ScriptCalls:
             if ran.problem:
                 raise ValueError(ran.problem)
             if ran.code:
-                raise _NotStored
+                raise _CommandFailed(ran.code)
             try:
                 return ran.output.decode()
             except UnicodeDecodeError:
@@ -145,8 +145,8 @@ class ScriptCalls:
 
         try:
             value = await self._context.checkpoint(request.name, run_command, request.command)
-        except _NotStored:
-            return ran
+        except _CommandFailed as failure:  # on a resumption, it may be the stored one
+            return Finished(failure.args[0], ran.output)
         return Finished(output=value.encode()) if isinstance(value, str) else _printed(value)
 
 

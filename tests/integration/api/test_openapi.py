@@ -160,7 +160,8 @@ class Fuzzed:
         self._aim(case)
         if positive:
             self.asked_well.add(label)
-            if zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode()) % 2:
+            checksum = zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode())
+            if checksum % 2 or min(statuses(self, label), default=400) >= 300:
                 self._mend(case)
         if case.path.startswith("/v1/cluster/members"):
             self._keep_members(case)

@@ -120,7 +120,21 @@ async def test_checkpoints_keep_bytes_number_repeats_and_pass_failures_on(runnin
             "3",
             "65",
         ]
-        assert await script.stored() == {"x": "a\n\n", "x#2": "/w==", "never": None}
+        stored = await script.stored()
+        assert "$raised" in stored.pop("bad")
+        assert stored == {"x": "a\n\n", "x#2": "/w==", "never": None}
+
+
+async def test_a_resumed_script_gets_the_exit_code_of_a_failed_checkpoint_again(running):
+    source = """
+        timeball durable checkpoint bad -- sh -c 'echo ran >> runs; exit 3'; echo $?
+        timeball durable receive go
+        cat runs
+    """
+    async with running(source) as script:
+        assert (await script.stops()).waiting_for
+        await script.client.send_message(script.id, "go", "went")
+        assert (await script.stops()).result.split() == ["3", "went", "ran"]
 
 
 async def test_a_wait_lets_a_background_checkpoint_finish(running, tmp_path):
