@@ -160,9 +160,19 @@ class Fuzzed:
         self._aim(case)
         if positive:
             self.asked_well.add(label)
-            checksum = zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode())
-            if checksum % 2 or min(statuses(self, label), default=400) >= 300:
+            mends = zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode()) % 2
+            # Until an operation has succeeded, it gets each request both as it is and mended.
+            if min(statuses(self, label), default=400) >= 300:
+                self._check(case, positive=True)
+                mends = mends or min(statuses(self, label)) >= 300
+                if not mends:
+                    return
+            if mends:
                 self._mend(case)
+        self._check(case, positive=positive)
+
+    def _check(self, case: schemathesis.Case, *, positive: bool) -> None:
+        label = case.operation.label
         if case.path.startswith("/v1/cluster/members"):
             self._keep_members(case)
         response = self._ask(case, positive=positive)
