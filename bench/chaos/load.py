@@ -23,7 +23,7 @@ from timeball.bench.harness.polling import Watch
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import Recorder, StatusRead, WorkerReady
-from timeball.client.errors import (
+from timeball.client.errors import InvalidRequest, (
     NotFound,
     OutcomeUnknown,
     Overloaded,
@@ -116,7 +116,12 @@ class Submitter:
                 return 1
             case _:
                 job = workload.job(workload.INTERVAL, self._timetable(), RETRY)
-                await self._answered(workload.INTERVAL, [job], single=True)
+                try:
+                    await self._answered(workload.INTERVAL, [job], single=True)
+                except InvalidRequest as error:
+                    if "no future run time" not in str(error):
+                        raise
+                    return 0  # an outage has outlasted the schedule
                 return 1
 
     def _one_shot(self) -> NewJob:

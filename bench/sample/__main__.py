@@ -9,6 +9,7 @@ import math
 import random
 import time
 from contextlib import suppress
+from datetime import timedelta
 
 from timeball.bench.sample import tasks
 from timeball.client import After, Client, RateLimit, Task, TimeballError, Worker, Workflow
@@ -29,7 +30,7 @@ async def place_order(client: Client, order: int) -> None:
     charge = tasks.charge_card.with_options(idempotency_key=f"order-{order}")
     await charge.submit(client, order, random.randrange(500, 20_000), card)
     receipt = tasks.send_receipt.with_options(
-        schedule=After(random.randrange(3_000)), tags=[f"order:{order}"]
+        schedule=After(timedelta(milliseconds=random.randrange(3_000))), tags=[f"order:{order}"]
     )
     await receipt.submit(client, order, f"customer{order % 97}@example.com")
     if order % 5 == 0:
