@@ -23,7 +23,8 @@ from timeball.bench.harness.polling import Watch
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import Recorder, StatusRead, WorkerReady
-from timeball.client.errors import InvalidRequest, (
+from timeball.client.errors import (
+    InvalidRequest,
     NotFound,
     OutcomeUnknown,
     Overloaded,
