@@ -66,6 +66,7 @@ class ReadIndex:
         if self._in_flight.get(member) != number:  # else a retry of a request in flight
             self._waiting[member] = number
             self.begin()
+        self._conclude()  # the peers that the round in flight waited for may have been removed
 
     def begin(self) -> None:
         """Start a round if requests are waiting, none is in flight, and the barrier is applied."""
