@@ -109,7 +109,7 @@ def _require_fitting(size: int) -> None:
 
 
 def _failed_children(table: Table | None) -> list[tuple[int, int]]:
-    """Return the children that a replay tries again, except those that are always created anew."""
+    """Return the children that a replay tries again, except those that it always creates again."""
     failed = [] if table is None else [table.checkpoints[name] for name in table.recent_failures]
     return [
         one.child

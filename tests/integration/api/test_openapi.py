@@ -161,7 +161,7 @@ class Fuzzed:
         if positive:
             self.asked_well.add(label)
             mends = zlib.crc32(repr((case.path_parameters, case.query, case.body)).encode()) % 2
-            # Until an operation has succeeded, it gets each request both as it is and mended.
+            # Until an operation has succeeded, send each request unchanged, then corrected.
             if min(statuses(self, label), default=400) >= 300:
                 self._check(case, positive=True)
                 mends = mends or min(statuses(self, label)) >= 300

@@ -1,4 +1,4 @@
-"""The checker of changing members: what nodes commit, who leads, and who is told to stop."""
+"""Checks changes of members: what nodes commit, which node leads, and that removed nodes stop."""
 
 from __future__ import annotations
 
