@@ -354,11 +354,12 @@ class Simulation:
 
     async def _read_final_state(self) -> FinalState | None:
         asked_us = self._true_ms() * 1000
-        nodes = []
-        for name in self.machines.urls:
-            view = await self._view(name, digest=True)
-            if view is not None:
-                nodes.append(view)
+        for _ in range(3):  # a worker's late report may be committed between two of these reads
+            views = [await self._view(name, digest=True) for name in self.machines.urls]
+            nodes = [view for view in views if view is not None]
+            if len({view.applied_index for view in nodes}) <= 1:
+                break
+            await asyncio.sleep(0.5)
         jobs = await self._all("/v1/jobs", messages.JobList)
         executions = await self._all("/v1/executions", messages.ExecutionList)
         if jobs is None or executions is None:
