@@ -16,6 +16,11 @@ from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
 
+_PAGE_TYPES: dict[str, Any] = {
+    "checkpoints": messages.CheckpointList,
+    "messages": messages.MessageList,
+}
+
 
 class DurableCalls(LeaseCalls):
     """The methods of `Client` for durable tasks.
@@ -94,12 +99,10 @@ class DurableCalls(LeaseCalls):
         min_index: int = 0,
     ) -> AsyncIterator[messages.CheckpointView]:
         """Iterate over an execution's checkpoints, oldest first. Raises `NotFound`."""
-        path, query = f"/v1/executions/{segment(execution_id)}/checkpoints", {"limit": page_size}
-        pages = self._pages(path, messages.CheckpointList, query, consistency, min_index)
-        with needing_durable_tasks():
-            async for page in pages:
-                for checkpoint in page.checkpoints:
-                    yield checkpoint
+        async for one in self._items(
+            execution_id, "checkpoints", page_size, consistency, min_index
+        ):
+            yield one
 
     async def unread_messages(
         self,
@@ -110,12 +113,19 @@ class DurableCalls(LeaseCalls):
         min_index: int = 0,
     ) -> AsyncIterator[messages.MessageView]:
         """Iterate over the messages that an execution has not received. Raises `NotFound`."""
-        path, query = f"/v1/executions/{segment(execution_id)}/messages", {"limit": page_size}
-        pages = self._pages(path, messages.MessageList, query, consistency, min_index)
+        async for one in self._items(execution_id, "messages", page_size, consistency, min_index):
+            yield one
+
+    async def _items(
+        self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int
+    ) -> AsyncIterator[Any]:
+        """`what` names both the path of an execution's list and the field of its pages."""
+        path = f"/v1/executions/{segment(execution_id)}/{what}"
+        pages = self._pages(path, _PAGE_TYPES[what], {"limit": limit}, consistency, min_index)
         with needing_durable_tasks():
             async for page in pages:
-                for message in page.messages:
-                    yield message
+                for item in getattr(page, what):
+                    yield item
 
     async def write_checkpoints(
         self, items: Sequence[messages.CheckpointWrite], *, timeout_ms: Duration | None = None
