@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import Collection, Iterable, Iterator
 from types import CoroutineType, FrameType, MethodType
 from typing import Any
@@ -22,6 +23,11 @@ Future = asyncio.Future[Any]
 
 _HANDLER_CALLERS = ("timeball.client.worker.runner", "timeball.client.testing.inline_calls")
 _SOFT_TIMEOUTS = "timeball.client.handlers.limits.soft_timeouts"
+
+
+def current_branch(blocking: bool) -> object:
+    """Return the asyncio task of an async call, or the thread of a blocking one."""
+    return (None if blocking else asyncio.current_task()) or threading.current_thread()
 
 
 def root_of(task: Task) -> Task:

@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 RUN = "client/tasks/durable/run.py::DurableRun"
+WAITS = "client/tasks/durable/waits.py::Waits"
 NAMES = "client/tasks/durable/names.py::Names.number"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
@@ -11,7 +12,7 @@ RULES = (
         "replay-runs-a-stored-checkpoint",
         "The function of a stored checkpoint does not run again.",
         f"{RUN}._perform",
-        "self._stored.get(call.name)",
+        "self._table.stored.get(call.name)",
         "None",
         ["test_a_task_resumes_with_its_stored_values_and_uses_one_attempt"],
     ),
@@ -42,7 +43,7 @@ RULES = (
     Mutant(
         "replay-stores-after-a-suspension",
         "A handler that has caught its suspension stores nothing more.",
-        f"{RUN}._raise_if_stopped",
+        "client/tasks/durable/decision.py::Decision.raise_if_stopped",
         "if not blocking and",
         "return\n        if not blocking and",
         ["test_a_suspension_passes_except_exception_and_skips_a_checkpoint_in_finally"],
@@ -50,7 +51,7 @@ RULES = (
     Mutant(
         "replay-cancels-a-working-branch",
         "A run suspends only when none of its branches can make progress.",
-        f"{RUN}._watch",
+        f"{WAITS}._watch",
         "branches.is_working(roots | self._branches, self._parked)",
         "False",
         ["test_a_sleeping_branch_does_not_hold_up_or_cancel_a_working_one"],

@@ -102,7 +102,7 @@ RULES = (
     Mutant(
         "durable-short-sleep-ends-early",
         "A sleep that stays in its worker lasts its whole duration.",
-        "client/tasks/durable/run.py::DurableRun._stay",
+        "client/tasks/durable/waits.py::Waits.stay",
         "> 1e-6",
         "> 5",
         ["test_short_sleeps_end_on_time_without_a_suspension"],

@@ -1,0 +1,82 @@
+"""A lease's copy of its execution's checkpoints, and the writes that add to it."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    LeaseLost,
+    Overloaded,
+    QueueDraining,
+    from_problem,
+)
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import Checkpoint, CheckpointWrite
+from timeball.client.tasks.durable.calls import DurableCall, Fields
+from timeball.client.tasks.durable.decision import Decision
+from timeball.client.tasks.durable.writers import Writer
+
+log = logging.getLogger("timeball.worker")
+
+
+class Table:
+    """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
+
+    def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:
+        delivered = context.delivery.durable
+        self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
+        self._generation = delivered.generation if delivered else 0
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+
+    def key_of(self, name: str) -> str:
+        """Return the idempotency key of a checkpoint."""
+        text = f"{self._context.idempotency_key}/{self._generation}/{name}"
+        return str(uuid.uuid5(uuid.NAMESPACE_URL, text))
+
+    async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
+        """Return the stored checkpoint; None if there is no room for its child yet."""
+        context = self._context
+        context.raise_if_lost()
+        item = CheckpointWrite(context.execution_id, context.token, call.name, call.kind, **fields)
+        try:
+            result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
+        except LeaseLost as error:
+            context.lose(error)
+            raise
+        except (InvalidRequest, Conflict) as error:
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {error}")
+        if (stored := result.checkpoint) is not None:
+            if result.verdict == "accepted" and call.kind == "value":
+                stored = replace(stored, value=item.value)
+            self.stored[call.name] = stored
+            return stored
+        if result.problem is None or result.verdict != "refused":
+            context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")
+            assert context.error is not None
+            raise context.error
+        refusal = from_problem(result.problem)
+        if call.kind != "call" or not isinstance(refusal, Overloaded | QueueDraining):
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {refusal}")
+        log.warning("execution %s waits to create its child: %s", context.execution_id, refusal)
+        return None
+
+    async def write_value(self, name: str, value: object, blocking: bool) -> Checkpoint | None:
+        """Like `write`, for a value that no function has returned."""
+        call = DurableCall(name)
+        call.name, call.kind = name, "value"
+        return await self.write(call, {"value": value}, blocking)
+
+
+def copied(stored: Checkpoint) -> Checkpoint:
+    """Copy a checkpoint: the handler may change its value, and middleware may call it again."""
+    if not isinstance(stored.value, dict | list):
+        return stored
+    return replace(stored, value=msgspec.msgpack.decode(msgspec.msgpack.encode(stored.value)))
