@@ -12,6 +12,7 @@ from timeball.client.api.base import segment
 from timeball.client.api.leases import LeaseCalls, lease_call
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import Consistency
+from timeball.client.messages.durable.inspection import RANDOM_ID_PREFIX
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
@@ -47,7 +48,7 @@ class DurableCalls(LeaseCalls):
             value: Anything that a task's argument can be.
             idempotency_key: Send to the execution of the job that has this key.
             queue: That job's queue, if the key's scope is the queue.
-            message_id: An execution accepts each id once. Default: random.
+            message_id: An execution, or the jobs of a key, accept each id once. Default: random.
             value_type: The value's annotation, if it mixes classes, such as `list[Cat | Dog]`.
 
         Raises:
@@ -60,13 +61,15 @@ class DurableCalls(LeaseCalls):
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__
             raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
+        if message_id is None:
+            message_id = RANDOM_ID_PREFIX + self.new_request_id()
         message = messages.NewMessage(
             execution_id=execution_id,
             idempotency_key=idempotency_key,
             queue=queue,
             name=name,
             value=encode_message(value, value_type),
-            message_id=self.new_request_id() if message_id is None else message_id,
+            message_id=message_id,
         )
         request_id = "" if idempotency_key is None else self.new_request_id()
         while True:

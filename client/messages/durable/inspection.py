@@ -18,11 +18,15 @@ MAX_UNREAD_MESSAGES = 1_000
 """Maximum number of messages that wait for one execution to receive them."""
 
 
+RANDOM_ID_PREFIX = "random:"
+"""Starts a message id that a client has made up, and repeats only in its own retries."""
+
+
 class NewMessage(Request, frozen=True, kw_only=True, omit_defaults=True):
     """A message to an execution, named by `execution_id` or by its job's `idempotency_key`.
 
     `queue` is needed for a key whose scope is its queue. An execution accepts each `message_id`
-    once, which makes the request safe to retry.
+    once, and so do the jobs of one key together. That makes the request safe to repeat.
     """
 
     execution_id: str | None = None

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import uuid
+from contextlib import suppress
+from typing import Final
 
 import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.messages.durable.inspection import RANDOM_ID_PREFIX
 from timeball.cluster.api.archive import memory
 from timeball.cluster.api.archive.lookups import find_execution, not_found, required, scope_of
 from timeball.cluster.api.audit import record_action
@@ -19,12 +22,13 @@ from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.endpoints.executions import require_execution
-from timeball.cluster.api.handler import HandlerResult, parse_request_id
+from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import MAY_BE_GONE, conflict_at
 from timeball.cluster.api.parameters import REQUEST_ID_HEADER
 from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
 from timeball.cluster.api.views.executions import execution_state
+from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.state.model.records import Execution, Origin, origin_of
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -34,6 +38,9 @@ from timeball.cluster.state.schema.results import ChangeStatus, Written
 
 endpoints = Endpoints("durable tasks")
 
+MAX_EARLIER_JOBS: Final = 100
+"""How many finished jobs of a key are searched for a message that may be a repeat."""
+
 
 @endpoints.declare(
     "POST",
@@ -42,7 +49,7 @@ endpoints = Endpoints("durable tasks")
     summary="Send a message to an execution",
     permission=permissions.SUBMIT,
     body=messages.NewMessage,
-    parameters=(REQUEST_ID_HEADER,),
+    parameters=(REQUEST_ID_HEADER,),  # accepted, but the message id identifies a repeat
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
     problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
 )
@@ -51,14 +58,16 @@ async def send_message(call: Call) -> HandlerResult:
     body: messages.NewMessage = call.body()
     require_level(services.state)
     value, message_id = pack_value(body.value, "value"), body.message_id or uuid.uuid4().hex
-    request_id = _request_id(call, body)
-    if (first := _first_recipient(call, request_id)) is not None:
+    receipt_id = _receipt_id(call, body)
+    if (first := _first_recipient(call, receipt_id)) is not None:
         return _sent(call, first, message_id, duplicate=True)
     try:
         execution = await _recipient(call, body)
     except NotFound:
         await services.confirm_current()
         execution = await _recipient(call, body)
+    if (earlier := await _earlier_recipient(call, body)) is not None:
+        return _sent(call, _id_of(earlier), message_id, duplicate=True)
     job, execution_id = execution.job, _id_of(execution)
     if job.options.workflow is not None:
         raise Conflict(f"execution {execution_id} runs a workflow: send to one of its steps")
@@ -69,7 +78,7 @@ async def send_message(call: Call) -> HandlerResult:
         )
     written: Written = await services.propose(
         operations.SendMessage(
-            job.id, execution.nominal_ms, body.name, message_id, value, request_id
+            job.id, execution.nominal_ms, body.name, message_id, value, receipt_id
         )
     )
     status = written.status
@@ -83,7 +92,7 @@ async def send_message(call: Call) -> HandlerResult:
         raise write_error(services.state, written, job.queue)
     if status is WriteStatus.STORED and call.principal and call.principal.has(permissions.ADMIN):
         await record_action(call, execution_id, "sendMessage")
-    execution_id = _first_recipient(call, request_id) or execution_id
+    execution_id = _first_recipient(call, receipt_id) or execution_id
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
 
 
@@ -108,22 +117,61 @@ def _is_planned(execution: Execution, now_ms: int) -> bool:
     )
 
 
-def _request_id(call: Call, body: messages.NewMessage) -> str:
-    """Return the id of a send's receipt, or "". Only a key can name another job in a retry."""
-    request_id = parse_request_id(call.request)
-    if not (request_id and body.idempotency_key and body.message_id):
+def _receipt_id(call: Call, body: messages.NewMessage) -> str:
+    """Return the id of a send's receipt, or "". Only a key can name another job in a repeat."""
+    if not (body.idempotency_key and body.message_id):
         return ""
-    digest = hashlib.blake2b(call.request.body, digest_size=8).hexdigest()
-    return f"{call.scoped(request_id)}\n{digest}"
+    address = msgspec.msgpack.encode((body.queue, body.idempotency_key, body.message_id))
+    return call.scoped(f"message\n{hashlib.blake2b(address, digest_size=16).hexdigest()}")
 
 
-def _first_recipient(call: Call, request_id: str) -> str | None:
-    """Return the execution that has already got the message of this request."""
-    recorded = call.services.state.receipt(request_id) if request_id else None
+def _first_recipient(call: Call, receipt_id: str) -> str | None:
+    """Return the execution that a receipt names."""
+    recorded = call.services.state.receipt(receipt_id) if receipt_id else None
     if recorded is None:
         return None
     job_id, nominal_ms = msgspec.msgpack.decode(recorded.verdict)
     return encode_execution_id(str(job_id), nominal_ms)
+
+
+async def _earlier_recipient(call: Call, body: messages.NewMessage) -> Execution | None:
+    """Find an execution with the message's key that already has the message.
+
+    An application may repeat a send after its receipt has expired. A client repeats a random id
+    only in its own retries, so that needs no search.
+    """
+    key, message_id = body.idempotency_key, body.message_id
+    if key is None or message_id is None or message_id.startswith(RANDOM_ID_PREFIX):
+        return None
+    wanted = Filter(queue=body.queue, idempotency_key=key, scope=scope_of(call))
+    for search in (_unfinished, _finished):
+        for execution in await search(call, wanted):
+            if execution.table is not None and execution.table.has_message(message_id):
+                return execution
+    return None
+
+
+async def _unfinished(call: Call, wanted: Filter) -> list[Execution]:
+    found, after = await memory.search_unfinished(call, wanted, "unfinished", None, 100)
+    while after is not None:
+        more, after = await memory.search_unfinished(call, wanted, "unfinished", after, 100)
+        found += more
+    return found
+
+
+async def _finished(call: Call, wanted: Filter) -> list[Execution]:
+    """Return the latest matches, from memory if the archive fails: it must not stop messages."""
+    archive, after = call.services.archive, None
+    found: list[Execution] = []
+    with suppress(ArchiveUnavailable):
+        while True:
+            page = await archive.search(wanted, after, MAX_EARLIER_JOBS - len(found))
+            found += [one.execution for one in page.items]
+            if (after := page.next_after) is None or len(found) >= MAX_EARLIER_JOBS:
+                break
+        if archive.status().state == "complete":
+            return found
+    return found + (await memory.search_finished(call, wanted, None, MAX_EARLIER_JOBS))[0]
 
 
 async def _recipient(call: Call, body: messages.NewMessage) -> Execution:
@@ -168,10 +216,7 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
     A durable execution may run for much longer than its key is held.
     """
     wanted = Filter(queue=queue, idempotency_key=key, scope=scope_of(call))
-    found, after = await memory.search_unfinished(call, wanted, "unfinished", None, 100)
-    while after is not None:
-        more, after = await memory.search_unfinished(call, wanted, "unfinished", after, 100)
-        found += more
+    found = await _unfinished(call, wanted)
     if len(queues := sorted({one.job.queue for one in found})) > 1:
         detail = f"jobs in {queues[0]!r} and {queues[1]!r} have this key: name the queue"
         raise conflict_at("queue", detail)

@@ -24,6 +24,7 @@ from timeball.client import (
 )
 from timeball.client.values.message_values import decode_message, encode_message
 from timeball.client.values.value_types import ValueType
+from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.durable import MAX_UNREAD_MESSAGES
 from timeball.cluster.state.schema.operations import SendMessage
@@ -167,6 +168,63 @@ async def test_a_retried_send_does_not_reach_the_next_holder_of_its_key(history_
     assert not (await client.execution(second.id)).unread_messages
     assert (await client.execution(first.id)).unread_messages == 1
     StateMachine().load(nodes.nodes["a"].group.state.dump())
+
+
+@pytest.mark.parametrize("first_is", ["running", "finished", "archived", "without an archive"])
+@virtual
+async def test_a_resent_message_does_not_reach_the_next_holder_of_its_key(history_nodes, first_is):
+    archive = "enabled = false" if first_is == "without an archive" else ""
+    nodes = history_nodes(archive=archive, limits="request_memory_ms = 1000\n")
+    client = await nodes.ready()
+    keyed = {"idempotency_key": "k", "idempotency": Idempotency(window_ms=1_000)}
+    first = await Run.start(client, **keyed)
+    await client.send_message(None, "go", idempotency_key="k", message_id="m")
+    await first.write("go", "receive")
+    if first_is != "running":
+        await first.complete()
+    await nodes.run(10 if first_is == "archived" else 0)
+    assert nodes.in_memory(first.id) is (first_is != "archived")
+    await asyncio.sleep(2)
+    second = await Run.start(client, **keyed)
+    again = await client.send_message(None, "go", idempotency_key="k", message_id="m")
+    assert (again.execution_id, again.duplicate) == (first.id, True)
+    other = await client.send_message(None, "go", idempotency_key="k", message_id="n")
+    assert (other.execution_id, other.duplicate) == (second.id, False)
+    assert [one.message_id async for one in client.unread_messages(second.id)] == ["n"]
+
+
+@virtual
+async def test_the_same_key_in_another_queue_accepts_the_same_message_id(history_nodes):
+    client = await history_nodes().ready()
+    for queue in "ab":
+        await client.create(
+            queue=queue, idempotency_key="k", idempotency=Idempotency(scope="queue")
+        )
+    for queue in "ab":
+        sent = await client.send_message(
+            None, "go", idempotency_key="k", queue=queue, message_id="m"
+        )
+        assert not sent.duplicate
+
+
+@virtual
+async def test_a_send_needs_no_archive_and_reads_none_for_a_random_id(history_nodes, monkeypatch):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await Run.start(client, idempotency_key="k")
+    reads = []
+
+    async def fail(*arguments):
+        reads.append(arguments)
+        raise ArchiveUnavailable("the disk has failed")
+
+    monkeypatch.setattr(nodes.nodes["a"].group.services.archive, "read", fail)
+    assert not (await client.send_message(None, "go", idempotency_key="k")).duplicate
+    assert not reads
+    assert not (
+        await client.send_message(None, "go", idempotency_key="k", message_id="m")
+    ).duplicate
+    assert reads
 
 
 @virtual
