@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeGuard, cast
 
 from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
-from timeball.cluster.api.archive.letter_records import children_of, record_of
+from timeball.cluster.api.archive.letter_records import children_of, may_replay_run, record_of
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
@@ -86,6 +86,8 @@ async def move_by_id(
                     verdicts[place] = ItemResult.NOT_DEAD
                 elif execution is not None and execution.job.id in (call.archived_steps or ()):
                     verdicts[place] = ItemResult.IN_WORKFLOW
+                elif action is Replay and await _is_usable_run(call, execution):
+                    verdicts[place] = ItemResult.IN_WORKFLOW  # `may_replay_run` refused it
     return verdicts
 
 
@@ -112,7 +114,7 @@ async def _move_some(
             _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
             for job, at_ms in named
         ]
-        targets = await _without_foreign_runs(call, action, targets)
+        targets = await _without_refused_runs(call, action, targets)
         await _warn_of_lost_children(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
         return _verdicts(call, await submit(operation), targets)
@@ -159,7 +161,7 @@ async def move_matching(
         ]
         operation: AdminOperation
         if _only_memory(call):
-            targets = await _without_foreign_runs(call, action, targets)
+            targets = await _without_refused_runs(call, action, targets)
             await _warn_of_lost_children(call, action, targets)
             operation = action([_death(one) for one in targets])
         else:
@@ -270,7 +272,7 @@ async def _operation(
     """Build the operation for as many leading targets as fit, and return how many that are."""
     if any(one.archived is not None for one in targets):
         _require_complete(call)
-    targets = await _without_foreign_runs(call, action, targets)
+    targets = await _without_refused_runs(call, action, targets)
     targets = [_unless_hidden(call, one) for one in targets]
     if action is PurgeDead:
         purged = [(*_death(one), one.dead.job.queue if one.dead else "") for one in targets]
@@ -296,25 +298,40 @@ def _unless_hidden(call: Call, target: _Target) -> _Target:
     return target if may_see(call, target.dead.job) else _Target(NO_JOB, target.nominal_ms)
 
 
-async def _without_foreign_runs(
+async def _without_refused_runs(
     call: Call, action: Action, targets: Sequence[_Target]
 ) -> list[_Target]:
-    """Hide the scheduled workflow runs whose replay would use a queue that the caller may not."""
-    if action is not Replay or call.scope is None:
+    """Hide the scheduled workflow runs that the caller may not replay, or that it should retry."""
+    if action is not Replay:
         return list(targets)
-    return [
-        one if await _may_replay(call, one.dead) else _Target(NO_JOB, one.nominal_ms)
-        for one in targets
-    ]
+    kept = list(targets)
+    for place, (_, nominal_ms, dead, _) in enumerate(targets):
+        if _is_dead_run(dead) and not (
+            await _may_use_queues(call, dead) and await may_replay_run(call, dead)
+        ):
+            kept[place] = _Target(NO_JOB, nominal_ms)
+    return kept
 
 
-async def _may_replay(call: Call, dead: Execution | None) -> bool:
+async def _is_usable_run(call: Call, execution: Execution | None) -> bool:
+    return _is_dead_run(execution) and await _may_use_queues(call, execution)
+
+
+def _is_dead_run(execution: Execution | None) -> TypeGuard[Execution]:
+    if execution is None or execution.state is not ExecutionState.DEAD:
+        return False
+    return execution.job.options.workflow is not None
+
+
+async def _may_use_queues(call: Call, dead: Execution) -> bool:
     """Check the run that a replay would resume, and the job's latest steps, which it may start.
 
     An archived letter has its job's steps as they were when it died.
     """
-    if dead is None or dead.job.options.workflow is None:
+    if call.scope is None:
         return True
+    if not may_see(call, dead.job):
+        return False
     services = call.services
     run = services.state.workflows.get(workflow_id_of(dead))
     if run is not None and not may_see_workflow(call, run):

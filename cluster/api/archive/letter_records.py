@@ -16,14 +16,16 @@ from msgspec.structs import replace
 from timeball.client.errors import Conflict, Unavailable
 from timeball.cluster.api.archive.lookups import required
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.state.apply.durable.endings import call_outcome
 from timeball.cluster.state.archived_letters import MAX_PARTS, PART_BYTES, staging
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
 from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_of
 from timeball.cluster.state.schema import durable, feature_levels
+from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.durable import CheckpointStatus
 from timeball.cluster.state.snapshot.dead_letter import Family, Related, encode_letter
 
@@ -71,6 +73,63 @@ async def family_of(call: Call, workflow: Workflow) -> bytes:
     """Return what `RetryWorkflow` carries for the durable steps that it resumes."""
     related = await _steps_of(call, workflow)
     return await _staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
+
+
+async def may_replay_run(call: Call, dead: Execution) -> bool:
+    """Return False for a schedule's run whose replay could lose checkpoints. Warn through `call`.
+
+    A replayed run starts in a later entry, and until then retention may remove its dead steps. A
+    retry of its workflow has no such gap.
+    """
+    state, workflow_id = call.services.state, workflow_id_of(dead)
+    if not workflow_id:
+        return True
+    execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
+    workflow = f"workflow {encode_workflow_id(workflow_id)}"
+    if (run := state.workflows.get(workflow_id)) is None:
+        _warn(call, f"{workflow} of {execution_id} has left memory, so all its steps run again")
+    elif related := await _steps_of(call, run):
+        if _is_near_retention(state, related):
+            _warn(
+                call,
+                f"{execution_id} was not replayed, because memory is so full that its steps could"
+                f" lose their checkpoints before it starts: retry {workflow} instead",
+            )
+            return False
+        if _must_wait(state, dead):
+            _warn(
+                call,
+                f"{execution_id} waits for another run of its schedule: if its dead steps leave"
+                " memory meanwhile (see `keep_dead`), they run again without their checkpoints",
+            )
+    return True
+
+
+def _is_near_retention(state: StateMachine, related: list[Related]) -> bool:
+    """Whether the dead letters in memory, with these, exceed half of one of their limits."""
+    settings, memory = state.settings, state.memory
+    archived = [one.record for one in related if one.record]
+    size = sum(map(len, archived))
+    return (
+        2 * (len(state.dead) + len(archived)) > settings.keep_dead
+        or 2 * (memory.dead + size) > settings.keep_dead_bytes
+        or memory.used + size > memory.retention_limit
+    )
+
+
+def _must_wait(state: StateMachine, dead: Execution) -> bool:
+    """Whether another run of its schedule has begun, and may not overlap with it."""
+    job = state.job(dead.job.id)
+    recurrence = None if job is None else job.recurrence
+    if recurrence is None or recurrence.timetable.overlap == ALLOW:
+        return False
+    return any(one.token for one in recurrence.live.values())
+
+
+def _warn(call: Call, warning: str) -> None:
+    if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
+        call.warnings += (warning,)
+        _log.warning("replay: %s", warning)
 
 
 async def _steps_of(call: Call, workflow: Workflow) -> list[Related]:
@@ -154,12 +213,8 @@ async def _read(call: Call, job_id: int, nominal_ms: int) -> Archived | None:
     is_off = archive.status().state == "off"
     archived = None if is_off else await required(archive.execution(job_id, nominal_ms))
     if archived is None:
-        warning = (
-            f"{execution_id} is no longer stored: it runs as a new job, without any checkpoints"
-        )
-        if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
-            call.warnings += (warning,)
-            _log.warning("replay: %s", warning)
+        gone = f"{execution_id} is no longer stored"
+        _warn(call, f"{gone}: it runs as a new job, without any checkpoints")
     elif archived.execution.table is not None and not archive.status().has_all_dead_letters:
         detail = archive.status().detail
         raise Unavailable(f"{execution_id} cannot resume from an incomplete history: {detail}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED, replay_of
 from timeball.cluster.api.archive.dead_pages import Letter
+from timeball.cluster.api.archive.letter_records import may_replay_run
 from timeball.cluster.api.bulk.debounced import DebouncedLetters, is_debounced
 from timeball.cluster.api.bulk.selection import Matches, Selection
 from timeball.cluster.api.services import Services
@@ -24,6 +25,7 @@ from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.bulk import obstacles, steps
+from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import bulk
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.definitions import ALLOW
@@ -133,14 +135,16 @@ class BulkRunner:
         matches = await _read(selection, action, MAX_ARCHIVED)
         if debounced is not None:
             matches = matches._replace(found=debounced.untried(matches.found))
-        step, chosen = self._sort(action, selection, matches)
+        dead = [one.execution for one in matches.found]
+        refused = {one for one in dead if not await may_replay_run(selection.call, one)}
+        step, chosen = self._sort(action, selection, matches, refused)
         if debounced is None and any(map(is_debounced, chosen)):
             self._debounced[action.id] = DebouncedLetters(action.position)
             return None
         read = await replay_of(selection.call, moved, chosen, again=again)
         if len(read) < len(chosen):
             count = matches.found.index(chosen[len(read) - 1]) + 1
-            step, _ = self._sort(action, selection, _first(matches, count))
+            step, _ = self._sort(action, selection, _first(matches, count), refused)
         return await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
 
     async def _retry_debounced(
@@ -162,11 +166,19 @@ class BulkRunner:
         return result
 
     def _sort(
-        self, action: BulkAction, selection: Selection, matches: Matches
+        self,
+        action: BulkAction,
+        selection: Selection,
+        matches: Matches,
+        refused_runs: Container[Execution] = (),
     ) -> tuple[StepBulk, list[Letter]]:
         """Return a step that counts the matches to leave alone, and the other matches."""
         now_ms = self._services.now_ms()
-        reasons = [selection.obstacle(one, now_ms) for one in matches.found]
+        reasons = [
+            selection.obstacle(one, now_ms)
+            or (obstacles.WORKFLOW_STEP if one.execution in refused_runs else "")
+            for one in matches.found
+        ]
         chosen = [one for one, reason in zip(matches.found, reasons, strict=True) if not reason]
         left = list(Counter(filter(None, reasons)).items())
         return StepBulk(action.id, action.steps, matches.next_after, left_alone=left), chosen

@@ -198,7 +198,7 @@ def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replaye
         case ItemResult.EXPIRED:
             return messages.Replayed(execution_id, "expired")
         case ItemResult.IN_WORKFLOW:
-            reason = "it is a step of a workflow: retry the workflow"
+            reason = "it is a run or a step of a workflow: retry the workflow"
             return messages.Replayed(execution_id, "not_dead", reason)
         case ItemResult.UNKNOWN_CHECKPOINT:
             return messages.Replayed(execution_id, "not_dead", "it has no checkpoint of that name")

@@ -22,6 +22,22 @@ RULES = (
         ["test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_message"],
     ),
     Mutant(
+        "resent-message-reaches-the-next-job",
+        "A message that an earlier job of its key has got is a duplicate.",
+        f"{API}/sending.py::_earlier_recipient",
+        "execution.table.has_message(message_id)",
+        "False",
+        ["test_a_resent_message_does_not_reach_the_next_holder_of_its_key"],
+    ),
+    Mutant(
+        "run-replayed-although-its-steps-may-be-removed",
+        "A schedule's run is not replayed if retention could remove its durable steps first.",
+        "cluster/api/archive/letter_records.py::may_replay_run",
+        "_is_near_retention(state, related)",
+        "False",
+        ["test_run_is_not_replayed_if_retention_could_remove_its_steps"],
+    ),
+    Mutant(
         "message-key-reaches-a-hidden-queue",
         "A key that is limited to queues finds no job of another by its idempotency key.",
         f"{API}/sending.py::_latest_with",

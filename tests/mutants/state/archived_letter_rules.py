@@ -118,7 +118,7 @@ RULES = (
     Mutant(
         "replayed-run-starts-steps-of-another-queue",
         "Replaying an archived run needs the queues of its job's latest steps.",
-        f"{MOVES}::_may_replay",
+        f"{MOVES}::_may_use_queues",
         "job or dead.job",
         "dead.job",
         ["test_replaying_an_archived_workflow_run_needs_access_to_its_step_queues"],
@@ -126,7 +126,7 @@ RULES = (
     Mutant(
         "replayed-run-resumes-steps-of-another-queue",
         "Replaying a run needs every queue of the workflow that it resumes.",
-        f"{MOVES}::_may_replay",
+        f"{MOVES}::_may_use_queues",
         "may_see_workflow(call, run)",
         "True",
         ["test_replaying_a_workflow_run_needs_access_to_the_queues_of_added_steps"],

@@ -31,8 +31,8 @@ async def die(*runs):
         await (await Run.claim(run.client, run.delivery.queue)).fail()
 
 
-async def evict(nodes, *runs):
-    await nodes.run(2, error="Other", queue="other")
+async def evict(nodes, *runs, count=2):
+    await nodes.run(count, error="Other", queue="other")
     await nodes.run(2, queue="other")
     assert not any(nodes.in_memory(run.id) for run in runs)
 
@@ -43,6 +43,17 @@ async def assert_resumes(nodes, run):
     for node in nodes.nodes.values():
         StateMachine().load(node.group.state.dump())  # which checks the invariants
     return again
+
+
+async def start_run(nodes, client, steps=STEPS):
+    """Trigger a schedule that has steps."""
+    yearly = Cron("0 3 1 1 *", overlap="buffer_one")
+    job = await client.put_job("m", queue="runs", schedule=yearly, steps=steps)
+    await nodes.admin("POST", f"/v1/jobs/{job.job_id}/trigger")
+
+
+def warnings_in(caplog):
+    return [one.getMessage() for one in caplog.records if one.name == "timeball.client"]
 
 
 @pytest.mark.parametrize("way", ["id", "filter", "bulk", "all by id", "parent in memory"])
@@ -110,32 +121,94 @@ async def test_replay_warns_of_a_child_that_is_gone(history_nodes, caplog):
     await die(child, parent)
     await client.purge([child.id])
     assert (await client.replay([parent.id]))[0].status == "replayed"
-    [warning] = [one.getMessage() for one in caplog.records if one.name == "timeball.client"]
+    [warning] = warnings_in(caplog)
     assert warning.startswith(f"{child.id} is no longer stored")
 
 
 @pytest.mark.parametrize("scheduled", [False, True], ids=["retry", "replay of its occurrence"])
 @virtual
 async def test_workflow_resumes_an_archived_step_and_its_child(history_nodes, scheduled):
-    nodes = history_nodes(keep=1)
+    nodes = history_nodes(keep=8 if scheduled else 1)
     client = await nodes.ready()
     if scheduled:
-        yearly = Cron("0 3 1 1 *")
-        job_id = (await client.put_job("m", queue="runs", schedule=yearly, steps=STEPS)).job_id
-        await nodes.admin("POST", f"/v1/jobs/{job_id}/trigger")
+        await start_run(nodes, client)
     else:
         workflow_id = (await client.create_workflow(STEPS)).workflow_id
     step = await Run.claim(client)
     await step.write("paid", value="mail")
     child = await call(step, "ships")
     await die(child, step)
-    await evict(nodes, child, step)
+    await evict(nodes, child, step, count=8)
     if scheduled:
+        await client.purge_matching(queue="other")
         assert await client.replay_matching(queue="runs") == 1
     else:
         assert not (await client.retry_workflow(workflow_id)).warnings
     await (await assert_resumes(nodes, child)).complete("shipped")
     assert (await assert_resumes(nodes, step)).stored["child"].value == "shipped"
+
+
+@pytest.mark.parametrize("way", ["id", "filter", "bulk"])
+@virtual
+async def test_run_is_not_replayed_if_retention_could_remove_its_steps(history_nodes, caplog, way):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    await start_run(nodes, client, dict.fromkeys("ab", STEPS["order"]))
+    steps = [await Run.claim(client) for _ in range(2)]
+    for step in steps:
+        await step.write("paid", value="mail")
+        await step.fail()
+    [run] = [one async for one in client.dead(queue="runs")]
+    if way == "id":
+        assert "retry the workflow" in (await client.replay([run.execution_id]))[0].refusal
+    elif way == "filter":
+        assert await client.replay_matching(queue="runs") == 0
+    else:
+        await client.start_bulk("retry", queue="runs")
+        await asyncio.sleep(1)
+        [action] = await client.bulk_actions()
+        assert [(one.reason, one.count) for one in action.left_alone] == [("workflow_step", 1)]
+    assert way == "bulk" or f"retry workflow {run.workflow_id}" in warnings_in(caplog)[0]
+    await client.retry_workflow(run.workflow_id)
+    assert [(await Run.claim(client)).stored["paid"].value for _ in steps] == ["mail", "mail"]
+
+
+@virtual
+async def test_run_without_checkpoints_is_replayed_however_many_letters_there_are(history_nodes):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    await start_run(nodes, client)
+    await (await Run.claim(client)).fail()
+    assert await client.replay_matching(queue="runs") == 1
+
+
+@virtual
+async def test_replay_warns_of_a_run_that_waits_for_its_turn(history_nodes, caplog):
+    nodes = history_nodes(keep=100)
+    client = await nodes.ready()
+    await start_run(nodes, client)
+    step = await Run.claim(client)
+    await step.write("paid", value="mail")
+    await step.fail()
+    await start_run(nodes, client)
+    later = await Run.claim(client)
+    assert await client.replay_matching(queue="runs") == 1
+    assert "waits for another run" in warnings_in(caplog)[0]
+    await later.complete()
+    await assert_resumes(nodes, step)
+
+
+@virtual
+async def test_replay_warns_of_a_run_whose_workflow_has_left_memory(history_nodes, caplog):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    await start_run(nodes, client)
+    await (await Run.claim(client)).fail()
+    await client.create_workflow(STEPS)
+    await (await Run.claim(client)).fail()
+    await nodes.run(queue="other")
+    assert await client.replay_matching(queue="runs") == 1
+    assert "all its steps run again" in warnings_in(caplog)[0]
 
 
 @virtual
