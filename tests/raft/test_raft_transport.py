@@ -15,6 +15,7 @@ import pytest
 import pytest_asyncio
 
 from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.transport.connection import Connection
 from timeball.cluster.raft.transport.handshake import (
     MAX_HANDSHAKE_FRAME,
     VERSION,
@@ -32,7 +33,7 @@ from timeball.cluster.raft.transport.messages import (
     SnapshotChunk,
     TimeoutNow,
 )
-from timeball.cluster.raft.transport.tcp import Connection, TcpNetwork
+from timeball.cluster.raft.transport.tcp import TcpNetwork
 
 SECRET = b"the secret of the cluster"
 CLUSTER = "c" * 32

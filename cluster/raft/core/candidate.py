@@ -38,9 +38,6 @@ class Host(Networked, Protocol):
     def vote(self) -> str | None: ...
 
     @property
-    def last_index(self) -> int: ...
-
-    @property
     def last_term(self) -> int: ...
 
     @property

@@ -54,12 +54,6 @@ class Host(Networked, Protocol):
     clocks: ClockMonitor
     cluster_level: Callable[[], int]
 
-    @property
-    def last_index(self) -> int: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
 
 class _Request(msgspec.Struct):
     """A change of the members or, without `edit`, a transfer of leadership to `successor`."""

@@ -1,7 +1,7 @@
 """What the parts of the engine share.
 
-No part imports `Engine`. Each declares a `Host` protocol with exactly what it uses, and extends one
-of the protocols here. The engine satisfies them all, so the interfaces cost nothing at run time.
+No part imports `Engine`. Each declares a `Host` protocol, which extends one of those here with what
+else it uses. The engine satisfies them all, so the interfaces cost nothing at run time.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Protocol
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.progress import FollowerProgress
 from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.storage.memory_log import MemoryLog
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import Message
 
@@ -26,6 +27,15 @@ class Local(Protocol):
     clock: Callable[[], float]
     storage: Storage
     halted: str | None
+
+    @property
+    def log(self) -> MemoryLog: ...
+
+    @property
+    def last_index(self) -> int: ...
+
+    @property
+    def applied_index(self) -> int: ...
 
     def guard(self) -> AbstractContextManager[None, bool]: ...
 

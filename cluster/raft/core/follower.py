@@ -22,7 +22,7 @@ from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
 from timeball.cluster.raft.interface import StateMachine
 from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.filesystem import raising_disk_full
-from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
+from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition
 from timeball.cluster.raft.transport.messages import (
     Append,
@@ -46,12 +46,6 @@ class Host(Networked, Protocol):
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
-
-    @property
-    def log(self) -> MemoryLog: ...
-
-    @property
-    def applied_index(self) -> int: ...
 
     @property
     def leadership(self) -> object | None: ...

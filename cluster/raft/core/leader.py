@@ -24,7 +24,7 @@ from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, Halted
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
+from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import (
     Admission,
     Append,
@@ -49,15 +49,6 @@ class Host(Networked, Protocol):
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
-
-    @property
-    def log(self) -> MemoryLog: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
-    @property
-    def last_index(self) -> int: ...
 
     @property
     def leadership(self) -> object | None: ...

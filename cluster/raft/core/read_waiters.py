@@ -43,9 +43,6 @@ class Host(Networked, Protocol):
     """What waiting reads need from the engine."""
 
     @property
-    def applied_index(self) -> int: ...
-
-    @property
     def leadership(self) -> _Leading | None: ...
 
     def create_future(self) -> Waiter: ...

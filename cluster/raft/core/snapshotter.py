@@ -20,7 +20,6 @@ from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
 from timeball.cluster.raft.interface import Dump, StateMachine
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.stats import Stats
-from timeball.cluster.raft.storage.memory_log import MemoryLog
 from timeball.cluster.raft.storage.snapshots import SnapshotFileWriter, SnapshotPosition
 
 _logger = logging.getLogger(__name__)
@@ -38,12 +37,6 @@ class Host(Local, Protocol):
     stats: Stats
     journal_sync: JournalSync
     before_snapshot: Callable[[], Awaitable[None]] | None
-
-    @property
-    def log(self) -> MemoryLog: ...
-
-    @property
-    def applied_index(self) -> int: ...
 
     @property
     def leadership(self) -> Leading | None: ...

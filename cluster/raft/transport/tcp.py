@@ -1,9 +1,4 @@
-"""Raft messages over TCP: framed, authenticated and size-limited.
-
-A frame is its length (u32, big-endian), a 16-byte MAC and a MessagePack message. A frame without a
-message is a ping. Handshake frames and frames inside TLS have no MAC. Unauthenticated connections
-are limited in number, time and frame size. Peers authenticate with the shared secret (`handshake`)
-or with certificates (`tls`); the first byte of a connection says which.
+"""The network of real clusters: keeps an authenticated `Connection` to each member.
 
 While two nodes have no connection, both dial with a short, jittered backoff, so one blocked
 direction does no harm. A connection carries both directions. If there are two, both nodes prefer
@@ -12,7 +7,8 @@ whose other end must be gone.
 
 A node dials the members that it knows. It also accepts an authenticated node that it does not know,
 since it may have missed that node's addition. A certificate from before its name's removal gets a
-`RemovalNotice` and nothing else.
+`RemovalNotice` and nothing else. Unauthenticated connections are limited in number, time and frame
+size.
 """
 
 from __future__ import annotations
@@ -23,278 +19,24 @@ import random
 import secrets
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import TypeVar, cast
-
-import msgspec
 
 from timeball.cluster.raft.config import MIN_SECRET_BYTES, RaftSettings
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.storage.metadata import foundings_agree, is_restored
+from timeball.cluster.raft.transport.connection import PING, Connection, encode
 from timeball.cluster.raft.transport.handshake import (
-    MAC_BYTES,
-    MAX_HANDSHAKE_FRAME,
     NONCE_BYTES,
     VERSION,
     Challenge,
-    FrameMac,
     Hello,
     PeerRejected,
-    Proof,
     Transcript,
-    digest_of,
 )
 from timeball.cluster.raft.transport.interface import Receiver
 from timeball.cluster.raft.transport.messages import Message, RemovalNotice
-from timeball.cluster.raft.transport.tls import FIRST_BYTE, PeerTls, TlsStream
+from timeball.cluster.raft.transport.tls import PeerTls
 
 _logger = logging.getLogger(__name__)
-_encoder = msgspec.msgpack.Encoder()
-_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
-_T = TypeVar("_T")
-
-
-def _frame(content: bytes, mac: bytes = b"") -> bytes:
-    return (len(mac) + len(content)).to_bytes(4, "big") + mac + content
-
-
-def _decode(raw: bytes | memoryview, kind: type[_T]) -> _T:
-    try:
-        return msgspec.msgpack.decode(raw, type=kind)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise PeerRejected(f"invalid handshake: {error}") from error
-
-
-class _Encoded:
-    """An encoded message. Its hash is computed at most once, and only for a MAC."""
-
-    def __init__(self, content: bytes) -> None:
-        self.content = content
-        self._digest = b""
-
-    def digest(self) -> bytes:
-        self._digest = self._digest or digest_of(self.content)
-        return self._digest
-
-
-_PING = _Encoded(b"")
-
-
-class Connection(asyncio.Protocol):
-    """One TCP connection to a peer, including its handshake."""
-
-    def __init__(self, network: TcpNetwork, dialled: str | None) -> None:
-        self._network = network
-        self._dialled = dialled
-        self.peer: str | None = None
-        """The name of the peer, once it has authenticated."""
-        self.closed = False
-        self.born_at = self.heard_at = self._spoke_at = network.clock()
-        self._transport: asyncio.Transport | None = None
-        self._address = "an unknown address"
-        self._protocol_known = dialled is not None
-        self._tls: TlsStream | None = None
-        self._buffer = bytearray()
-        self._hello: Hello | None = None
-        self.founding = ""
-        """The founding id that the peer has sent, if any."""
-        self._transcript: Transcript | None = None
-        self._send_mac: FrameMac | None = None
-        self._receive_mac: FrameMac | None = None
-
-    @property
-    def dials(self) -> bool:
-        """Whether this node dialled."""
-        return self._dialled is not None
-
-    @property
-    def dialler(self) -> str | None:
-        """The name of the node that dialled."""
-        return self._network.name if self._dialled is not None else self.peer
-
-    def __str__(self) -> str:
-        name = self.peer or self._dialled
-        return f"{'an unauthenticated peer' if name is None else f'node {name}'} at {self._address}"
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
-        if address := transport.get_extra_info("peername"):
-            self._address = f"{address[0]} port {address[1]}"
-        tls = self._network.tls
-        if not self._network.admit(self):
-            self.abort()
-        elif self.dials and tls is not None and tls.dials_tls:
-            self._tls = TlsStream(tls, self._transport.write, server_side=False)
-            self._tls.receive(b"")
-        elif self._dialled is not None:
-            self._send_hello(self._dialled)
-
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self.closed = True
-        self._network.lost(self)
-
-    def abort(self) -> None:
-        self.closed = True
-        if self._transport is not None:
-            self._transport.abort()
-
-    def certified_before(self, time_ms: int) -> bool:
-        """Return whether the peer has shown a certificate that was issued before a time."""
-        return self._tls is not None and self._tls.peer_issued_at_s() < time_ms // 1000
-
-    def close_with(self, message: Message) -> None:
-        """Send a last message, and read nothing more."""
-        assert self._transport is not None
-        self.send(_Encoded(_encoder.encode(message)))
-        self.closed = True
-        self._transport.close()
-
-    def _send_hello(self, peer: str) -> None:
-        self._hello = self._network.hello(peer)
-        self._send_handshake(self._hello)
-
-    def _send_handshake(self, message: Hello | Challenge | Proof) -> None:
-        assert self._transport is not None
-        write = self._transport.write if self._tls is None else self._tls.send
-        write(_frame(_encoder.encode(message)))
-
-    def data_received(self, data: bytes) -> None:
-        if self.closed:
-            return
-        self.heard_at = self._network.clock()
-        try:
-            if not self._protocol_known:
-                self._choose_protocol(data[0])
-            plaintext = data if self._tls is None else self._decrypt(self._tls, data)
-            self._buffer += plaintext
-            self._take_frames()
-        except PeerRejected as rejection:
-            self._network.refused(self, str(rejection))
-            self._close_rejected()
-            return
-        # Without plaintext, a TLS record is incomplete.
-        if (self._buffer or not plaintext) and self.peer is not None and not self.closed:
-            self._network.receiving(self.peer)
-
-    def _close_rejected(self) -> None:
-        if self._tls is None or self._tls.established:
-            self.abort()
-        elif self._transport is not None:
-            self.closed = True
-            self._transport.close()  # sends the TLS alert first, for the peer's log
-
-    def _choose_protocol(self, first_byte: int) -> None:
-        """Select TLS or the shared secret for an incoming connection, if this node allows it."""
-        assert self._transport is not None
-        self._protocol_known = True
-        tls = self._network.tls
-        if first_byte == FIRST_BYTE:
-            if tls is None:
-                raise PeerRejected("it uses TLS, but this node's configuration has no [tls] table")
-            self._tls = TlsStream(tls, self._transport.write, server_side=True)
-        elif tls is not None and not tls.accepts_plain:
-            raise PeerRejected('it does not use TLS, and tls.mode is "require" on this node')
-
-    def _decrypt(self, tls: TlsStream, data: bytes) -> bytes:
-        plaintext = tls.receive(data)
-        if self._dialled is not None and self._hello is None and tls.established:
-            tls.check_peer(self._dialled)
-            self._send_hello(self._dialled)
-        return plaintext
-
-    def _take_frames(self) -> None:
-        buffer = self._buffer
-        start = 0
-        while len(buffer) - start >= 4 and not self.closed:
-            length = int.from_bytes(buffer[start : start + 4], "big")
-            limit = self._network.settings.max_frame_bytes
-            if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):
-                raise PeerRejected(f"a frame of {length} bytes exceeds the size limit")
-            if len(buffer) - start - 4 < length:
-                break
-            content = bytes(memoryview(buffer)[start + 4 : start + 4 + length])
-            start += 4 + length
-            if self.peer is not None:
-                self._on_frame(self.peer, content)
-            elif self._tls is not None:
-                self._on_tls_hello(self._tls, content)
-            else:
-                self._on_handshake(content)
-        if start:
-            del buffer[:start]
-
-    def _on_frame(self, peer: str, content: bytes) -> None:
-        body = memoryview(content)
-        if self._tls is None:
-            assert self._receive_mac is not None
-            body = body[MAC_BYTES:]
-            if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):
-                raise PeerRejected("a frame failed authentication")
-        if not body:
-            return
-        try:
-            message = _decoder.decode(body)
-        except msgspec.MsgspecError as error:
-            raise PeerRejected(f"invalid message: {error}") from error
-        self._network.receive(peer, message)
-
-    def _on_tls_hello(self, tls: TlsStream, content: bytes) -> None:
-        hello = self._network.check_hello(_decode(content, Hello))
-        self.founding = hello.founding
-        if self._dialled is None:
-            tls.check_peer(hello.sender)
-            self._send_hello(hello.sender)
-        self.peer = self._dialled or hello.sender
-        self._network.authenticated(self, self.peer)
-
-    def _on_handshake(self, content: bytes) -> None:
-        if self._dialled is None and self._hello is None:
-            hello = self._network.check_hello(_decode(content, Hello))
-            challenge = Challenge(secrets.token_bytes(NONCE_BYTES))
-            self._hello, self.founding = hello, hello.founding
-            self._transcript = self._network.transcript(hello, challenge)
-            self._send_handshake(challenge)
-        elif self._dialled is None:
-            assert self._transcript is not None
-            assert self._hello is not None
-            self._transcript.check("dialler", _decode(content, Proof))
-            self._send_handshake(self._transcript.proof("listener"))
-            self._authenticated(self._hello.sender, "listener", "dialler")
-        elif self._transcript is None:
-            assert self._hello is not None
-            self._transcript = self._network.transcript(self._hello, _decode(content, Challenge))
-            self._send_handshake(self._transcript.proof("dialler"))
-        else:
-            self._transcript.check("listener", _decode(content, Proof))
-            self._authenticated(self._dialled, "dialler", "listener")
-
-    def _authenticated(self, peer: str, own_role: str, peer_role: str) -> None:
-        assert self._transcript is not None
-        self._send_mac = FrameMac(self._transcript.key(own_role))
-        self._receive_mac = FrameMac(self._transcript.key(peer_role))
-        self.peer = peer
-        self._network.authenticated(self, peer)
-
-    def send(self, message: _Encoded) -> bool:
-        """Send a frame. Return False if it was dropped because the send buffer is full."""
-        transport, content = self._transport, message.content
-        assert transport is not None
-        if self.closed or transport.is_closing():
-            return False
-        unsent = transport.get_write_buffer_size()
-        if unsent + len(content) > self._network.settings.max_send_buffer_bytes:
-            return False
-        self._spoke_at = self._network.clock()
-        if self._tls is not None:
-            self._tls.send(_frame(content))
-        else:
-            assert self._send_mac is not None
-            transport.write(_frame(content, self._send_mac.next_of(message.digest())))
-        return True
-
-    def ping_if_quiet(self, now: float, quiet_s: float) -> None:
-        if now - self._spoke_at >= quiet_s:
-            self.send(_PING)
-
 
 _REJECTION_LOG_INTERVAL_S = 10.0
 _MAX_LOGGED_REASONS = 5
@@ -348,7 +90,7 @@ class TcpNetwork:
         self._diallers: dict[str, asyncio.Task[None]] = {}
         self._message: Message | None = None
         """The last message sent. `_encoded` caches its encoding."""
-        self._encoded = _PING
+        self._encoded = PING
         self._tasks: list[asyncio.Task[None]] = []
         self.dropped = 0
         """Messages dropped because there was no connection or its buffer was full."""
@@ -398,13 +140,13 @@ class TcpNetwork:
         await asyncio.sleep(0)  # aborted connections are closed in the next loop iteration
 
     def _all(self) -> list[Connection]:
-        standing = [c for by_dialler in self._connections.values() for c in by_dialler.values()]
-        return [*self._unauthenticated, *standing]
+        known = [c for by_dialler in self._connections.values() for c in by_dialler.values()]
+        return [*self._unauthenticated, *known]
 
     def send(self, peer: str, message: Message) -> bool:
         connection = self._preferred(peer)
         if message is not self._message:  # encode a broadcast only once
-            self._message, self._encoded = message, _Encoded(_encoder.encode(message))
+            self._message, self._encoded = message, encode(message)
         if connection is None or not connection.send(self._encoded):
             self.dropped += 1
             return False

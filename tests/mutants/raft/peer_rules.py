@@ -3,6 +3,7 @@
 from mutants.mutant import Mutant
 
 HANDSHAKE = "cluster/raft/transport/handshake.py"
+CONNECTION = "cluster/raft/transport/connection.py::Connection"
 TRANSPORT = "cluster/raft/transport/tcp.py"
 
 RULES = (
@@ -28,7 +29,7 @@ RULES = (
     Mutant(
         "strangers-may-fill-memory",
         "An unauthenticated peer may not announce a long frame (F5).",
-        f"{TRANSPORT}::Connection._take_frames",
+        f"{CONNECTION}._take_frames",
         "if length > (limit if self.peer is not None else MAX_HANDSHAKE_FRAME):",
         "if length > limit:",
         ["test_invalid_hello_is_disconnected_at_once_without_a_challenge"],
@@ -53,7 +54,7 @@ RULES = (
     Mutant(
         "frames-are-not-checked",
         "A forged, replayed or corrupted frame closes the connection (F5).",
-        f"{TRANSPORT}::Connection._on_frame",
+        f"{CONNECTION}._on_frame",
         "if not secrets.compare_digest(self._receive_mac.next(body), content[:MAC_BYTES]):",
         "if False:",
         ["test_forged_replayed_or_corrupted_frame_closes_the_connection"],

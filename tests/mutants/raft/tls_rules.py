@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 CREDENTIALS = "cluster/tls/credentials.py"
-CONNECTION = "cluster/raft/transport/tcp.py::Connection"
+CONNECTION = "cluster/raft/transport/connection.py::Connection"
 IDENTITY = "cluster/tls/identity.py::identity_mismatch"
 INVALID_FILES = "test_invalid_tls_files_prevent_a_start_and_never_replace_valid_ones"
 
