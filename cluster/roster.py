@@ -121,6 +121,15 @@ class Roster(Observer):
 
     # The members.
 
+    def uses_old_addresses(self, peer: PeerStatus | None) -> bool:
+        """Whether a peer, or else this node, was moved and has not restarted with its new file."""
+        members = self._replica.members
+        used = self._settings.members().get(self.name) if peer is None else peer.in_file
+        stored = None if used is None or not members.index else members.get(used.name)
+        if used is None or stored is None:
+            return False
+        return (used.raft, used.http) != (stored.raft, stored.http)
+
     def progress(self, peer: PeerStatus | None) -> JoinProgress | None:
         """Return how far a member without a vote has caught up. Only the leader knows."""
         if peer is None or self._replica.role != "leader" or self.votes(peer.name):

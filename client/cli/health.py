@@ -38,6 +38,11 @@ def problems(view: ClusterView) -> list[str]:
     for node in view.nodes:
         if not node.connected:
             found.append(f"node {node.name} is unreachable from node {view.node}")
+        elif node.uses_old_addresses:
+            found.append(
+                f"node {node.name} still uses its old addresses instead of {node.raft} and "
+                f"{node.http_url}; restart it with the current configuration file"
+            )
         elif node.standing in ("blank", "joining"):
             found.append(f"node {node.name} is not a voter yet (status: {node.standing})")
         elif not node.votes:

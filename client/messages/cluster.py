@@ -92,6 +92,8 @@ class NodeView(Answer, frozen=True):
     """False from when it is added until it has caught up."""
     progress: JoinProgress | None = None
     """How far it has caught up, if it does not vote. Only the leader knows this."""
+    uses_old_addresses: bool = False
+    """True from when it is moved until it is restarted with its new addresses."""
 
 
 class Replacement(Answer, frozen=True, kw_only=True):

@@ -79,6 +79,7 @@ class Consensus:
             raise ValueError(f"this node, {node_name!r}, is not among the members")
         self._name = node_name
         self._members = members
+        self._data_dir = data_dir
         self._join = join
         self._history_caught_up = history_caught_up
         self._cluster_level = cluster_level
@@ -222,8 +223,12 @@ class Consensus:
     def _on_rival(self, peer: str) -> None:
         self.halt(
             f"this node started a new cluster from an empty data directory, but node {peer} counts "
-            "it as a member of an existing one; to rejoin, empty the data directory and set "
-            f"`join = true`; to keep the new cluster, stop node {peer} and its peers"
+            "it as a member of an existing one. The jobs that this node has accepted exist only in "
+            f"{self._data_dir}: do not delete it. To rejoin, move it aside, and start this node "
+            "with the cluster's current configuration file (`join = true`). To run those jobs, "
+            "start a separate node with the moved directory, on other ports; see "
+            "docs/guides/nodes.md#a-rebuilt-node-started-a-second-cluster. To keep only the new "
+            f"cluster, stop node {peer} and its peers"
         )
 
     @property
@@ -383,7 +388,11 @@ class Consensus:
                     waiting_for = engine.changes.promotion_obstacle(engine.leadership, member)
             standing, incarnation = engine.membership.of(peer)
             connected, skew = engine.connected(peer), engine.clocks.skew_ms(peer)
-            reported = (level, skew, engine.membership.state_capacity(peer), waiting_for)
+            capacity, in_file = (
+                engine.membership.state_capacity(peer),
+                engine.membership.in_file(peer),
+            )
+            reported = (level, skew, capacity, waiting_for, in_file)
             statuses.append(
                 PeerStatus(
                     peer, connected, match_index, age, standing, incarnation, share, *reported

@@ -13,7 +13,7 @@ from typing import Literal, Protocol
 
 import msgspec
 
-from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.stats import Stats
 
@@ -111,6 +111,8 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """The bytes of state that its memory can hold; 0 if unknown."""
     waiting_for: PromotionObstacle | None = None
     """Why the leader has not promoted this non-voter yet. Only the leader knows it."""
+    in_file: ClusterMember | None = None
+    """Its addresses in the file that it was started with; None if it has not reported them."""
 
 
 class Replica(Protocol):

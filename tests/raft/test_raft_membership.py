@@ -136,7 +136,8 @@ async def test_voter_sends_the_founder_list_to_non_voting_members():
     founders = on_disk(puppet.node.disk).founders
     puppet.say("b", Introduction(0, 9, "blank", {"b": 9}))
     own = puppet.consensus.incarnation
-    assert puppet.heard(Introduction, "b") == [Introduction(0, own, "voter", founders)]
+    (heard,) = puppet.heard(Introduction, "b")
+    assert (heard.incarnation, heard.standing, heard.founders) == (own, "voter", founders)
     puppet.say("b", Introduction(0, 9, "voter", founders))
     assert puppet.heard(Introduction) == []
 

@@ -310,6 +310,7 @@ def test_raft_message_tags_and_fields_do_not_change():
                 "state_capacity",
                 "added_index",
                 "members",
+                "in_file",
             ),
         ),
         13: ("Admission", ("term", "incarnation", "index", "founders", "added_index")),

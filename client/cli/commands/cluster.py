@@ -35,8 +35,8 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the status of the cluster's nodes and queues, as seen by the responding node.
 
     Exits with 3 if the cluster is degraded, and prints the reasons on standard error: there is no
-    leader or quorum, a node is unreachable or not a voter, or a clock is wrong. Exits with 1 if no
-    node responds.
+    leader or quorum, a node is unreachable, not a voter or not yet restarted after a move, or a
+    clock is wrong. Exits with 1 if no node responds.
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:

@@ -184,6 +184,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
                 raft=str(node.raft),
                 votes=services.roster.votes(node.name),
                 progress=services.roster.progress(peer),
+                uses_old_addresses=services.roster.uses_old_addresses(peer),
             )
         )
     return views

@@ -17,9 +17,9 @@ Restore: a node that was restored from a backup is blank, but holds a snapshot a
 *origin*. It bootstraps only with, and joins only, nodes of the same origin. Their logs all begin
 with that snapshot.
 
-Joining: a node whose file says `join` takes no part in a bootstrap, unless it was restored. A node
-that is alone in its file first waits for an election timeout. If it was emptied after its cluster
-grew, the other members dial it meanwhile.
+Joining: a node takes no part in a bootstrap if its file says `join` or it has heard of a change of
+the members, unless it was restored. A node that is alone in its file first waits for an election
+timeout. If it was emptied after its cluster grew, the other members dial it meanwhile.
 
 Readmission: `Leadership._recognise` says what a joining disk must hold first. Decision 0014 has the
 proof and the alternatives.
@@ -34,6 +34,7 @@ from typing import Protocol
 from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.interface import MemberStatus
+from timeball.cluster.raft.members import ClusterMember
 from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
 from timeball.cluster.raft.transport.messages import (
     Admission,
@@ -69,7 +70,8 @@ class Membership:
         self._storage = engine.storage
         self._seen: dict[str, Introduction] = {}
         """The latest introduction from each connected peer."""
-        self._started_at = engine.clock()
+        self._contacted_at = engine.clock()
+        """When a peer last connected, or else when this node started."""
         self._sent_founders: dict[str, int] = {}
         self._introduced_at = float("-inf")
         self._obstacle: str | None = None
@@ -103,7 +105,9 @@ class Membership:
 
     @property
     def _joins(self) -> bool:
-        return self._engine.roster.join and self._origin is None
+        """Whether this node knows that its cluster exists already."""
+        roster = self._engine.roster
+        return (roster.join or roster.committed.index > 0) and self._origin is None
 
     @property
     def _origin(self) -> int | None:
@@ -128,6 +132,11 @@ class Membership:
         """Return the bytes of state that a connected peer can hold; 0 if unknown."""
         seen = self._seen.get(peer)
         return 0 if seen is None else seen.state_capacity
+
+    def in_file(self, peer: str) -> ClusterMember | None:
+        """Return a connected peer as its own file describes it; None if unknown."""
+        seen = self._seen.get(peer)
+        return None if seen is None else seen.in_file
 
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
@@ -226,7 +235,7 @@ class Membership:
         engine, own = self._engine, self._storage.metadata
         accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
         committed = engine.roster.committed
-        known = (own.added_index, committed if committed.index else None)
+        known = (own.added_index, committed if committed.index else None, engine.roster.in_file)
         word = Introduction(
             engine.term, own.incarnation, own.standing, self._founders(), *accepts, *known
         )
@@ -239,6 +248,7 @@ class Membership:
         self._introduce(*dict.fromkeys([*self._engine.others, *self._seen]))
 
     def connected(self, peer: str) -> None:
+        self._contacted_at = self._engine.clock()  # a bootstrap waits for the peer's introduction
         self._introduce(peer)
 
     def disconnected(self, peer: str) -> None:
@@ -295,7 +305,7 @@ class Membership:
         )
         complete = all(name in founders for name in self._engine.members.names)
         if not self._engine.others and self._origin is None:
-            waited_s = self._engine.clock() - self._started_at
+            waited_s = self._engine.clock() - self._contacted_at
             complete = complete and waited_s >= self._engine.settings.election_min_s
         if own.standing == BLANK and complete and agreed:
             _logger.info("node %s: bootstrapped a new cluster", own.node)

@@ -97,6 +97,7 @@ class Leadership:
         engine.roster.refresh()
         self._sync_policy.catch_up()
         self.broadcast()
+        self.read_index.conclude()  # the round in flight may have waited for a removed node
 
     def track_members(self) -> None:
         """Replicate to exactly the other members."""

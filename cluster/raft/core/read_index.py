@@ -66,7 +66,6 @@ class ReadIndex:
         if self._in_flight.get(member) != number:  # else a retry of a request in flight
             self._waiting[member] = number
             self.begin()
-        self._conclude()  # the peers that the round in flight waited for may have been removed
 
     def begin(self) -> None:
         """Start a round if requests are waiting, none is in flight, and the barrier is applied."""
@@ -77,16 +76,16 @@ class ReadIndex:
         self._engine.stats.read_rounds += 1
         self._index = self._engine.commit_index
         self._leadership.beat_all()
-        self._conclude()
+        self.conclude()
 
     def heard(self, peer: str, number: int) -> None:
         """Record that a peer echoed this round number in the leader's term."""
         assert number <= self.number, f"{peer} echoed a round that was never sent"
         if number > self._heard.get(peer, 0):
             self._heard[peer] = number
-            self._conclude()
+            self.conclude()
 
-    def _conclude(self) -> None:
+    def conclude(self) -> None:
         """Once a majority has confirmed the round, send the read index and start the next."""
         if not self._in_flight or not self._leadership.majority(self._has_answered):
             return

@@ -41,6 +41,8 @@ class Roster:
     def __init__(self, engine: Host, first: Members, *, join: bool) -> None:
         self._engine = engine
         self._first = first
+        self.in_file = first.get(engine.name)
+        """This node as its file describes it. It uses those addresses until it is restarted."""
         self.join = join
         """Whether the file says that this node joins an existing cluster."""
         self.committed = first

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 from timeball.cluster.raft.interface import MemberStatus
-from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.members import ClusterMember, Members
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -149,6 +149,8 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """The log index of the change that added the sender, as stored on its disk."""
     members: Members | None = None
     """The newest members that the sender knows to be committed, if they have ever changed."""
+    in_file: ClusterMember | None = None
+    """The sender in the file that it was started with, and so the addresses that it uses."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):

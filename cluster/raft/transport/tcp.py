@@ -191,8 +191,8 @@ class TcpNetwork:
         if not foundings_agree(self._founding(), hello.founding) and not self._is_rival(hello):
             raise PeerRejected(
                 f"the data of node {hello.sender!r} is from a different cluster with the same "
-                "name, or was restored from a different backup; empty the data directory that "
-                "does not belong to this cluster"
+                "name, or was restored from a different backup; move aside the data directory "
+                "that does not belong to this cluster"
             )
         if hello.receiver != self.name or not self._may_be_member(hello):
             raise PeerRejected("it is not a member, or it dialled the address of another node")

@@ -3,7 +3,10 @@
 from mutants.mutant import Mutant
 
 ENDPOINTS = "cluster/api/membership/endpoints.py"
+FORWARDER = "cluster/api/forwarding/forwarder.py::Forwarder"
 HISTORY = "cluster/api/membership/history.py"
+
+WITHDRAWAL = "test_stopping_node_withdraws_a_claim_at_its_leader_before_the_client_can_retry"
 
 RULES = (
     Mutant(
@@ -80,5 +83,21 @@ RULES = (
         "replace(settings, join=True) if marked else settings",
         "settings",
         ["test_emptied_first_node_with_its_original_file_starts_no_second_cluster"],
+    ),
+    Mutant(
+        "stopping-follower-keeps-its-claims",
+        "A stopping follower withdraws the claims that it has forwarded.",
+        f"{FORWARDER}._claim",
+        "self._withdraw(claim)\n            if not self._closing:",
+        "if not self._closing:",
+        [WITHDRAWAL],
+    ),
+    Mutant(
+        "retry-overtakes-the-withdrawal",
+        "A stopping follower withdraws a claim before its client can retry at another node.",
+        f"{FORWARDER}._claim",
+        "await self._withdrawals.wait_until_sent(WITHDRAW_TIMEOUT_S)",
+        "pass",
+        [WITHDRAWAL],
     ),
 )

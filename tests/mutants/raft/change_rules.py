@@ -315,4 +315,28 @@ RULES = (
         "",
         ["test_restart_with_differing_clocks_reads_no_log_time_from_a_change"],
     ),
+    Mutant(
+        "node-that-heard-of-a-change-bootstraps",
+        "An empty node that has heard of a change of the members starts no cluster.",
+        f"{BOOTSTRAP}._joins",
+        " or roster.committed.index > 0",
+        "",
+        ["test_emptied_first_node_that_only_a_joining_node_reaches_starts_no_second_cluster"],
+    ),
+    Mutant(
+        "bootstrap-overtakes-an-introduction",
+        "A node that is alone in its file waits for the introduction of a peer that has connected.",
+        f"{BOOTSTRAP}.connected",
+        "self._contacted_at = self._engine.clock()",
+        "pass",
+        ["test_emptied_first_node_that_is_reached_as_its_wait_ends_starts_no_second_cluster"],
+    ),
+    Mutant(
+        "read-round-waits-for-a-removed-node",
+        "A read round ends when a removal leaves it with a majority.",
+        f"{LEADER}.change_members",
+        "self.read_index.conclude()",
+        "pass",
+        ["test_read_in_flight_is_confirmed_as_soon_as_the_only_other_voter_is_removed"],
+    ),
 )

@@ -60,7 +60,7 @@ RULES = (
     Mutant(
         "round-needs-no-majority",
         "A round ends only when a majority has replied.",
-        f"{ROUNDS}::ReadIndex._conclude",
+        f"{ROUNDS}::ReadIndex.conclude",
         "if not self._in_flight or not self._leadership.majority(self._has_answered):",
         "if not self._in_flight:",
         ["test_member_counts_only_once_in_a_read_round"],
@@ -76,7 +76,7 @@ RULES = (
     Mutant(
         "next-round-does-not-begin",
         "A finished round starts the next.",
-        f"{ROUNDS}::ReadIndex._conclude",
+        f"{ROUNDS}::ReadIndex.conclude",
         "        self.begin()\n",
         "        pass\n",
         ["test_finished_round_starts_the_next_for_waiting_follower_reads"],

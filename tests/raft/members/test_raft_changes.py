@@ -126,6 +126,19 @@ async def test_non_voter_counts_for_no_commit_no_read_and_no_quorum():
 
 
 @virtual
+async def test_read_in_flight_is_confirmed_as_soon_as_the_only_other_voter_is_removed():
+    cluster = await started("ab")
+    leader, (other,) = cluster.leader, cluster.followers()
+    cluster.isolate(other.name)
+    read = leader.consensus.read(0, strong=True)
+    await asyncio.sleep(0.01)
+    assert not read.done()
+    removal = leader.consensus.remove_member(other.name)
+    await asyncio.wait_for(read, cluster.settings.probe_retry_s / 2)
+    await removal
+
+
+@virtual
 async def test_non_voter_neither_runs_for_election_nor_is_asked_to_vote():
     cluster = await started()
     await add_non_voter(cluster, "d")

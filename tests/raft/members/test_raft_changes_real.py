@@ -111,10 +111,18 @@ async def test_emptied_node_that_started_a_second_cluster_halts_when_the_first_r
     shutil.rmtree(nodes.directory / "a")
     a = await nodes.start("a", "a")
     await until(lambda: a.leading_term)
+    index = a.append(b"accepted")
+    await until(lambda: a.applied_index >= index)
     b = await nodes.start("b", "ab")
     await until(lambda: a.halted)
     assert "join = true" in a.halted
+    assert f"exist only in {nodes.directory / 'a'}: do not delete it" in a.halted
     assert b.halted is None
+    await nodes.stop("a")
+    nodes.addresses["a"] = nodes.new_address()  # as the message advises
+    a = await nodes.start("a", "a")
+    await until(lambda: a.leading_term)
+    assert a._machine.entries() == [b"accepted"]
 
 
 async def test_single_node_without_a_secret_neither_adds_nor_admits_a_peer(nodes):

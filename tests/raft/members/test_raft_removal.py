@@ -160,6 +160,34 @@ async def test_emptied_first_node_whose_file_lists_only_itself_rejoins():
 
 
 @virtual
+async def test_emptied_first_node_that_only_a_joining_node_reaches_starts_no_second_cluster():
+    cluster = await started("a")
+    for name in "bc":
+        await cluster.add(name)
+    cluster.wire.tap = lambda _from, _to, message: type(message).__name__ != "Admission"
+    await empty(cluster, "b")
+    await cluster.settled()
+    cluster.kill("c")
+    await empty(cluster, "a")
+    await asyncio.sleep(3)
+    assert [cluster[name].consensus.standing for name in "ab"] == ["blank", "joining"]
+
+
+@virtual
+async def test_emptied_first_node_that_is_reached_as_its_wait_ends_starts_no_second_cluster():
+    cluster = await started("a")
+    await cluster.add("b")
+    cluster.kill("b")
+    await empty(cluster, "a")
+    founders = cluster["b"].engine.storage.metadata.founders
+    await asyncio.sleep(cluster.settings.election_min_s - 0.05)
+    cluster.wire.latency_s = 0.1  # the introduction arrives after the wait
+    await cluster.start("b")
+    await asyncio.sleep(1)
+    assert cluster["a"].engine.storage.metadata.founders == founders
+
+
+@virtual
 async def test_emptied_voter_counts_as_down_for_a_change():
     cluster = await started()
     leader, (emptied, other) = cluster.leader, cluster.followers()

@@ -7,6 +7,7 @@ import pytest
 from support.auth_nodes import ADMIN, AuthNodes
 from support.raft_harness import virtual
 from timeball.client import Success
+from timeball.client.cli import health
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.node import EXIT_REMOVED
 from timeball.cluster.raft.errors import Removed
@@ -141,6 +142,26 @@ async def test_moved_node_with_its_old_file_asks_for_a_restart(growing):
         assert "still listens on its old addresses" in roster.config_warning()
         assert roster.config_warning().endswith("then restart it")
         assert "restart" not in nodes.nodes[leader].group.roster.config_warning()
+
+
+@pytest.mark.parametrize(("key", "port"), [("raft", "7101"), ("http", "7001")])
+@virtual
+async def test_cluster_is_degraded_until_a_moved_node_has_restarted(growing, key, port):
+    async with growing("ab") as nodes:
+        leader, moved = await roles(nodes)
+        await nodes.client().move_member(moved, **{key: f"{moved}.test:7999"})
+        await nodes.settled()
+        for name in (leader, moved):
+            (problem,) = health.problems(await nodes.client([name]).cluster())
+            assert problem.startswith(f"node {moved} still uses its old addresses")
+        nodes.kill(moved)
+        nodes._files[moved] = nodes._files[moved].replace(
+            f"{moved}.test:{port}", f"{moved}.test:7999"
+        )
+        await nodes.start(moved)
+        await nodes.serving()
+        await nodes.settled()
+        assert health.problems(await nodes.client([leader]).cluster()) == []
 
 
 @virtual
