@@ -52,6 +52,8 @@ class BackupInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The number of jobs in it, including finished ones that are still retained."""
     archive: bool = False
     """Whether it includes that node's archive of finished executions."""
+    removed: tuple[str, ...] = ()
+    """The names of the nodes that were ever removed from the cluster."""
 
 
 class BackupEncoder:

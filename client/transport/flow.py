@@ -187,6 +187,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         headers["Authorization"] = policy.authorization
     error: errors.TimeballError | None = None
     untrusted: errors.TimeballError | None = None
+    responded: errors.TimeballError | None = None
     while True:
         left_ms, seen_before = max(1, deadline_ms - now_ms), policy.seen.value
         attempt_ms = min(attempt_limit_ms, left_ms)
@@ -216,7 +217,9 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         now_ms = policy.now_ms()
         if earlier and isinstance(reply, NoReply) and now_ms >= deadline_ms - 1:
             error = earlier  # the deadline cut this attempt short: the earlier one knows the cause
-        if failure is FailureKind.UNTRUSTED:
+        if isinstance(reply, Reply):
+            responded = error
+        elif failure is FailureKind.UNTRUSTED:
             untrusted = error
         elif failure is FailureKind.UNREACHABLE and untrusted:
             error = untrusted  # a node that is down must not hide the problem with the others
@@ -238,7 +241,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
         if following is None:
-            raise _exhausted_error(error, attempts, call)
+            raise _exhausted_error(with_last_response(error, responded), attempts, call)
         if following.pause_ms:
             yield Pause(following.pause_ms)
             now_ms = policy.now_ms()
@@ -381,6 +384,15 @@ def with_key_hint(error: errors.TimeballError, policy: Policy) -> errors.Timebal
             "TIMEBALL_API_KEY_FILE, or pass api_key or --api-key-file"
         )
     return error
+
+
+def with_last_response(
+    error: errors.TimeballError, responded: errors.TimeballError | None
+) -> errors.TimeballError:
+    """Return the last attempt's error. If it got no response, add the latest that a node gave."""
+    if responded is None or responded is error:
+        return error
+    return errors.Unavailable(f"{responded.detail or responded.title}; {error.detail}")
 
 
 def _exhausted_error(

@@ -24,6 +24,7 @@ from timeball.client.transport.flow import (
     pausing,
     target,
     with_key_hint,
+    with_last_response,
 )
 
 SILENCE_MS = 15_000
@@ -135,6 +136,7 @@ class EventFollower:
         deadline_ms = now_ms() + self._timeout_ms
         attempts = Attempts(nodes, self._policy.backoff, self._policy.rng, deadline_ms)
         gone: dict[str, errors.EventsGone] = {}
+        responded: errors.TimeballError | None = None
         while True:
             query = {name: value for name, value in self._query.items() if value}
             path = target("/v1/events", query)
@@ -148,6 +150,8 @@ class EventFollower:
                 attempts.succeeded()
                 return found
             failure, error = classify(found, attempts.url)
+            if isinstance(found, Reply):
+                responded = error
             if isinstance(error, errors.EventsGone):
                 gone[attempts.url] = error
                 if len(gone) == len(nodes.urls):
@@ -159,7 +163,7 @@ class EventFollower:
                 failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
             )
             if following is None:
-                raise _longest_history(gone) if gone else error
+                raise _longest_history(gone) if gone else with_last_response(error, responded)
             if following.pause_ms:
                 await self._pause(following.pause_ms)
 

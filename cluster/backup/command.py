@@ -104,6 +104,7 @@ def _restore(file: Path, settings: Settings, name: str, generation: int) -> None
             "the backup has no archive" if settings.archive.enabled else "archive.enabled is false",
         )
     _warn(settings, state)
+    _warn_of_removed_nodes(settings, info)
     click.echo(f"The cluster starts once all of {', '.join(names)} are restored and running.")
 
 
@@ -129,6 +130,16 @@ def _warn_of_dead_letters(state: StateMachine, reason: str) -> None:
         click.echo(
             f"Warning: up to {left:,} dead letters that had left memory were not restored, "
             f"because {reason}.",
+            err=True,
+        )
+
+
+def _warn_of_removed_nodes(settings: Settings, info: BackupInfo) -> None:
+    if info.removed and settings.tls is not None:
+        click.echo(
+            "Warning: the old cluster refused the certificates of removed nodes "
+            f"({', '.join(info.removed)}), but the restored one does not. If it has the same CA "
+            "and those keys may still exist, rotate the CA (`timeball cert add-ca`).",
             err=True,
         )
 

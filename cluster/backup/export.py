@@ -21,6 +21,7 @@ def export_state(
     node: str,
     version: str,
     now_ms: int,
+    removed: tuple[str, ...] = (),
     continued: BackupEncoder | None = None,
 ) -> Generator[bytes, None, None]:
     """Yield a backup of the state as it is when the first piece is requested.
@@ -37,6 +38,7 @@ def export_state(
         created_ms=now_ms,
         jobs=sum(queue.jobs for queue in state.queues.values()),
         archive=continued is not None,
+        removed=removed,
     )
     encoder = continued or BackupEncoder()
     with closing(state.dump()) as snapshot:

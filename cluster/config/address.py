@@ -31,6 +31,12 @@ class Address(msgspec.Struct, frozen=True):
         ip = self._ip()
         return ip is not None and ip.is_unspecified
 
+    def normalized(self) -> Address:
+        """Return one spelling of the address, to compare it. No name is resolved."""
+        ip = self._ip()
+        host = self.host.lower().removesuffix(".") if ip is None else str(ip)
+        return Address("127.0.0.1" if host in ("localhost", "::1") else host, self.port)
+
     def _ip(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         try:
             return ipaddress.ip_address(self.host)

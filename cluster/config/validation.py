@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterable, Iterator
+from itertools import combinations
 
 from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.settings import Settings
@@ -30,6 +31,10 @@ def validate(settings: Settings) -> None:
 
 def find_warnings(settings: Settings) -> Iterator[str]:
     """Yield probable mistakes. They are not errors, because earlier releases accepted them."""
+    advertised = [address for node in settings.nodes for address in (node.raft, node.http)]
+    for one, other in combinations(advertised, 2):
+        if one.normalized() == other.normalized():
+            yield f"nodes: {one} and {other} are the same address; use another port for one"
     if (size := len(settings.nodes)) == 1:
         return
     if size % 2 == 0:

@@ -144,7 +144,8 @@ def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: An
         raise click.UsageError(f"{error.message}; {hint}") from error
     after = cli.call(lambda client: client.remove_member(name, lose_history=lose_history))
     files.update(after)
-    _report(f"Removed node {name}. Disable its service, and delete its data directory and key.")
+    _report(f"Removed node {name}. Disable its service, and delete its key.")
+    _report("Delete its data directory too, unless a warning below says to keep it.")
     _show(cli, after)
 
 

@@ -100,6 +100,7 @@ async def _parts(services: Services, with_archive: bool) -> AsyncGenerator[bytes
         node=services.me.name,
         version=services.version,
         now_ms=services.now_ms(),
+        removed=tuple(removal.name for removal in services.replica.members.removed),
         continued=encoder,
     )
     async with services.digest_lock:

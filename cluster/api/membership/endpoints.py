@@ -68,6 +68,7 @@ async def add_member(call: Call) -> HandlerResult:
     raft, http = _parse("raft", new.raft), _parse("http", new.http)
     async with _changing(services):
         _require_unused(services, new.name, raft, http)
+        _require_no_wildcards(services, new.name)
         await services.replica.add_member(new.name, (raft.host, raft.port), str(http))
     return await _changed(call, new.name)
 
@@ -92,6 +93,7 @@ async def move_member(call: Call) -> HandlerResult | Response:
         raft = Address(*old.raft) if move.raft is None else _parse("raft", move.raft)
         http = _parse("http", old.http if move.http is None else move.http)
         _require_unused(services, name, raft, http)
+        _require_no_wildcards(services, name)
         new = ((raft.host, raft.port), str(http))
         # Until its restart, the other nodes could not forward requests to a leader that has moved.
         moves_leader = name == services.me.name and new != (old.raft, old.http)
@@ -125,6 +127,7 @@ async def remove_member(call: Call) -> HandlerResult | Response:
     async with _changing(services):
         if services.replica.members.removal(name) is None:
             _require_member(services, name)
+        _require_no_wildcards(services, name)
         warnings = () if lose_history else await require_history_elsewhere(call, name)
         removed = False
         with suppress(NotLeader):  # a leader that is to leave only hands over
@@ -216,12 +219,27 @@ def _require_member(services: Services, name: str) -> ClusterMember:
 
 
 def _require_unused(services: Services, name: str, raft: Address, http: Address) -> None:
-    if raft == http:
+    wanted = {raft.normalized(), http.normalized()}
+    if len(wanted) == 1:
         raise InvalidRequest.at("http", f"{http} is the node's Raft address; use another port")
     for node in services.roster.nodes:
         for address in (node.raft, node.http):
-            if node.name != name and address in (raft, http):
+            if node.name != name and address.normalized() in wanted:
                 raise Conflict(f"node {node.name} has the address {address}; use another")
+
+
+def _require_no_wildcards(services: Services, changed: str) -> None:
+    """The first change stores the addresses in the leader's file, and every node then uses them."""
+    if services.replica.members.index:
+        return
+    for node in services.roster.nodes:
+        for key, address in (("raft", node.raft), ("http", node.http)):
+            if node.name != changed and address.is_wildcard:
+                raise Conflict(
+                    f"other nodes cannot connect to node {node.name} at {address}; in the "
+                    f"configuration file of node {services.me.name}, set {key} to the machine's "
+                    f"own address and {key}_listen to the wildcard, and restart that node"
+                )
 
 
 def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.Membership:

@@ -70,7 +70,8 @@ async def test_one_node_grows_to_three_and_leaves_and_its_work_survives(tmp_path
     config.write_text(both.replace('name = "b"', 'name = "a"'))
     for name in "ac":
         shutil.rmtree(tmp_path / name)
-        timeball("restore", backup, "--config", config, "--node", name)
+        output = timeball("restore", backup, "--config", config, "--node", name)
+        assert "refused the certificates of removed nodes (a)" in output
     timeball("cert", "issue", "--config", config)
     async with LocalCluster(config) as restored:
         await assert_has(restored, ["a", "c"], first.execution_id)

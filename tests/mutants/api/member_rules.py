@@ -100,4 +100,12 @@ RULES = (
         "pass",
         [WITHDRAWAL],
     ),
+    Mutant(
+        "members-store-a-wildcard",
+        "The first change stores no address that other nodes cannot connect to.",
+        f"{ENDPOINTS}::_require_no_wildcards",
+        "address.is_wildcard",
+        "False",
+        ["test_first_change_does_not_store_a_wildcard_address"],
+    ),
 )

@@ -257,6 +257,12 @@ def test_attempt_cut_short_by_the_deadline_does_not_hide_the_earlier_error() -> 
         Drive(READ, SILENT, problem("overloaded", 429), SILENT, timeout_ms=1_000)
 
 
+def test_node_that_is_down_does_not_hide_the_response_of_another() -> None:
+    no_leader = problem("unavailable", 503, detail="no leader is known")
+    with pytest.raises(errors.Unavailable, match=r"no leader is known; .* reached: refused"):
+        Drive(READ, no_leader, REFUSED)
+
+
 def test_rejection_of_a_retry_is_final_if_the_cluster_deduplicates_the_request() -> None:
     with pytest.raises(errors.PreconditionFailed):
         Drive(UPDATE, BROKEN, OTHER_VERSION._replace(idempotent=True))

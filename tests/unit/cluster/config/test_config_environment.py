@@ -152,6 +152,15 @@ def test_advertising_a_wildcard_to_other_nodes_is_a_warning():
     assert warning.startswith("nodes[2].http: other machines cannot connect to 0.0.0.0:2")
 
 
+def test_two_spellings_of_one_address_are_a_warning():
+    others = "".join(
+        f'[[nodes]]\nname = "{name}"\nraft = "{name}:1"\nhttp = "{http}"\n'
+        for name, http in (("b", "localhost:2"), ("c", "127.0.0.1:2"))
+    )
+    (warning,) = parse_settings(text(tables=others), PATH).warnings
+    assert warning.startswith("nodes: localhost:2 and 127.0.0.1:2 are the same address")
+
+
 def check(*arguments, **environ):
     return CliRunner().invoke(main, ["config", "check", *map(str, arguments)], env=environ)
 

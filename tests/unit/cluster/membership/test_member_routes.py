@@ -70,6 +70,29 @@ async def test_invalid_changes_are_refused_with_the_reason(growing):
 
 
 @virtual
+async def test_another_spelling_of_a_used_address_is_refused(growing):
+    async with growing("a") as nodes:
+        client = nodes.client()
+        await client.add_member("b", raft="127.0.0.1:1", http="[fd00::b]:2")
+        for used in ("localhost:1", "[::1]:1", "[FD00:0::B]:2", "A.test.:7001"):
+            with pytest.raises(Conflict, match="has the address"):
+                await client.add_member("c", raft="c.test:1", http=used)
+        with pytest.raises(InvalidRequest, match="use another port"):
+            await client.move_member("b", http="localhost:1")
+
+
+@virtual
+async def test_first_change_does_not_store_a_wildcard_address(growing):
+    nodes = growing("a")
+    nodes._files["a"] = nodes._files["a"].replace("a.test:7101", "0.0.0.0:7101")
+    async with nodes:
+        with pytest.raises(Conflict, match=r"node a at 0\.0\.0\.0:7101.*raft_listen"):
+            await nodes.admit("b")
+        await nodes.client().move_member("a", raft="a.test:7101")
+        await nodes.admit("b")
+
+
+@virtual
 async def test_members_do_not_change_before_every_node_is_upgraded():
     nodes = AuthNodes("ab")
     nodes.levels["b"] = MEMBERSHIP_CHANGES - 1
