@@ -233,6 +233,8 @@ class StatisticsBucket(Answer, frozen=True, kw_only=True):
     """The most executions that were waiting, due or not; None if unknown, as it is for a task."""
     leased: int | None = None
     """The most executions that workers held; None if unknown, as it is for a task."""
+    suspended: int | None = None
+    """The most executions that were suspended. They are not part of `scheduled`."""
 
 
 class StatisticsSeries(Answer, frozen=True, kw_only=True):

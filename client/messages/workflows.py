@@ -178,6 +178,8 @@ class WorkflowGraph(WorkflowSummary, frozen=True, kw_only=True):
     added_by: list[int | None]
     """The step whose completion added each step. The children of that step wait for it too."""
     applied_index: int
+    suspended: list[int] = msgspec.field(default_factory=list)
+    """The positions of the `scheduled` steps that are suspended."""
 
 
 class ParentResult(Answer, frozen=True, omit_defaults=True):

@@ -85,6 +85,10 @@ class Open(Message, frozen=True):
     """Delete the files first."""
 
 
+Sample = tuple[int, str, int, int, int]
+"""A time, a queue ("" for all), and its waiting, leased and suspended executions."""
+
+
 class Write(Message, frozen=True):
     """Adds the rows of the entries above `after` and up to `through`. It may be repeated."""
 
@@ -98,8 +102,7 @@ class Write(Message, frozen=True):
     """The time by which records expire; 0 if none may expire yet."""
     queues: QueueLimits | None = None
     """None if unchanged."""
-    backlog: list[tuple[int, str, int, int]] = []
-    """Samples: time, queue ("" for all), scheduled and leased executions."""
+    backlog: list[Sample] = []
     behind: bool = False
     """Whether the next write is due already, so that indexing should wait."""
 

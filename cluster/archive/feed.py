@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from timeball.cluster.archive.capture import Capture
-from timeball.cluster.archive.commands import Gap, QueueLimits, Write
+from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -197,16 +197,19 @@ class Feed(Observer):
         self.queues_changed = False
         return dict(self._queues)
 
-    def backlog(self, now_ms: int) -> list[tuple[int, str, int, int]]:
-        """Sample the numbers of scheduled and leased executions; see `Write.backlog`."""
+    def backlog(self, now_ms: int) -> list[Sample]:
+        """Sample the numbers of waiting, leased and suspended executions."""
         state = self._state
         queues = [
             q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased
         ]
         if len(queues) > BACKLOG_QUEUES:
             queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
-        total = (now_ms, "", len(state.pending), len(state.leased))
-        return [total, *[(now_ms, q.name, q.scheduled, q.leased) for q in queues]]
+        suspended = state.durable.suspended
+        return [
+            (now_ms, "", len(state.pending) - suspended, len(state.leased), suspended),
+            *[(now_ms, q.name, q.scheduled - q.suspended, q.leased, q.suspended) for q in queues],
+        ]
 
     # What memory still has of a gap that no peer can fill.
 

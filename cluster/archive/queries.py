@@ -133,8 +133,10 @@ class Bucket(msgspec.Struct, frozen=True, omit_defaults=True):
     fire_lag_ms: Percentiles | None = None
     duration_ms: Percentiles | None = None
     scheduled: int | None = None
-    """The highest sample, like `leased`; None without a sample, and for a task."""
+    """The highest sample, like the next two; None without a sample, and for a task."""
     leased: int | None = None
+    suspended: int | None = None
+    """They are not part of `scheduled`."""
 
 
 class Series(msgspec.Struct, frozen=True):

@@ -96,7 +96,7 @@ class ArchiveService(Archive):
         self._filling: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Future[None], int] = {}
         """Readers, and the index that each needs."""
-        self._backlog: list[list[tuple[int, str, int, int]]] = []
+        self._backlog: list[list[commands.Sample]] = []
         self._aged: tuple[int, float] | None = None
         """The latest time by which records expired, and when that was."""
         self._created = clock()
@@ -193,7 +193,7 @@ class ArchiveService(Archive):
         """Add to the feed's rows what else the storage needs."""
         if self._inline:
             self._sample_backlog()
-        backlog: list[tuple[int, str, int, int]] = []
+        backlog: list[commands.Sample] = []
         if write.chunks or self._waiting or len(self._backlog) >= _IDLE_SAMPLES:
             backlog, self._backlog = [one for sample in self._backlog for one in sample], []
         queues = self.feed.take_queue_limits()

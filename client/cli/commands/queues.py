@@ -229,8 +229,8 @@ def _format_details(view: QueueDetails) -> str:
             ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
             ("archive max bytes", view.archive_max_bytes),
             ("version", view.version),
-            ("waiting", view.scheduled),
-            ("of these suspended", view.suspended or None),
+            ("waiting", view.scheduled - view.suspended),
+            ("suspended", view.suspended or None),
             ("due", view.ready),
             ("running", view.leased),
             ("dead", view.dead),
@@ -244,13 +244,14 @@ def _format_details(view: QueueDetails) -> str:
 
 def _table(queues: list[QueueDetails]) -> str:
     headings = ["queue", "state", "waiting", "due", "running", "dead", "open claims", "concurrency"]
+    any_suspended = any(view.suspended for view in queues)
     return output.table(
-        [*headings, "per key", "rate", "version"],
+        [*headings, "per key", "rate", "version", *(["suspended"] if any_suspended else [])],
         [
             (
                 view.name,
                 view.state,
-                view.scheduled,
+                view.scheduled - view.suspended,
                 view.ready,
                 view.leased,
                 view.dead,
@@ -259,6 +260,7 @@ def _table(queues: list[QueueDetails]) -> str:
                 view.max_concurrency_per_key,
                 _rate(view.rate_limit),
                 view.version,
+                *([view.suspended] if any_suspended else []),
             )
             for view in queues
         ],

@@ -173,6 +173,7 @@ def _bucket_view(bucket: queries.Bucket) -> messages.StatisticsBucket:
         duration_ms=_percentiles_view(bucket.duration_ms),
         scheduled=bucket.scheduled,
         leased=bucket.leased,
+        suspended=bucket.suspended,
     )
 
 

@@ -53,12 +53,15 @@ from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.archive.queries import WorkflowFilter
 from timeball.cluster.state.archived_letters import letters_moved
-from timeball.cluster.state.model.workflows import Workflow, WorkflowState
+from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, OVERLAP, WorkflowResult
 
 endpoints = Endpoints("workflows")
+
+_STEPS_PER_CHECK = 500
+"""Steps between two checks of the clock."""
 
 _STEP_STATES: dict[str, int] = {name: number for number, name in enumerate(messages.STEP_STATES)}
 _CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there was nothing to do.")
@@ -255,10 +258,11 @@ async def get_workflow_graph(call: Call) -> HandlerResult:
     start = parse_number(call.query, "start", range(MAX_WORKFLOW_STEPS + 1), 0)
     await call.wait_until_fresh()
     workflow = await find_workflow(call)
+    suspended = await _suspended_steps(call, workflow)
     running = views.running_steps_of(call.services.state, workflow)
     graph = messages.WorkflowGraph(
         **views.summary_fields(workflow, len(running)),
-        **views.graph_fields(workflow, running, start),
+        **views.graph_fields(workflow, running, suspended, start),
         applied_index=call.services.applied_index,
     )
     return HandlerResult(graph)
@@ -318,6 +322,20 @@ async def retry_workflow(call: Call) -> HandlerResult:
 
     async with call.services.dead_letter_lock:
         return _render_change(call, await write.run(attempt))
+
+
+async def _suspended_steps(call: Call, workflow: Workflow) -> list[views.Step]:
+    """Find the suspended steps, a time slice at a time."""
+    state, time_slice = call.services.state, call.services.time_slice
+    found: list[views.Step] = []
+    if state.durable.suspended and workflow.counts[ACTIVE]:
+        await time_slice.begin()
+        for subgraph in list(workflow.subgraphs.values()):
+            for start in range(0, len(subgraph.states), _STEPS_PER_CHECK):
+                found += views.suspended_steps(state, subgraph, start, _STEPS_PER_CHECK)
+                if time_slice.clock() >= time_slice.ends_s:
+                    await time_slice.yield_now()
+    return found
 
 
 def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:

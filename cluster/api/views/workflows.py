@@ -62,6 +62,16 @@ def running_steps_of(state: StateMachine, workflow: Workflow) -> list[Step]:
     return running_steps(state).get(workflow, []) if workflow.counts[ACTIVE] else []
 
 
+def suspended_steps(state: StateMachine, subgraph: Subgraph, start: int, count: int) -> list[Step]:
+    """Return the suspended ones of `count` steps, from position `start` on."""
+    states = subgraph.states
+    return [
+        (subgraph, place)
+        for place in range(start, min(start + count, len(states)))
+        if states[place] == ACTIVE and _execution_of(state, subgraph, place).suspended
+    ]
+
+
 def summary_fields(workflow: Workflow, running: int = 0) -> dict[str, Any]:
     """Return the fields of a `WorkflowSummary`. `running` of the active steps are leased."""
     counts = workflow.counts.copy()
@@ -176,7 +186,9 @@ def step_view(
     )
 
 
-def graph_fields(workflow: Workflow, running: list[Step], start: int) -> dict[str, Any]:
+def graph_fields(
+    workflow: Workflow, running: list[Step], suspended: list[Step], start: int
+) -> dict[str, Any]:
     """Return the fields that a `WorkflowGraph` adds to the summary."""
     offsets: dict[Subgraph, int] = {}
     states = bytearray()
@@ -185,6 +197,8 @@ def graph_fields(workflow: Workflow, running: list[Step], start: int) -> dict[st
         states += subgraph.states
     for subgraph, place in running:
         states[offsets[subgraph] + place] = RUNNING
+    # They were found in earlier loop iterations, so some may have moved on.
+    found = [offsets[subgraph] + place for subgraph, place in suspended if subgraph in offsets]
     names: list[str] = []
     after: list[list[int]] = []
     added_by: list[int | None] = []
@@ -206,6 +220,7 @@ def graph_fields(workflow: Workflow, running: list[Step], start: int) -> dict[st
         "names": names,
         "after": after,
         "added_by": added_by,
+        "suspended": [at for at in found if states[at] == ACTIVE],
     }
 
 

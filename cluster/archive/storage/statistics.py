@@ -14,7 +14,7 @@ from operator import attrgetter
 
 import msgspec
 
-from timeball.cluster.archive.commands import CellKey, ListNames, Names
+from timeball.cluster.archive.commands import CellKey, ListNames, Names, Sample
 from timeball.cluster.archive.queries import (
     MAX_BUCKETS,
     OTHER,
@@ -85,6 +85,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     duration: Histogram = msgspec.field(default_factory=Histogram)
     scheduled: int = -1
     leased: int = -1
+    suspended: int = -1
     """The highest samples; -1 without one."""
 
     def add(self, other: Cell) -> None:
@@ -96,6 +97,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
         self.duration.add(other.duration)
         self.scheduled = max(self.scheduled, other.scheduled)
         self.leased = max(self.leased, other.leased)
+        self.suspended = max(self.suspended, other.suspended)
 
     def bucket(self, start_ms: int) -> Bucket:
         """Return the cell as an answer."""
@@ -106,6 +108,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
             duration_ms=self.duration.percentiles(),
             scheduled=None if self.scheduled < 0 else self.scheduled,
             leased=None if self.leased < 0 else self.leased,
+            suspended=None if self.suspended < 0 else self.suspended,
         )
 
 
@@ -122,7 +125,7 @@ class Counting:
         self._known: set[tuple[str, str]] = set()
         """The series of that day."""
 
-    def count(self, rows: Sequence[Row], backlog: Iterable[tuple[int, str, int, int]] = ()) -> None:
+    def count(self, rows: Sequence[Row], backlog: Iterable[Sample] = ()) -> None:
         """Count rows that have not been counted before."""
         cells: dict[CellKey, Cell] = {}
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
@@ -135,8 +138,8 @@ class Counting:
                     queue, task = self._tracked(second * 1_000, *series)
                     _spread(cells, cell, SERIES, second * 1_000, queue, task)
                     _spread(cells, cell, TOTAL, second * 1_000, "", "")
-        for time_ms, queue, scheduled, leased in backlog:
-            cell = Cell(scheduled=scheduled, leased=leased)
+        for time_ms, queue, scheduled, leased, suspended in backlog:
+            cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended)
             _spread(cells, cell, BACKLOG if queue else TOTAL, time_ms, queue, "")
         _store(self._db, cells)
 

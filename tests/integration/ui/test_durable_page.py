@@ -90,3 +90,7 @@ async def test_a_workflow_shows_its_suspended_step(open_tab, cluster, client):
     await tab.go(f"workflows/{workflow.workflow_id}")
     steps = tab.page.get_by_role("table", name="Steps")
     await expect(steps).to_contain_text("suspended", ignore_case=True)
+    await expect(tab.page.get_by_role("link", name="approve: suspended")).to_be_visible()
+    await expect(tab.page.get_by_role("link", name="1 suspended")).to_be_visible()
+    await tab.go("queues/steps")
+    await tab.shows("waiting, 1 suspended")

@@ -83,6 +83,7 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
     const spanMs = Math.min(now() - ARCHIVE_DELAY_MS - toMs(start_at), stepMs);
     return spanMs < Math.min(stepMs, MINUTE) ? null : (succeeded * 1_000) / spanMs;
   }
+  const latest = all.findLast((bucket) => bucket.scheduled != null);
   const times = all.map((bucket) => toMs(bucket.start_at));
   /**
    * @param {string} name
@@ -127,8 +128,9 @@ function panels({ series, start_at, end_at, step_ms: stepMs }) {
     },
     {
       title: "Backlog",
-      figure: count(all.findLast((bucket) => bucket.scheduled != null)?.scheduled),
-      note: "waiting or suspended",
+      figure: count(latest?.scheduled),
+      // Suspended executions need no worker, and a line for them would flatten the others.
+      note: latest?.suspended ? `waiting, ${count(latest.suspended)} suspended` : "waiting",
       times,
       format: compact,
       lines: [

@@ -60,7 +60,8 @@ function firstJob() {
 
 /** @param {import("../queues/waiting.js").QueuePage} list */
 function busiestQueues({ queues }) {
-  const depth = (/** @type {Api.QueueDetails} */ queue) => queue.scheduled + queue.leased;
+  const depth = (/** @type {Api.QueueDetails} */ queue) =>
+    queue.scheduled - (queue.suspended ?? 0) + queue.leased;
   const deepest = new Set(queues.toSorted((a, b) => depth(b) - depth(a)).slice(0, SHOWN_ROWS));
   // They stay in the order of their names, so that rows do not jump around.
   return queueTable(

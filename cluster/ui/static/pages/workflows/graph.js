@@ -12,7 +12,7 @@ import { BLOCK_INSET, layOut } from "./layout.js";
 
 /** @import {Box} from "./layout.js" */
 
-/** The digits of a graph's `states` are positions in this list. */
+/** The digits of a graph's `states` are positions in this list. The last is not in the API. */
 export const STEP_STATES = [
   "waiting",
   "scheduled",
@@ -21,9 +21,25 @@ export const STEP_STATES = [
   "dead",
   "cancelled",
   "skipped",
+  "suspended",
 ];
 const OVERSCAN_PX = 600;
 const MAX_EDGES_PER_BOX = 40;
+
+/**
+ * Gives the suspended steps, which the API calls scheduled, a state of their own.
+ * @param {Api.WorkflowGraph} graph
+ * @returns {Api.WorkflowGraph}
+ */
+export function withSuspended(graph) {
+  const { suspended = [], step_counts: counts } = graph;
+  if (!suspended.length) return graph;
+  const states = [...graph.states];
+  for (const step of suspended) states[step] = String(STEP_STATES.indexOf("suspended"));
+  const scheduled = counts.scheduled - suspended.length;
+  const step_counts = { ...counts, scheduled, suspended: suspended.length };
+  return { ...graph, states: states.join(""), step_counts };
+}
 
 /** @param {{graph: Api.WorkflowGraph, selected?: string}} props */
 export function Graph({ graph, selected }) {
@@ -35,7 +51,7 @@ export function Graph({ graph, selected }) {
 
   // Bring the chosen step into view. At first, that is the one that failed or is in progress.
   useLayoutEffect(() => {
-    const places = ["dead", "running", "scheduled"].map((state) =>
+    const places = ["dead", "running", "scheduled", "suspended"].map((state) =>
       states.indexOf(String(STEP_STATES.indexOf(state))),
     );
     const box = layout.boxOf[[chosen, ...places].find((place) => place >= 0) ?? 0];
@@ -103,7 +119,9 @@ function Block({ box, graph: { names, states }, chosen }) {
     const element = /** @type {HTMLCanvasElement} */ (canvas.current);
     const context = /** @type {CanvasRenderingContext2D} */ (element.getContext("2d"));
     const colours = STEP_STATES.map((state) =>
-      colour(element, `${toneOf(state)}-solid`, state === "waiting" ? 0.3 : 1),
+      state === "suspended"
+        ? colour(element, "busy-solid", 0.4)
+        : colour(element, `${toneOf(state)}-solid`, state === "waiting" ? 0.3 : 1),
     );
     const size = cell - (cell > 8 ? 2 : 1);
     context.setTransform(scale, 0, 0, scale, 0, 0);

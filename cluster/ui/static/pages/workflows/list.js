@@ -39,8 +39,10 @@ export function elapsed({ created_at, finished_at }) {
 export function progress({ step_counts: counts }) {
   const total = Object.values(counts).reduce((sum, each) => sum + each, 0);
   const ended = ENDED.reduce((sum, state) => sum + (counts[state] ?? 0), 0);
+  const scheduled = counts.suspended ? "scheduled" : "scheduled or suspended";
   const label = Object.entries(counts)
-    .map(([state, each]) => `${count(each)} ${state}`)
+    .filter(([, each]) => each)
+    .map(([state, each]) => `${count(each)} ${state === "scheduled" ? scheduled : state}`)
     .join(", ");
   return html`<div class="progress" title=${label}>
     <div role="img" aria-label=${label}>

@@ -25,14 +25,16 @@ const SINGLE_READS = 8;
  * @param {Row[]} rows
  * @param {Map<string, Api.StepView>} known
  * @param {boolean} leading Whether the rows are the first ones of their states.
+ * @param {number} suspended How many steps the API lists among the scheduled ones.
  */
-async function loadDetails(id, rows, known, leading) {
+async function loadDetails(id, rows, known, leading, suspended) {
   const unread = new Set(
     rows.filter(
       ({ name, state }) =>
         state === "running" ||
         (state === "scheduled" && leading) ||
-        (!["waiting", "scheduled"].includes(state) && known.get(name)?.state !== state),
+        (!["waiting", "scheduled", "suspended"].includes(state) &&
+          known.get(name)?.state !== state),
     ),
   );
   /** @param {import("../../lib/api.js").Query} query */
@@ -51,6 +53,7 @@ async function loadDetails(id, rows, known, leading) {
   }
   for (const state of new Set([...unread].map((row) => row.state))) {
     let left = rows.filter((row) => row.state === state).length;
+    if (state === "scheduled") left += Math.min(suspended, MAX_PAGE);
     /** @type {string | null} */
     let cursor = null;
     do {
@@ -93,7 +96,7 @@ export function Steps({ graph, state }) {
     .sort((a, b) => Number(b.state === "dead") - Number(a.state === "dead"));
   const shown = matches.slice(0, limit);
   const polled = usePoll(
-    () => loadDetails(id, shown, known, !search),
+    () => loadDetails(id, shown, known, !search, counts.suspended ?? 0),
     [id, graph.retries, shown],
     2_000,
   );
@@ -133,10 +136,7 @@ function stepTable(rows) {
   const failed = rows.some(({ details }) => details?.error);
   return table("Steps", rows, (row) => row.name, [
     { title: "Step", kind: failed ? "" : "fill", cell: stepLink },
-    {
-      title: "State",
-      cell: ({ state, details }) => badge(details?.reason === "suspended" ? "suspended" : state),
-    },
+    { title: "State", cell: ({ state }) => badge(state) },
     { title: "Duration", kind: "number", cell: took },
     failed && {
       title: "Error",

@@ -9,7 +9,7 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { hrefWith } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
-import { Graph } from "./graph.js";
+import { Graph, withSuspended } from "./graph.js";
 import { elapsed, progress } from "./list.js";
 import { Steps } from "./steps.js";
 
@@ -42,7 +42,7 @@ async function loadGraph(id, known) {
 /** @param {import("../../lib/router.js").Route} route */
 export function WorkflowPage({ id, query: { step, state } }) {
   /** @type {import("../../lib/polling.js").Polled<Api.WorkflowGraph>} */
-  const polled = usePoll((known) => loadGraph(id, known), [id], 2_000);
+  const polled = usePoll((known) => loadGraph(id, known).then(withSuspended), [id], 2_000);
   const { data } = polled;
   return html`
     <${PageHeader} title=${data?.name || id} parent=${["workflows", "Workflows"]} status=${data && badge(data.state)}

@@ -8,6 +8,7 @@ from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN, read_stream
 from support.raft_harness import virtual
 from timeball.client import Conflict, Every, Retry
+from timeball.client.messages import NewStep
 
 DAY_MS = 86_400_000
 
@@ -36,6 +37,31 @@ async def test_suspended_executions_are_shown_filtered_and_counted(history_nodes
     assert (queue.scheduled, queue.suspended) == (2, 1)
     metrics = await nodes.admin("GET", "/metrics")
     assert b'timeball_suspended_executions{queue="mail"} 1.0' in metrics
+    assert b'timeball_scheduled_executions{queue="mail"} 1.0' in metrics
+
+
+@virtual
+async def test_statistics_do_not_count_suspended_executions_as_a_backlog(history_nodes):
+    client = await history_nodes().ready()
+    for _ in range(2):
+        await (await Run.start(client)).suspend(delay_ms=DAY_MS)
+    await client.create(queue="mail")
+    await asyncio.sleep(3)
+    for queue in (None, "mail"):
+        [series] = (await client.statistics(queue=queue)).series
+        assert (series.total.scheduled, series.total.suspended) == (1, 2)
+
+
+@virtual
+async def test_a_graph_names_its_suspended_steps(history_nodes):
+    nodes = history_nodes()
+    client = await nodes.ready()
+    steps = {name: NewStep(queue=name) for name in "abc"}
+    workflow_id = (await client.create_workflow(steps)).workflow_id
+    await (await Run.claim(client, "b")).suspend(delay_ms=DAY_MS)
+    await Run.claim(client, "c")
+    graph = await nodes.admin("GET", f"/v1/workflows/{workflow_id}/graph")
+    assert (graph["states"], graph["suspended"]) == ("112", [1])
 
 
 @virtual
