@@ -175,6 +175,12 @@ class Lookup(Message, frozen=True):
     nominal_ms: int | None
 
 
+class LookupMany(Message, frozen=True):
+    """Finds executions by job and nominal time. The reply's cursor counts those it has covered."""
+
+    executions: list[tuple[int, int]]
+
+
 class ListRuns(Message, frozen=True):
     """Lists the executions of a job by descending nominal time."""
 
@@ -319,6 +325,7 @@ Update = Write | Piece | CopyBack | Salvage | StatisticsPage | KeepStatistics | 
 Change = Open | Update | Close
 Read = (
     Lookup
+    | LookupMany
     | ListRuns
     | Search
     | ListNames

@@ -98,6 +98,10 @@ class Archive:
         """Look up a finished execution."""
         return None
 
+    async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
+        """Look up as many leading ones as fit in a page, by job id and nominal time."""
+        return [None] * len(named)
+
     async def job(self, job_id: int) -> Job | None:  # noqa: ARG002
         """Look up a job as it was last archived. It holds no execution."""
         return None

@@ -147,7 +147,7 @@ class ProcessLink:
 
     async def read(self, command: commands.Read) -> Reply:
         """Send a lookup to its own reader. Any other read moves to `LONG` if it proves long."""
-        by_id = isinstance(command, commands.Lookup | commands.ListSteps) or (
+        by_id = isinstance(command, commands.Lookup | commands.LookupMany | commands.ListSteps) or (
             isinstance(command, commands.ListWorkflows) and command.wanted.id is not None
         )
         reply = await self._reads[LOOKUPS if by_id else SHORT].call(command)

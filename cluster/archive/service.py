@@ -58,6 +58,8 @@ MAX_AGEING = 60
 FAILING_S = 60.0
 """A new member whose archive is degraded for this long gets its vote without the history."""
 _IDLE_SAMPLES = 10
+_LOOKUPS = 200
+"""In one read."""
 
 
 class ArchiveService(Archive):
@@ -288,6 +290,13 @@ class ArchiveService(Archive):
     async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
         found = await self.read(commands.Lookup(job_id, nominal_ms), Found)
         return rebuild.archived(found.rows[0]) if found.rows else None
+
+    async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
+        if not named:
+            return []
+        page = await _page_of(await self.read(commands.LookupMany(list(named[:_LOOKUPS])), Found))
+        found = {(one.execution.job.id, one.execution.nominal_ms): one for one in page.items}
+        return [found.get(one) for one in named[: page.next_after]]
 
     async def job(self, job_id: int) -> Job | None:
         found = await self.read(commands.Lookup(job_id, None), Found)

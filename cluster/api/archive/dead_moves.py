@@ -230,7 +230,7 @@ def _verdicts(call: Call, result: LettersMoved, targets: Sequence[_Target]) -> l
 
 
 async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) -> list[_Target]:
-    """Find the leading executions, stopping after `MAX_ARCHIVED` reads of the archive."""
+    """Find the leading executions, of which at most `MAX_ARCHIVED` are in the archive."""
     state = call.services.state
     elsewhere = some_left_memory(state)
     targets: list[_Target] = []
@@ -245,24 +245,24 @@ async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) ->
             unknown.append(len(targets))
         targets.append(_Target(job_id, nominal_ms, dead))
     found = await _with_records(call, [targets[place] for place in unknown])
-    for place, target in zip(unknown, found, strict=True):
+    for place, target in zip(unknown, found, strict=False):
         targets[place] = target
         if target.dead is None:
             _require_complete(call)
-    return targets
+    return targets if len(found) == len(unknown) else targets[: unknown[len(found)]]
 
 
 async def _with_records(call: Call, targets: Sequence[_Target]) -> list[_Target]:
-    """Add each execution's record in the archive, where it is a dead letter there."""
+    """Return the leading targets that fit in a read, with the records of archived dead letters."""
     archive = call.services.archive
     if any(one.dead is not None for one in targets) and not archive.status().has_all_dead_letters:
         return list(targets)
-    reads = [archive.execution(one.job_id, one.nominal_ms) for one in targets]
+    found = await required(archive.executions([(one.job_id, one.nominal_ms) for one in targets]))
     return [
         target._replace(dead=archived.execution, archived=archived)
         if archived is not None and archived.execution.state is ExecutionState.DEAD
         else target
-        for target, archived in zip(targets, await required(asyncio.gather(*reads)), strict=True)
+        for target, archived in zip(targets, found, strict=False)
     ]
 
 

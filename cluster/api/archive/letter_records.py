@@ -7,7 +7,7 @@ left memory, and the retry of a workflow carries its dead steps.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
@@ -179,46 +179,54 @@ def _failed_children(table: Table | None) -> list[tuple[int, int]]:
 
 async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
     """Find the durable ones of these children or steps, and in turn their failed children."""
-    services, waiting, size = call.services, deque(named), 0
+    state, size = call.services.state, 0
     related: list[Related] = []
-    while waiting:
-        job_id, nominal_ms = waiting.popleft()
-        if (job := services.state.job(job_id)) is not None:
-            for execution in services.state.executions_of(job):
-                if execution.table is not None:
-                    related.append(Related(job_id, execution.nominal_ms))
-                if execution.state is ExecutionState.DEAD:
-                    waiting += _failed_children(execution.table)
-            continue
-        archived = await _read(call, job_id, nominal_ms)
-        if archived is None or (table := archived.execution.table) is None:
-            continue
-        if archived.execution.state is ExecutionState.DEAD:
-            record, table = await _encoded(call, archived, None)
-            related.append(Related(job_id, nominal_ms, record))
-            waiting += _failed_children(table)
-            size += len(record)
-        elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
-            related.append(
-                Related(job_id, nominal_ms, result=(table.parent, archived.execution.result))
-            )
-            size += len(archived.execution.result)
-        _require_fitting(size)
+    while named:
+        jobs = [(one, state.job(one[0])) for one in named]
+        named = []
+        for execution in [one for _, job in jobs if job for one in state.executions_of(job)]:
+            if execution.table is not None:
+                related.append(Related(execution.job.id, execution.nominal_ms))
+            if execution.state is ExecutionState.DEAD:
+                named += _failed_children(execution.table)
+        async for identity, archived in _read(call, [one for one, job in jobs if job is None]):
+            _check(call, identity, archived)
+            if archived is None or (table := archived.execution.table) is None:
+                continue
+            if archived.execution.state is ExecutionState.DEAD:
+                record, table = await _encoded(call, archived, None)
+                related.append(Related(*identity, record))
+                named += _failed_children(table)
+                size += len(record)
+            elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
+                related.append(Related(*identity, result=(table.parent, archived.execution.result)))
+                size += len(archived.execution.result)
+            _require_fitting(size)
     return related
 
 
-async def _read(call: Call, job_id: int, nominal_ms: int) -> Archived | None:
-    """Read a child or a step from the archive, and warn if it is gone."""
-    archive, execution_id = call.services.archive, encode_execution_id(str(job_id), nominal_ms)
-    is_off = archive.status().state == "off"
-    archived = None if is_off else await required(archive.execution(job_id, nominal_ms))
+async def _read(
+    call: Call, named: list[tuple[int, int]]
+) -> AsyncIterator[tuple[tuple[int, int], Archived | None]]:
+    """Read executions page by page, because each read waits for the archive's next write."""
+    while named:
+        page = await required(call.services.archive.executions(named))
+        for pair in zip(named, page, strict=False):
+            yield pair
+        named = named[len(page) :]
+
+
+def _check(call: Call, identity: tuple[int, int], archived: Archived | None) -> None:
+    """Warn of a child or a step that is gone, and refuse one whose record may be out of date."""
+    if archived is not None and archived.execution.table is None:
+        return
+    execution_id = encode_execution_id(str(identity[0]), identity[1])
     if archived is None:
         gone = f"{execution_id} is no longer stored"
         _warn(call, f"{gone}: it runs as a new job, without any checkpoints")
-    elif archived.execution.table is not None and not archive.status().has_all_dead_letters:
-        detail = archive.status().detail
-        raise Unavailable(f"{execution_id} cannot resume from an incomplete history: {detail}")
-    return archived
+    elif not (status := call.services.archive.status()).has_all_dead_letters:
+        detail = f"{execution_id} cannot resume from an incomplete history: {status.detail}"
+        raise Unavailable(detail)
 
 
 async def _encoded(call: Call, archived: Archived, ended: Job | None) -> tuple[bytes, Table | None]:
@@ -237,12 +245,14 @@ async def _with_ended_calls(call: Call, archived: Archived) -> tuple[JobRecord, 
     if stored is None or not stored.children:
         return record, stored
     table = Table.from_record(stored.stored())
-    for name, job_id in stored.children.items():
-        named = table.checkpoints[name].child
-        if named is None or services.state.job(job_id) is not None:
-            continue
-        child = await required(services.archive.execution(*named))
+    calls = {
+        identity: name
+        for name, job_id in stored.children.items()
+        if (identity := table.checkpoints[name].child) and services.state.job(job_id) is None
+    }
+    async for identity, child in _read(call, list(calls)):
         if child is not None:
+            name = calls[identity]
             outcome = call_outcome(table, name, child.execution, has_memory=True)
             table.put(replace(outcome, finished_ms=child.execution.finished_ms))
             if outcome.status is CheckpointStatus.FAILED:

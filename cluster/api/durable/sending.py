@@ -31,6 +31,7 @@ from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.state.model.records import Execution, Origin, origin_of
+from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.durable import WriteStatus
@@ -40,6 +41,7 @@ endpoints = Endpoints("durable tasks")
 
 MAX_EARLIER_JOBS: Final = 100
 """How many finished jobs of a key are searched for a message that may be a repeat."""
+MAX_EARLIER_BYTES: Final = 16 * 1024 * 1024
 
 
 @endpoints.declare(
@@ -168,6 +170,8 @@ async def _finished(call: Call, wanted: Filter) -> list[Execution]:
             page = await archive.search(wanted, after, MAX_EARLIER_JOBS - len(found))
             found += [one.execution for one in page.items]
             if (after := page.next_after) is None or len(found) >= MAX_EARLIER_JOBS:
+                break
+            if sum(map(kept_bytes, found)) >= MAX_EARLIER_BYTES:
                 break
         if archive.status().state == "complete":
             return found

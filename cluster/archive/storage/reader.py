@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -57,6 +58,8 @@ class Reader:
             match command:
                 case commands.Lookup():
                     return Found(self._lookup(command.job, command.nominal_ms))
+                case commands.LookupMany():
+                    return self._lookup_many(command.executions)
                 case commands.ListRuns():
                     return self._runs(command)
                 case commands.Search():
@@ -82,14 +85,28 @@ class Reader:
     def _rows(self, block_id: int) -> list[Row]:
         return self._blocks.rows(self._blocks.get(block_id))
 
-    def _lookup(self, job: int, nominal_ms: int | None) -> list[Row]:
+    def _lookup(
+        self, job: int, nominal_ms: int | None, rows_of: Callable[[int], list[Row]] | None = None
+    ) -> list[Row]:
         for block_id in self._blocks.holding(job, nominal_ms):
-            rows = [row for row in self._rows(block_id) if row.job == job]
+            rows = [row for row in (rows_of or self._rows)(block_id) if row.job == job]
             rows = [row for row in rows if row.state not in (WORKFLOW, STEPS)]
             rows = [row for row in rows if nominal_ms in (None, row.nominal_ms)]
             if rows:
                 return [max(rows, key=attrgetter("nominal_ms", "position"))]
         return []
+
+    def _lookup_many(self, executions: list[tuple[int, int]]) -> Found:
+        rows_of = lru_cache(1)(self._rows)  # neighbours often share a block
+        found: list[Row] = []
+        size = 0
+        for count, (job, nominal_ms) in enumerate(executions):
+            if size >= PAGE_BYTES:
+                return Found(found, count)
+            for row in self._lookup(job, nominal_ms, rows_of):
+                found.append(_detached(row))
+                size += len(row.body)
+        return Found(found, len(executions))
 
     def _runs(self, command: commands.ListRuns) -> Found:
         before_ms = min(command.before_nominal_ms, JOB_NOMINAL_MS)

@@ -10,6 +10,7 @@ from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from timeball.client import Cron, NewJob, Retry
 from timeball.client.messages import NewStep
+from timeball.cluster.archive.storage import reader
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import workflows
 
@@ -50,6 +51,19 @@ async def start_run(nodes, client, steps=STEPS):
     yearly = Cron("0 3 1 1 *", overlap="buffer_one")
     job = await client.put_job("m", queue="runs", schedule=yearly, steps=steps)
     await nodes.admin("POST", f"/v1/jobs/{job.job_id}/trigger")
+
+
+def record_reads(nodes, monkeypatch):
+    """Return a list that gets the archive's replies."""
+    archive, replies = nodes.nodes["a"].group.services.archive, []
+    read = archive.read
+
+    async def recorded(*arguments):
+        replies.append(await read(*arguments))
+        return replies[-1]
+
+    monkeypatch.setattr(archive, "read", recorded)
+    return replies
 
 
 def warnings_in(caplog):
@@ -238,3 +252,32 @@ async def test_workflow_retry_warns_of_a_step_that_is_gone(history_nodes):
     await client.purge([step.id])
     [warning] = (await client.retry_workflow(workflow_id)).warnings
     assert warning.startswith(f"{step.id} is no longer stored")
+
+
+@virtual
+async def test_retry_reads_its_archived_steps_together(history_nodes, monkeypatch):
+    """On a busy cluster, each read first waits for the archive's next write."""
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    workflow_id = (await client.create_workflow(dict.fromkeys("abcde", STEPS["order"]))).workflow_id
+    await nodes.finish(5, error="Boom")
+    await evict(nodes)
+    replies = record_reads(nodes, monkeypatch)
+    assert not (await client.retry_workflow(workflow_id)).warnings
+    assert [len(one.rows) for one in replies] == [5]
+
+
+@virtual
+async def test_replay_by_id_holds_few_large_letters_at_once(history_nodes, monkeypatch):
+    nodes = history_nodes(keep=1)
+    client = await nodes.ready()
+    runs = [await Run.start(client, retry=Retry(1)) for _ in range(3)]
+    for run in runs:
+        await run.write("paid", value="mail")
+        await run.fail()
+    await evict(nodes, *runs)
+    monkeypatch.setattr(reader, "PAGE_BYTES", 1)
+    replies = record_reads(nodes, monkeypatch)
+    results = await client.replay([runs[0].id, "1-1", runs[1].id, runs[2].id])
+    assert [one.status for one in results] == ["replayed", "unknown", "replayed", "replayed"]
+    assert [len(one.rows) for one in replies[:3]] == [1, 1, 1]
