@@ -122,6 +122,8 @@ def _follow(cli: CliContext, bulk_id: str) -> None:
     if ended.state != "finished":
         why = f" ({printable(ended.detail)})" if ended.detail else ""
         raise click.ClickException(f"bulk action {bulk_id} did not finish: {ended.state}{why}")
+    if ended.detail:
+        click.echo(f"warning: {printable(ended.detail)}", err=True)
     if any(one.reason == "no_room" for one in ended.left_alone):
         raise click.ClickException("there was no room for some executions")
 

@@ -46,6 +46,7 @@ STEP_INTERVAL_S: Final = 0.025
 ARCHIVE_BACKLOG_BYTES: Final = 4 * 1024 * 1024
 """With more than this unwritten, a step first waits for the archive, up to `RETRY_S`."""
 RETRY_S: Final = 0.5
+_WAITING: Final = "waiting: "
 
 
 class BulkRunner:
@@ -102,7 +103,7 @@ class BulkRunner:
             async with self._services.dead_letter_lock:
                 return await self._retry(action, selection, again=again)
         except Unavailable as error:
-            detail = f"waiting: {error.detail}"[: bulk.MAX_DETAIL_CHARS]
+            detail = f"{_WAITING}{error.detail}"[: bulk.MAX_DETAIL_CHARS]
             if detail == action.detail:
                 return None
             waiting = StepBulk(action.id, action.steps, action.position, detail=detail)
@@ -145,6 +146,7 @@ class BulkRunner:
         if len(read) < len(chosen):
             count = matches.found.index(chosen[len(read) - 1]) + 1
             step, _ = self._sort(action, selection, _first(matches, count), refused)
+        step = replace(step, detail=_warning(action, selection))
         return await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
 
     async def _retry_debounced(
@@ -158,7 +160,9 @@ class BulkRunner:
             return None
         chosen = oldest[: _count_fitting(oldest[:MAX_ARCHIVED])]
         read = await replay_of(selection.call, moved, chosen, again=again)
-        step = StepBulk(action.id, action.steps, action.position)
+        step = StepBulk(
+            action.id, action.steps, action.position, detail=_warning(action, selection)
+        )
         result = await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
         if result is not ChangeStatus.OUTDATED:
             after = state.bulk_actions.get(action.id) or action
@@ -204,6 +208,13 @@ async def _read(selection: Selection, action: BulkAction, limit: int) -> Matches
             break  # the next step waits
         matches = Matches(matches.found + page.found, page.next_after)
     return _first(matches, _count_fitting(matches.found[:limit]))
+
+
+def _warning(action: BulkAction, selection: Selection) -> str:
+    """Return a retry's latest warning, which it keeps as its detail. The log has the others."""
+    if selection.call.warnings:
+        return selection.call.warnings[-1][: bulk.MAX_DETAIL_CHARS]
+    return "" if action.detail.startswith(_WAITING) else action.detail
 
 
 def _with_queues(

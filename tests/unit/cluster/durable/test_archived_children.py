@@ -139,6 +139,18 @@ async def test_replay_warns_of_a_child_that_is_gone(history_nodes, caplog):
     assert warning.startswith(f"{child.id} is no longer stored")
 
 
+@virtual
+async def test_bulk_retry_warns_of_a_child_that_is_gone(history_nodes):
+    client = await history_nodes().ready()
+    parent = await Run.start(client, retry=Retry(1))
+    child = await call(parent, "ships")
+    await die(child, parent)
+    await client.purge([child.id])
+    action = await client.wait_for_bulk((await client.start_bulk("retry", queue="mail")).bulk_id)
+    assert (action.state, action.changed) == ("finished", 1)
+    assert action.detail.startswith(f"{child.id} is no longer stored")
+
+
 @pytest.mark.parametrize("scheduled", [False, True], ids=["retry", "replay of its occurrence"])
 @virtual
 async def test_workflow_resumes_an_archived_step_and_its_child(history_nodes, scheduled):
