@@ -127,6 +127,8 @@ class QueueView(Answer, frozen=True):
     waiting_claims: int | None
     skipped: int = 0
     """Occurrences that were skipped by policy or withdrawn since the queue was created."""
+    suspended: int = 0
+    """How many of the `scheduled` executions are suspended."""
 
 
 class ArchiveView(Answer, frozen=True, kw_only=True):

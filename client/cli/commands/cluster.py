@@ -202,7 +202,13 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     queues = output.table(
         ["queue", "waiting", "due", "running", "open claims"],
         [
-            (queue.name, queue.scheduled, queue.ready, queue.leased, queue.waiting_claims)
+            (
+                queue.name,
+                queue.scheduled - queue.suspended,
+                queue.ready,
+                queue.leased,
+                queue.waiting_claims,
+            )
             for queue in shown
         ],
     )

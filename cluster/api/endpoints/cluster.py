@@ -206,6 +206,7 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
                 oldest_due_ms=dispatcher.oldest_due_ms(name) if serving else None,
                 waiting_claims=dispatcher.waiting_claims(name) if serving else None,
                 skipped=counts.total_skipped if counts else 0,
+                suspended=counts.suspended if counts else 0,
             )
         )
     return views
