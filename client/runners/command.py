@@ -164,7 +164,8 @@ class CommandRunner(CommandExecutor):
         )
         self._command = command
         self._extra_env = dict(extra_env or {})
-        self._scripts = "" if shutil.which("timeball") else sysconfig.get_path("scripts")
+        is_on_path = shutil.which("timeball", path=self._extra_env.get("PATH"))
+        self._scripts = "" if is_on_path else sysconfig.get_path("scripts")
 
     async def __call__(self, context: ExecutionContext) -> Any:
         """Run the command for one execution and return its output as the result."""

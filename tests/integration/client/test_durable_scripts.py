@@ -187,3 +187,12 @@ async def test_a_call_outside_a_worker_is_a_usage_error():
     result = CliRunner().invoke(main, ["durable", "snooze", "1s"], env={CHANNEL_VARIABLE: "1:1"})
     assert result.exit_code == 2
     assert "only in a script that `timeball worker --exec` runs" in result.output
+
+
+async def test_a_script_with_its_own_path_finds_the_command(shared_cluster, monkeypatch):
+    monkeypatch.setenv("PATH", str(TIMEBALL.parent))
+    runner = CommandRunner("command -v timeball", extra_env={"PATH": os.defpath})
+    queue = f"script-{uuid.uuid4().hex}"
+    async with Client(shared_cluster.urls) as client, Worker(client, queue, runner):
+        job = await client.create(queue=queue, retry=Retry(max_attempts=1))
+        assert (await Script(client, job.execution_id).stops()).state == "succeeded"
