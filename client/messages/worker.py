@@ -96,6 +96,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
 
     `expiries` has a number for each execution, or is empty if all would be 0: how many of its
     attempts in a row have just ended without a report, as they do when their worker dies.
+    `repeated_expiries` has the tokens of those among them that were claimed and released since.
     """
 
     request_id: str
@@ -105,6 +106,7 @@ class Claimed(Answer, frozen=True, omit_defaults=True):
     may_prefetch: bool = False
     expiries: tuple[int, ...] = ()
     now_ms: int = 0
+    repeated_expiries: tuple[int, ...] = ()
 
 
 class Hold(Request, frozen=True):

@@ -79,16 +79,15 @@ class Admission:
         for lease in leases:
             delivery = lease.delivery
             count = expiries.get(delivery.token, 0)
+            if count and delivery.token not in claimed.repeated_expiries:
+                lost = delivery.attempt - 1
+                log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
             suspect = count > 0 and self._isolate_crashes
             apart = suspect and (count > 1 or delivery.attempt >= delivery.max_attempts)
             one = _Redelivery(lease, source.runner, suspect, apart)
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
-                continue
-            if count:  # also after a release, so the message says which attempt it means
-                lost = delivery.attempt - 1
-                log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
-            if (suspect and self._waiting) or not self._try_to_start(one, running):
+            elif (suspect and self._waiting) or not self._try_to_start(one, running):
                 self._waiting.append(one)
             else:
                 admitted.append(lease)

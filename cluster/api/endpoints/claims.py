@@ -30,7 +30,7 @@ from timeball.cluster.api.spec import (
     Parameter,
     Reply,
 )
-from timeball.cluster.api.views.executions import deliveries, expiries
+from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.errors import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
@@ -79,6 +79,7 @@ class _PendingClaim(Deferred):
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
         steps_by_job = self._services.state.workflows.steps_by_job
         granted = deliveries(leases, self._format, steps_by_job, self._services.now_ms)
+        counts = expiries(leases)
         return HandlerResult(
             message=_Claimed(
                 self._request_id,
@@ -86,8 +87,9 @@ class _PendingClaim(Deferred):
                 instruction,
                 reserved,
                 may_prefetch,
-                expiries(leases),
+                counts,
                 now_ms,
+                repeated_expiries(leases, counts) if counts else (),
             ),
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )

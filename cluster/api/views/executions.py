@@ -195,10 +195,23 @@ def expiries(leases: list[Lease]) -> tuple[int, ...]:
     return ()
 
 
+def repeated_expiries(leases: list[Lease], counts: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the field `repeated_expiries`, given the field `expiries`."""
+    tokens: list[int] = []
+    for place, lease in enumerate(leases):
+        attempts = lease.execution.attempts
+        if counts[place] and len(attempts) > 1 and attempts[-2].outcome is Outcome.RELEASED:
+            tokens.append(lease.token)
+    return tuple(tokens)
+
+
 def _expiries_in_a_row(execution: Execution) -> int:
     """Count the latest attempts that ended without a report. Releases are skipped."""
-    count = 0
+    count = number = 0
     for attempt in execution.attempts:
+        if attempt.number != number + 1:  # only a suspension is dropped from the middle
+            count = 0
+        number = attempt.number
         if attempt.outcome is Outcome.LEASE_EXPIRED:
             count += 1
         elif attempt.outcome is Outcome.TIMED_OUT:
