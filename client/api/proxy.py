@@ -23,10 +23,11 @@ from timeball.client.api.sync_client import SyncClient
 class Request(NamedTuple):
     """Call a method of the client, or advance or close an iterator that a call has returned.
 
-    "checkpoint" adds a write to the worker's next batch.
+    "checkpoint" adds a write to the worker's next batch, and "handing_over" asks whether the worker
+    wants its durable runs to suspend.
     """
 
-    action: Literal["call", "next", "close", "checkpoint"]
+    action: Literal["call", "next", "close", "checkpoint", "handing_over"]
     target: str | int
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] = {}
@@ -36,10 +37,14 @@ class ProxyTarget:
     """Performs requests with a client, in the event loop in which it was created."""
 
     def __init__(
-        self, client: Client, write_checkpoint: Callable[[Any], Awaitable[Any]] | None = None
+        self,
+        client: Client,
+        write_checkpoint: Callable[[Any], Awaitable[Any]] | None = None,
+        is_handing_over: Callable[[], bool] = lambda: False,
     ) -> None:
         self.client = client
         self.write_checkpoint = write_checkpoint
+        self.is_handing_over = is_handing_over
         self.loop = asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
@@ -74,6 +79,8 @@ class ProxyTarget:
         if action == "checkpoint":
             assert self.write_checkpoint is not None
             return await self.write_checkpoint(*args)
+        if action == "handing_over":
+            return self.is_handing_over()
         if isinstance(target, int):
             if action == "close":
                 return await self._iterators.pop(target).aclose()

@@ -18,9 +18,12 @@ from timeball.client.handlers.context import CURRENT
 
 
 class Origin(NamedTuple):
-    """The handler's own task, the task that started this one, and the value of `TICKS` then."""
+    """The handler's own task, the task that started this one, and the value of `TICKS` then.
 
-    root: asyncio.Task[Any]
+    The references are weak because those tasks can reach this one, which is the key in `ORIGINS`.
+    """
+
+    root: ref[asyncio.Task[Any]]
     parent: ref[asyncio.Task[Any]]
     tick: int
 
@@ -62,7 +65,8 @@ class _TaskFactory:
         task = self._create(loop, _Contained(coroutine), options)
         if parent is not None:
             origin = ORIGINS.get(parent)
-            ORIGINS[task] = Origin(parent if origin is None else origin.root, ref(parent), tick)
+            root = ref(parent) if origin is None else origin.root
+            ORIGINS[task] = Origin(root, ref(parent), tick)
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:

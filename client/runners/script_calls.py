@@ -77,7 +77,7 @@ class ScriptCalls:
             connection = socket.socket(fileno=descriptor)
             branch = asyncio.create_task(self._converse(connection, kill))
             # As its own root, the branch can suspend while the handler waits for the script.
-            ORIGINS[branch] = Origin(branch, ref(handler), next(TICKS))
+            ORIGINS[branch] = Origin(ref(branch), ref(handler), next(TICKS))
             self._branches.add(branch)
             branch.add_done_callback(self._branches.discard)
 

@@ -99,7 +99,7 @@ class ScheduleMethods(Generic[P]):
             TimeballError: As for `Client.put_job`.
         """
         client, job = current_sync_client().stepped, _job(self, schedule, args, kwargs)
-        if not _open_transactions():
+        if not django_transactions():
             return run_sync(_put(client, self, name, job))
         run_sync(_find(client, self, name, job["schedule"]))
         _after_commit(self, lambda: run_sync(_put(client, self, name, job)))
@@ -120,7 +120,7 @@ class ScheduleMethods(Generic[P]):
         Raises `Conflict` if another task, or a declaration, uses this name in the queue.
         """
         client = current_sync_client().stepped
-        if not _open_transactions():
+        if not django_transactions():
             return run_sync(_delete(client, self, name))
         job_id = run_sync(_find(client, self, name))
         _after_commit(self, lambda: run_sync(_delete(client, self, name)))
@@ -133,7 +133,8 @@ class ScheduleMethods(Generic[P]):
         return await _delete(current_client(), self, name)
 
 
-def _open_transactions() -> list[Any]:
+def django_transactions() -> list[Any]:
+    """Return the Django connections of this thread that are inside `atomic()`."""
     if not uses_django():
         return []
     from timeball.client.outbox.django_transactions import open_transactions
@@ -145,7 +146,7 @@ def _after_commit(task: Any, action: Callable[[], object]) -> None:
     from timeball.client.outbox.django_transactions import after_commit, warn_of_schedule_change
 
     warn_of_schedule_change(task.name)
-    after_commit(_open_transactions(), action)
+    after_commit(django_transactions(), action)
 
 
 async def _in_transaction_thread(function: Callable[..., Any]) -> Callable[..., Any] | None:
@@ -154,7 +155,7 @@ async def _in_transaction_thread(function: Callable[..., Any]) -> Callable[..., 
         return None
     from asgiref.sync import sync_to_async
 
-    return sync_to_async(function) if await sync_to_async(_open_transactions)() else None
+    return sync_to_async(function) if await sync_to_async(django_transactions)() else None
 
 
 def _job_name(task: Any, name: str) -> str:

@@ -98,7 +98,7 @@ class Session:
         self._counts = counts
         self._declarer = declarer
         self.instruction: Instruction | None = None
-        self._stop_by_ms = NEVER_MS
+        self._stop_by_ms = self._hand_over_ms = NEVER_MS
         self.error: BaseException | None = None
         self._changed = asyncio.Event()
         self._keeper = keeper = LeaseKeeper(
@@ -110,7 +110,7 @@ class Session:
             hold_timeouts=options.hold_timeouts,
         )
         self._checkpoints = CheckpointWriter(client, keeper, self._fail)
-        target = ProxyTarget(client, self._checkpoints.write)
+        target = ProxyTarget(client, self._checkpoints.write, self._is_handing_over)
         writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
@@ -179,9 +179,14 @@ class Session:
     def stopping(self) -> bool:
         return self._stop_by_ms != NEVER_MS
 
-    def request_stop(self, grace_ms: int) -> None:
-        """Begin to stop, or shorten the grace period of a stop in progress."""
-        self._stop_by_ms = min(self._stop_by_ms, self._keeper.now_ms() + grace_ms)
+    def request_stop(self, grace_ms: int, hand_over_after_ms: int = 0) -> None:
+        """Begin to stop, or shorten the grace period of a stop in progress.
+
+        After `hand_over_after_ms`, durable runs suspend instead of starting another checkpoint.
+        """
+        now_ms = self._keeper.now_ms()
+        self._stop_by_ms = min(self._stop_by_ms, now_ms + grace_ms)
+        self._hand_over_ms = min(self._hand_over_ms, now_ms + hand_over_after_ms)
         self._changed.set()
 
     def grace_left_ms(self) -> int:
@@ -205,6 +210,9 @@ class Session:
         if delivery.timeout_ms or delivery.attempt >= delivery.max_attempts:
             return False
         return self.fetchers[delivery.queue].has_spare_slots
+
+    def _is_handing_over(self) -> bool:
+        return self.stopping and self._keeper.now_ms() >= self._hand_over_ms
 
     def is_full(self) -> bool:
         """Return whether every slot is occupied; from any thread."""

@@ -33,7 +33,14 @@ def current_branch(blocking: bool) -> object:
 def root_of(task: Task) -> Task:
     """Return the task in which the handler itself runs."""
     origin = ORIGINS.get(task)
-    return task if origin is None else origin.root
+    return (origin and origin.root()) or task
+
+
+def is_alone(branch: object) -> bool:
+    """Whether this is a handler's own task, and all tasks that it has started have ended."""
+    if not isinstance(branch, asyncio.Task) or root_of(branch) is not branch:
+        return False
+    return not any(each is not branch and root_of(each) is branch for each in asyncio.all_tasks())
 
 
 def lineage(task: Task | None) -> Iterator[Task]:

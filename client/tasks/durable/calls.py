@@ -182,19 +182,15 @@ class ReceiveCall(DurableCall):
 
     def skip_request(self) -> ReceiveCall:
         """Return the receive through which an operator skips this one's message."""
-        request = ReceiveCall(f"skip-{self._digest()}", Any, None)
+        request = ReceiveCall(f"skip-{digest_of(self.name)}", Any, None)
         request.name = f"${request.given_name}"
         return request
 
     def next_message(self) -> ReceiveCall:
         """Return the receive that replaces this one once its message is skipped."""
         call = copy.copy(self)
-        call.name = f"$next-{self._digest()}"
+        call.name = f"$next-{digest_of(self.name)}"
         return call
-
-    def _digest(self) -> str:
-        """The name itself may be too long for a prefix, and may need quotes in a shell."""
-        return uuid.uuid5(uuid.NAMESPACE_URL, self.name).hex[:12]
 
 
 class ChildCall(DurableCall):
@@ -228,6 +224,11 @@ class ChildCall(DurableCall):
 CALLS: dict[CheckpointKind, Callable[..., DurableCall]] = {
     each.kind: each for each in (ValueCall, SleepCall, ReceiveCall, ChildCall)
 }
+
+
+def digest_of(name: str) -> str:
+    """Shorten a name, which may be too long for a prefix and may need quotes in a shell."""
+    return uuid.uuid5(uuid.NAMESPACE_URL, name).hex[:12]
 
 
 def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> ValueType:

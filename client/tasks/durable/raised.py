@@ -3,6 +3,9 @@
 An error that only fails the attempt is not stored, so the retry calls the function again. If the
 task goes on to another durable call, the error is stored first. Otherwise the function could
 succeed in the next run, although the task has undone its earlier steps.
+
+A branch that runs beside one that an error has ended does not count as going on. The error then
+gets a marker instead; see `reactions`.
 """
 
 from __future__ import annotations
@@ -37,6 +40,9 @@ class Raised:
         """Those that the task has not gone on from."""
         self._due: dict[str, Exception] = {}
         """Those to store before the next durable call."""
+        self._to_mark: dict[str, None] = {}
+        """Open ones after which another branch has made a call."""
+        self._marked: set[str] = set()
         self.stored: dict[str, Exception] = {}
         self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -51,17 +57,29 @@ class Raised:
                 self._due[name] = failure.error
                 self._open.pop(name, None)
 
+    def note_effect(self) -> None:
+        """Record that the call of the last `note_call` is new, and has an effect."""
+        self._to_mark.update((name, None) for name in list(self._open) if name not in self._marked)
+
     async def store(
-        self, write: Callable[[str, Exception, bool], Awaitable[None]], blocking: bool
+        self,
+        write: Callable[[str, Exception, bool], Awaitable[None]],
+        mark: Callable[[str, bool], Awaitable[None]],
+        blocking: bool,
     ) -> None:
-        """Write the errors that the task has gone on from."""
-        if not self._due:
+        """Write the errors that the task has gone on from, and the markers of the others."""
+        if not (self._due or self._to_mark):
             return
         async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
             for name, error in list(self._due.items()):
                 await write(name, error, blocking)
                 self.stored[name] = error
                 self._due.pop(name, None)
+            for name in list(self._to_mark):
+                if name in self._open:
+                    await mark(name, blocking)
+                self._marked.add(name)
+                self._to_mark.pop(name, None)
 
     def futile_retry(self, outcome: object) -> CheckpointError | None:
         """Return the error to report instead of `outcome`, if every retry would raise it again."""

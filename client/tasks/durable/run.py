@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -27,16 +28,19 @@ from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointKind, Suspension
 from timeball.client.tasks.durable.awaited import Awaited
-from timeball.client.tasks.durable.branches import current_branch
+from timeball.client.tasks.durable.branches import current_branch, is_alone
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
 from timeball.client.tasks.durable.checkpoint_values import is_raised
 from timeball.client.tasks.durable.decision import Decision
 from timeball.client.tasks.durable.names import Names, checked_name
 from timeball.client.tasks.durable.raised import Raised
+from timeball.client.tasks.durable.reactions import KINDS_WITH_EFFECTS, Reactions, marker_of
+from timeball.client.tasks.durable.sensitive_values import warn_if_sensitive
 from timeball.client.tasks.durable.stored_errors import decode_error, encode_error
 from timeball.client.tasks.durable.table import Table, copied
 from timeball.client.tasks.durable.waits import Waits
 from timeball.client.tasks.durable.writers import Writer, writer_over
+from timeball.client.tasks.schedules import django_transactions
 from timeball.client.transport.scopes import current_loop
 from timeball.client.values.message_values import encode_message
 
@@ -64,6 +68,10 @@ class DurableRun:
         self._names = Names()
         self._unawaited: dict[str, None] = {}
         self._raised = Raised(context)
+        self._reactions = Reactions(self._table.stored)
+        self._has_marked = False
+        self._can_resume = True
+        """False once an error is stored that a resumption could not raise again."""
 
     # --- called by the handler ---------------------------------------------------------------
 
@@ -88,6 +96,12 @@ class DurableRun:
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
         self._raised.note_call(branch)
+        self._reactions.note_call(call.name)
+        if call.name not in self._table.stored:
+            if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
+                self._decision.fail(left_out)
+            if kind in KINDS_WITH_EFFECTS:
+                self._raised.note_effect()
         if blocking:
             return run_sync(self._perform(call, blocking))
         self._unawaited[call.name] = None
@@ -109,10 +123,12 @@ class DurableRun:
             self._decision.fail(
                 "restart would drop follow-ups, which need a success; use call instead"
             )
+        self._refuse_reactions()
         try:
             stored = encode_message(value, value_type)
         except InvalidRequest as error:
             self._decision.fail(f"the value of restart cannot be stored: {error}")
+        warn_if_sensitive(self._context, "restart", "", stored)
         self.suspend(self._decision.report(restart=True, value=stored))
         raise Suspended("the execution restarts")
 
@@ -152,6 +168,7 @@ class DurableRun:
         for name in list(self._unawaited)[:1]:
             self._forgotten(name)
         self._decision.raise_if_made()
+        self._refuse_reactions()
 
     async def drain(self) -> None:
         """Let the checkpoints that the handler has left in flight be stored."""
@@ -180,6 +197,7 @@ class DurableRun:
         """Number names from the start, because middleware calls the handler again."""
         self._names = Names()
         self._raised = Raised(self._context)
+        self._reactions = Reactions(self._table.stored)
 
     # --- one call ----------------------------------------------------------------------------
 
@@ -205,6 +223,7 @@ class DurableRun:
                     if call.name not in self._table.stored and isinstance(error, Exception):
                         self._raised.add(call.name, error, current_branch(blocking))
                 raise
+        self._reactions.note_success(call.name)
         try:
             return call.result(copied(stored))
         except CheckpointMismatch as error:
@@ -247,6 +266,8 @@ class DurableRun:
                 CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")
             )
         if "state" not in record:
+            self._can_resume = False
+            self._waits.wake_parked()  # those that wait for a handover
             log.warning(
                 "execution %s goes on after checkpoint %r has raised an error that cannot be "
                 "rebuilt, so it will fail if it has to resume; catch the error inside the function",
@@ -254,6 +275,25 @@ class DurableRun:
                 name,
             )
         self._decision.raise_if_stopped(blocking)
+
+    async def _mark_error(self, name: str, blocking: bool) -> None:
+        if (marker := marker_of(name)) in self._table.stored:
+            return
+        await self._table.write_value(marker, name, blocking)
+        self._decision.raise_if_stopped(blocking)
+        if not self._has_marked:
+            self._has_marked = True
+            log.warning(
+                "execution %s goes on although checkpoint %r has raised in another branch. That "
+                "error is not stored, so its function may run again; if this branch undoes steps "
+                "because of it, move those calls to where the error is caught",
+                self._context.execution_id,
+                name,
+            )
+
+    def _refuse_reactions(self) -> None:
+        if left_out := self._reactions.error(self._context.execution_id):
+            self._decision.fail(left_out)
 
     async def _settle(
         self, call: DurableCall, stored: Checkpoint | None, blocking: bool
@@ -265,8 +305,10 @@ class DurableRun:
         try:
             if not blocking:
                 await self._waits.refuse_race(call)
-            await self._raised.store(self._store_error, blocking)
+            await self._raised.store(self._store_error, self._mark_error, blocking)
             if stored is None:
+                while call.kind == "value" and self._should_hand_over(blocking):
+                    await self._waits.hand_over(call, blocking)
                 stored = await self._table.write(call, await self._create(call, blocking), blocking)
         finally:
             self._waits.add_in_flight(-1)
@@ -274,15 +316,26 @@ class DurableRun:
             return await self._waits.stay(call, stored, called_s)
         return await self._waits.until_settled(call, stored, blocking)
 
+    def _should_hand_over(self, blocking: bool) -> bool:
+        """A handover must not discard all work so far, an error or an open transaction."""
+        if not (self._table.stored and self._can_resume and self._writer.is_handing_over()):
+            return False
+        return sys.exception() is None and not (blocking and django_transactions())
+
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
         outer = INSIDE.set((self, call.repeats or call.name))
         try:
-            return await call.create(blocking)
+            fields = await call.create(blocking)
         except CheckpointError as error:
             self._decision.fail(error)
         finally:
             with suppress(ValueError):  # an abandoned coroutine is closed in another context
                 INSIDE.reset(outer)
+        if call.kind == "value":
+            warn_if_sensitive(self._context, "value", call.name, fields["value"])
+        elif call.kind == "call":
+            warn_if_sensitive(self._context, "call", call.name, fields["job"])
+        return fields
 
     def _forgotten(self, name: str) -> None:
         if name in self._unawaited:

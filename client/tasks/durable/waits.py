@@ -3,6 +3,9 @@
 A blocking call that must wait suspends at once. An async one parks, and the run suspends when no
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
 A short async sleep may instead stay in the worker, which times it.
+
+In a stopping worker, a checkpoint waits likewise instead of starting (a *handover*). The run then
+suspends as soon as no call is in flight, and is due again at once.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, post
+from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable.errors import CheckpointError
 from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.messages import Checkpoint, Suspension
@@ -55,6 +58,8 @@ class Waits:
         self._parked: dict[asyncio.Future[None], str] = {}
         self._staying = 0
         """Parked sleeps that keep the run from suspending."""
+        self._leaving = 0
+        """Checkpoints that wait for a handover."""
         self._recording: set[asyncio.Task[None]] = set()
         """The writes that mark such sleeps as done. They count as in flight."""
         self._branches: set[asyncio.Task[Any]] = set()
@@ -182,7 +187,7 @@ class Waits:
     async def _record_end(self, call: DurableCall, after_s: float) -> None:
         """If this fails, the sleep stays pending, and a replay finds it due."""
         await asyncio.sleep(after_s)
-        with suppress(Exception, ExecutionCancelled, Suspended):
+        with suppress(Exception, Suspended):
             await self._table.write(call, call.poll(), False)
 
     def _recorded(self, task: asyncio.Task[None]) -> None:
@@ -190,6 +195,18 @@ class Waits:
         self.add_in_flight(-1)
 
     # --- suspending --------------------------------------------------------------------------
+
+    async def hand_over(self, call: DurableCall, blocking: bool) -> None:
+        """Suspend instead of starting a call that is in flight. Returns if it is woken first."""
+        self._leaving += 1
+        self.add_in_flight(-1)
+        try:
+            if blocking:
+                self._suspend_blocking(call.name)
+            await self._park(call, _MAX_POLL_MS)
+        finally:
+            self.add_in_flight(1)
+            self._leaving -= 1
 
     def _watch_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._watcher is not None:
@@ -200,11 +217,13 @@ class Waits:
         """Suspend as soon as every branch waits for a parked call."""
         decision = self._decision
         is_over = decision.has_ended or decision.is_made or self._context.is_interrupted
-        if is_over or self._in_flight or self._staying or not self._parked:
+        is_staying = self._staying and not self._leaving
+        if is_over or self._in_flight or is_staying or not self._parked:
             return
         self._branches = {task for task in self._branches if not task.done()}
         roots = set(map(branches.root_of, self._branches))
-        if branches.is_working(roots | self._branches, self._parked):
+        is_overdue = self._leaving and checks >= _PROMPT_CHECKS
+        if not is_overdue and branches.is_working(roots | self._branches, self._parked):
             self._warn_if_held(loop.time())
             if checks < _PROMPT_CHECKS:
                 self._watcher = loop.call_soon(self._watch, loop, checks + 1)
@@ -244,6 +263,8 @@ class Waits:
         raise AssertionError("a suspension or an error is recorded")
 
     def _waiting_for(self, names: list[str]) -> Suspension:
+        if self._leaving:
+            return self._decision.report(delay_ms=0)
         if all(name in self._table.stored for name in names):
             return self._decision.report(waiting_for=names)
         return self._decision.report(delay_ms=_FULL_QUEUE_MS)

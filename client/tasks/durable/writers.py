@@ -22,6 +22,8 @@ class Writer(NamedTuple):
     """For a plain task that an async test runs in its own thread."""
     may_stay: Callable[[ExecutionContext], bool] = lambda _: False
     """Whether an execution may keep its slot during a short sleep."""
+    is_handing_over: Callable[[], bool] = lambda: False
+    """Whether the worker is stopping, so that its runs should start no further checkpoint."""
     clock: Callable[[], float] = time.monotonic
 
 
@@ -36,13 +38,15 @@ def writer_of(target: ProxyTarget) -> Writer:
         result: CheckpointResult = await written
         return result
 
-    return Writer(write, partial(_write_through, target.perform))
+    blocking = partial(_write_through, target.perform)
+    return Writer(write, blocking, is_handing_over=target.is_handing_over)
 
 
 def writer_over(perform: Callable[[Request], Any]) -> Writer:
     """Return the writer for a handler in a process, which uses the pipe to its worker."""
     write = partial(_write_through, perform)
-    return Writer(partial(asyncio.to_thread, write), write)
+    ask = partial(perform, Request("handing_over", ""))
+    return Writer(partial(asyncio.to_thread, write), write, is_handing_over=ask)
 
 
 def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:

@@ -178,7 +178,9 @@ class WorkerProcess:
         log.info("recycling this process: %s", reason)
         self._session.limit_running(self._limits.recycle_drain_ms)
         self._retire("recycled")
-        self._session.request_stop(_UNLIMITED_MS)
+        # Not at once: with `--max-jobs 1`, each checkpoint would need a new process.
+        hand_over_after_ms = self._limits.recycle_drain_ms // 2
+        self._session.request_stop(_UNLIMITED_MS, hand_over_after_ms)
 
     def _retire(self, reason: str) -> None:
         if self._recycled or self._session is None or self._session.stopping:

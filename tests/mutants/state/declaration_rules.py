@@ -82,8 +82,8 @@ RULES = (
         "recycling-interrupts",
         "Recycling lets running jobs finish.",
         "client/worker/hosting/process.py::WorkerProcess.recycle",
-        "request_stop(_UNLIMITED_MS)",
-        "request_stop(self._drain_ms)",
+        "request_stop(_UNLIMITED_MS",
+        "request_stop(self._drain_ms",
         ["test_recycling_runs_exactly_n_jobs_per_process_and_loses_no_attempt"],
     ),
 )

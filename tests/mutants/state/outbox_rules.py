@@ -93,7 +93,7 @@ RULES = (
         "schedule-outlives-rollback",
         "A schedule that is put inside a transaction does not exist after a rollback.",
         "client/tasks/schedules.py::ScheduleMethods.put_schedule",
-        "if not _open_transactions():",
+        "if not django_transactions():",
         "if True:",
         ["test_tasks_see_the_rows_of_a_django_test"],
     ),

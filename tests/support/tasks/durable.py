@@ -32,3 +32,8 @@ def order_blocking(order: int) -> list[object]:
 @task(run_in="process")
 def order_in_process(order: int) -> list[object]:
     return [*order_blocking(order), os.getpid()]
+
+
+@task(run_in="process")
+def steps_in_process() -> list[int]:
+    return [current_execution().sync.checkpoint("step", int, n) for n in range(4)]

@@ -1,6 +1,8 @@
 """Concurrent durable calls, and the mistakes that are refused."""
 
 import asyncio
+import gc
+import weakref
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -159,6 +161,18 @@ async def test_branches_that_follow_each_other_may_share_a_name():
         return values
 
     assert (await outcome_of(body))[0] == [0, 1, 2, 3]
+
+
+async def test_a_finished_run_with_branches_is_freed():
+    runs = []
+
+    async def body(run):
+        await asyncio.gather(run.checkpoint("a", echo, 1), run.checkpoint("b", echo, 2))
+        runs.append(weakref.ref(run.durable))
+
+    await outcome_of(body)
+    gc.collect()
+    assert [run() for run in runs] == [None]
 
 
 async def shared_name(run):

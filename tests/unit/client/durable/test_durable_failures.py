@@ -201,6 +201,60 @@ async def test_a_call_of_another_branch_does_not_prevent_a_retry():
     assert await run_to_end(book) == "booked"
 
 
+def trip(reacts, ending="return"):
+    """Return a task in which one branch goes on after the other's failure, and its effects."""
+    pay, effects = failing_once(ConnectionError()), []
+
+    @task
+    async def book() -> str:
+        run, paid, errors = current_execution(), asyncio.Event(), []
+
+        async def paying() -> None:
+            try:
+                await run.checkpoint("pay", pay)
+            except ConnectionError as error:
+                errors.append(error)
+                raise
+            finally:
+                paid.set()
+
+        async def flying() -> None:
+            await run.checkpoint("flight", effects.append, "flight")
+            await paid.wait()
+            name = "cancel" if reacts and errors else "seat"
+            await run.checkpoint(name, effects.append, name)
+            if ending == "resume":
+                await run.sleep("pause", 60_000)
+
+        await asyncio.gather(paying(), flying(), return_exceptions=True)
+        if errors:
+            raise errors[0]
+        if ending == "checkpoint":
+            await run.checkpoint("ship", effects.append, "ship")
+        if ending == "restart" and not run.restart_value(bool, False):
+            run.restart(True)
+        return "booked"
+
+    return book, effects
+
+
+@pytest.mark.parametrize("ending", ["return", "checkpoint", "resume", "restart"])
+async def test_a_task_cannot_succeed_after_another_branch_has_undone_its_steps(ending, caplog):
+    book, effects = trip(True, ending)
+    with pytest.raises(TaskFailed, match=r"'cancel' ran after 'pay' had raised") as raised:
+        await run_to_end(book)
+    assert raised.value.error_type == "CheckpointError"
+    assert "ship" not in effects
+    assert caplog.text.count("although checkpoint 'pay' has raised in another branch") == 1
+
+
+@pytest.mark.parametrize("ending", ["return", "checkpoint", "resume"])
+async def test_a_branch_that_ignores_the_error_of_another_keeps_its_checkpoints(ending):
+    book, effects = trip(False, ending)
+    assert await run_to_end(book) == "booked"
+    assert effects[:3] == ["flight", "seat", *["ship"] * (ending == "checkpoint")]
+
+
 async def test_an_operator_skips_a_message_of_the_wrong_type():
     @task
     async def count() -> list[int]:
@@ -244,17 +298,3 @@ def test_a_sleep_that_is_too_long_names_its_limit():
 
     with ImmediateCluster(), pytest.raises(ValueError, match="sleep 'pause': at most"):
         wait.enqueue().result()
-
-
-async def test_the_warning_about_a_lost_worker_names_the_attempt_after_a_release(caplog):
-    @task(retry=Retry(max_attempts=2))
-    async def crashing() -> None:
-        pass
-
-    async with VirtualCluster(patience_s=60) as cluster:
-        client = cluster.client()
-        job = await crashing.submit(client)
-        await client.claim(worker="lost", queue="default", lease_ms=1_000, wait_ms=1_000)
-        async with Worker(client, tasks=[crashing]):  # it releases a last attempt, to reserve it
-            await job.result()
-    assert caplog.text.count("attempt 1 lost its worker") == 1

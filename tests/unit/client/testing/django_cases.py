@@ -4,6 +4,7 @@ import contextlib
 import os
 import sys
 import unittest
+import unittest.mock
 import warnings
 from functools import partial
 
@@ -99,6 +100,18 @@ async def acount_later():
     return [before, await rows.acount()]
 
 
+def add_row(name: str) -> None:
+    Row.objects.create(app_label="shop", model=name)
+
+
+@app.task
+def add_rows() -> int:
+    with transaction.atomic():
+        for name in ("first", "second"):
+            current_execution().sync.checkpoint(name, add_row, name)
+    return rows.count()
+
+
 @app.task
 def conflict() -> None:
     with transaction.atomic():
@@ -159,6 +172,15 @@ class InTransaction(TestCase):
                 for result in results:
                     result.refresh()
                     assert (result.return_value, result.errors) == ([before, before + 1], [])
+
+    def test_a_stopping_worker_does_not_hand_over_a_run_inside_a_transaction(self):
+        stopping = "timeball.client.worker.session.Session._is_handing_over"
+        with (
+            unittest.mock.patch(stopping, return_value=True),
+            SyncVirtualCluster(tasks=[add_rows], patience_s=100),
+        ):
+            before = rows.count()
+            assert add_rows.enqueue().result() == before + 2
 
     def test_outbox_is_recorded_when_the_views_transaction_commits(self):
         with RecordingCluster() as cluster:
