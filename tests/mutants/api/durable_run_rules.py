@@ -65,6 +65,14 @@ RULES = (
         ["test_a_run_that_could_not_resume_is_not_handed_over"],
     ),
     Mutant(
+        "handover-rolls-back-stored-checkpoints",
+        "A stopping worker does not suspend a run inside a Django transaction.",
+        f"{RUN}._should_hand_over",
+        "blocking and django_transactions()",
+        "False",
+        ["test_tasks_see_the_rows_of_a_django_test"],
+    ),
+    Mutant(
         "replay-stores-after-a-suspension",
         "A handler that has caught its suspension stores nothing more.",
         "client/tasks/durable/decision.py::Decision.raise_if_stopped",

@@ -176,7 +176,7 @@ class InTransaction(TestCase):
     def test_a_stopping_worker_does_not_hand_over_a_run_inside_a_transaction(self):
         stopping = "timeball.client.worker.session.Session._is_handing_over"
         with (
-            unittest.mock.patch(stopping, return_value=True),
+            unittest.mock.patch(stopping, side_effect=[True, False]),
             SyncVirtualCluster(tasks=[add_rows], patience_s=100),
         ):
             before = rows.count()
