@@ -28,8 +28,9 @@ unexport PYTHONDONTWRITEBYTECODE
 EVERYDAY_CORE := core-$(or $(TIMEBALL_COMPILE),0)
 FAST_CORE := core-$(or $(TIMEBALL_COMPILE),$(if $(shell command -v $(firstword $(CC))),1,0))
 COMPILED_STAMP := $(VENV)/.compiled
+BUILT_STAMP := build/core/.built
 COMPILED_SOURCES := $(shell grep -rlx --include='*.py' '. Compiled with mypyc\.' client wheel cluster bench)
-REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -delete
+REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -exec rm -f {} +
 
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
@@ -38,8 +39,9 @@ CORE_TESTS := tests/unit/wheel tests/compatibility/golden \
 	$(addprefix tests/unit/cluster/,api dispatch http runtime state workflows)
 # Where the tests marked `realtime` are. Each phase collects only its own tests.
 REALTIME_TESTS := tests/integration tests/compatibility/transcripts tests/project/test_distribution.py
-# Long computations that never wait or read a clock. They use the CPU time that those tests leave.
-BACKGROUND_TESTS := tests/simulation $(wildcard tests/properties/test_*_model.py) \
+# Long computations that never wait or read a clock. They use the CPU time that the others leave.
+BACKGROUND_TESTS := tests/project/test_compiled_wheel.py tests/properties/test_core_interpreted.py \
+	tests/simulation $(wildcard tests/properties/test_*_model.py) \
 	tests/project/test_growth_work.py tests/unit/cluster/dispatch/test_dispatch_nights.py
 WITH_THIS_CORE := $(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
 # Makes targets side by side: most of them use one CPU, or wait for a download.
@@ -49,7 +51,7 @@ TOGETHER := --no-print-directory --jobs=3
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-realtime test-background test-lowest test-newest check lint types layers docs \
+.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-foreground test-background test-lowest test-newest check lint types layers docs \
 	precheck setup system-packages fuzz format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
@@ -66,7 +68,7 @@ core: core-1
 test:
 	$(MAKE) $(TOGETHER) setup
 ifeq ($(TIMEBALL_COMPILE),)
-	$(MAKE) test-fast TIMEBALL_COMPILE=0 TESTS="$(CORE_TESTS)"
+	$(MAKE) $(TOGETHER) $(BUILT_STAMP) test-fast TIMEBALL_COMPILE=0 TESTS="$(CORE_TESTS)"
 	$(MAKE) test-all TIMEBALL_COMPILE=1
 else
 	$(MAKE) test-all
@@ -75,14 +77,13 @@ endif
 test-fast: $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) -m "not slow" $(TESTS)
 
-# Tests in virtual time; then those in real time, with the long computations in the background.
 test-all: setup $(FAST_CORE)
 	node --test tests/ui/*.test.js
-	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS) $(BACKGROUND_TESTS)) $(WITH_THIS_CORE)
-	$(MAKE) $(TOGETHER) test-realtime test-background
+	$(MAKE) $(TOGETHER) test-foreground test-background
 
-# Tests of real processes; then those that generate load.
-test-realtime:
+# Tests in virtual time; then those of real processes; then those that generate load.
+test-foreground:
+	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS) $(BACKGROUND_TESTS)) $(WITH_THIS_CORE)
 	$(PYTEST) --numprocesses 3 --dist loadfile -m "not load" $(REALTIME_TESTS)
 	$(PYTEST) --numprocesses 2 --dist loadfile -m load $(REALTIME_TESTS)
 
@@ -228,9 +229,15 @@ core-1: $(COMPILED_STAMP)
 
 # The old build goes first, so that a failed build leaves nothing stale. A source beside a
 # compiled module counts too: it may have lost its marker.
-$(COMPILED_STAMP): $(TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES)))))
+$(BUILT_STAMP): $(TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES)))))
 	@$(REMOVE_COMPILED)
-	TIMEBALL_COMPILE=1 $(BIN)/python setup.py --quiet build_ext --inplace
+	@rm -rf build/core
+	TIMEBALL_COMPILE=1 $(BIN)/python setup.py --quiet build_ext --build-lib build/core
+	@touch $@
+
+# A step of its own, so that the interpreted core can be tested during the build.
+$(COMPILED_STAMP): $(BUILT_STAMP)
+	cp -R build/core/timeball/* .
 	@touch $@
 
 # mypy reads directories, not import hooks: show it the namespace as links.

@@ -39,14 +39,20 @@ def test_mutant_with_ambiguous_or_ineffective_patch_text_is_rejected():
         Mutant("m", "r.", "f.py::rule", "a", "b", ["test_of_nothing"]).node_ids(ROOT)
 
 
+@pytest.fixture(scope="module")
+def copy(tmp_path_factory: pytest.TempPathFactory) -> Copy:
+    """Shared, because the first run in a copy compiles its bytecode."""
+    return Copy(tmp_path_factory.mktemp("copy"))
+
+
 @pytest.mark.slow
-def test_runner_distinguishes_caught_surviving_broken_and_hung_mutants(tmp_path: Path):
+def test_runner_distinguishes_caught_surviving_broken_and_hung_mutants(copy: Copy, tmp_path: Path):
     caught = BY_NAME["half-is-a-majority"]
     (test,) = caught.tests
     survives = Mutant("survives", "", QUORUM, "members // 2 + 1", "1 + members // 2", [test])
     breaks = survives._replace(name="breaks", old="def quorum", new="oops()\n\n\ndef quorum")
     hangs = survives._replace(name="hangs", old="return", new="while True: pass\n    return")
-    copies = [Copy(tmp_path / "0"), Copy(tmp_path / "1")]
+    copies = [copy, Copy(tmp_path)]
     outcomes = list(judge_all([caught, survives, breaks], copies, limit_s=60.0))
     outcomes.append(copies[0].judge(hangs, copies[0].mutated(hangs), limit_s=4.0))
     assert [outcome.caught for outcome in outcomes] == [True, False, False, False]
@@ -67,9 +73,8 @@ def test_runner_distinguishes_caught_surviving_broken_and_hung_mutants(tmp_path:
         ("try: return voters\n    except Exception: return members // 2", "NameError"),
     ],
 )
-def test_patch_that_uses_a_stale_name_is_reported_as_broken_not_caught(tmp_path: Path, new, error):
+def test_patch_that_uses_a_stale_name_is_reported_as_broken_not_caught(copy: Copy, new, error):
     stale = BY_NAME["half-is-a-majority"]._replace(old="return members // 2 + 1", new=new)
-    copy = Copy(tmp_path)
     outcome = copy.judge(stale, copy.mutated(stale), limit_s=60.0)
     assert not outcome.caught
     assert outcome.why.startswith(f"the patch is broken: {error}")
@@ -77,7 +82,7 @@ def test_patch_that_uses_a_stale_name_is_reported_as_broken_not_caught(tmp_path:
 
 @pytest.mark.slow
 def test_mutant_runner_parses_sources_on_one_thread_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    copy: Copy, monkeypatch: pytest.MonkeyPatch
 ):
     threads, parse = set(), ast.parse
 
@@ -86,7 +91,7 @@ def test_mutant_runner_parses_sources_on_one_thread_only(
         return parse(*arguments, **options)
 
     monkeypatch.setattr(ast, "parse", watched)
-    (outcome,) = judge_all([BY_NAME["half-is-a-majority"]], [Copy(tmp_path)], limit_s=60.0)
+    (outcome,) = judge_all([BY_NAME["half-is-a-majority"]], [copy], limit_s=60.0)
     assert outcome.caught
     assert threads == {threading.current_thread()}
 
