@@ -142,7 +142,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_window_chunks: int = 4
     max_snapshot_bytes: int = 64 * 1024 * 1024 * 1024
 
-    max_frame_bytes: int = 8 * 1024 * 1024
+    max_frame_bytes: int = 16 * 1024 * 1024
+    """Must hold a piece of an archive, which may end with a durable task's record of over 8 MiB."""
     max_send_buffer_bytes: int = 32 * 1024 * 1024
     """Messages to a peer whose unsent bytes exceed this are dropped; Raft sends again."""
 

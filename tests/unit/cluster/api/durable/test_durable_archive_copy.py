@@ -1,0 +1,46 @@
+"""The largest record of a durable task reaches a node that copies the archive."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from support.archive.durable_runs import Run
+from support.raft_harness import virtual
+from timeball.client import Conflict
+from timeball.cluster.raft.config import RaftSettings
+from timeball.cluster.raft.consensus import Consensus
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_full_table_and_mailbox_fit_in_one_frame(history_nodes, monkeypatch):
+    sizes, send, rng = [], Consensus.send_aside, random.Random(0)
+
+    def measured(self, peer, data):
+        sizes.append(len(data))
+        send(self, peer, data)
+
+    monkeypatch.setattr(Consensus, "send_aside", measured)
+    nodes = history_nodes("abc")
+    client = await nodes.ready()
+    for _ in range(12):  # they share the piece
+        await (await Run.start(client)).complete(rng.randbytes(65_000))
+    run = await Run.start(client, payload=rng.randbytes(60_000))
+    for number in range(64):
+        assert (await run.write(f"c{number}", value=rng.randbytes(65_000))).verdict == "accepted"
+    with contextlib.suppress(Conflict):
+        while True:
+            await client.send_message(run.id, "m", [rng.getrandbits(63) for _ in range(7_200)])
+    await run.complete(rng.randbytes(60_000))
+    await nodes.run(20)
+    await nodes.compact()
+    wiped = nodes.others(await nodes.serving())[0]
+    nodes.wipe(wiped)
+    await nodes.start(wiped)
+    await asyncio.sleep(10)
+
+    copied = await nodes.client(wiped).execution(run.id)
+    assert (copied.checkpoints, copied.unread_messages) == (64, 64)
+    assert 8 * 1024 * 1024 < max(sizes) < RaftSettings().max_frame_bytes
