@@ -234,7 +234,9 @@ class StatisticsBucket(Answer, frozen=True, kw_only=True):
     leased: int | None = None
     """The most executions that workers held; None if unknown, as it is for a task."""
     suspended: int | None = None
-    """The most executions that were suspended. They are not part of `scheduled`."""
+    """The most scheduled executions that were suspended."""
+    backlog: int | None = None
+    """The most scheduled executions that were not suspended."""
 
 
 class StatisticsSeries(Answer, frozen=True, kw_only=True):

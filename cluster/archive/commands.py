@@ -86,7 +86,7 @@ class Open(Message, frozen=True):
 
 
 Sample = tuple[int, str, int, int, int]
-"""A time, a queue ("" for all), and its waiting, leased and suspended executions."""
+"""A time, a queue ("" for all), and its scheduled, leased and suspended executions."""
 
 
 class Write(Message, frozen=True):

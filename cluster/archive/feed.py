@@ -198,17 +198,16 @@ class Feed(Observer):
         return dict(self._queues)
 
     def backlog(self, now_ms: int) -> list[Sample]:
-        """Sample the numbers of waiting, leased and suspended executions."""
+        """Sample the numbers of scheduled, leased and suspended executions."""
         state = self._state
         queues = [
             q for q in islice(state.queues.values(), _QUEUES_SCANNED) if q.scheduled or q.leased
         ]
         if len(queues) > BACKLOG_QUEUES:
             queues = heapq.nlargest(BACKLOG_QUEUES, queues, lambda q: q.scheduled + q.leased)
-        suspended = state.durable.suspended
         return [
-            (now_ms, "", len(state.pending) - suspended, len(state.leased), suspended),
-            *[(now_ms, q.name, q.scheduled - q.suspended, q.leased, q.suspended) for q in queues],
+            (now_ms, "", len(state.pending), len(state.leased), state.durable.suspended),
+            *[(now_ms, q.name, q.scheduled, q.leased, q.suspended) for q in queues],
         ]
 
     # What memory still has of a gap that no peer can fill.

@@ -466,7 +466,7 @@ class _NodeCollector(Collector):
         state = self._node.group.state
         yield GaugeMetricFamily(
             "timeball_pending_executions",
-            "Scheduled and suspended executions, which both count toward max_pending",
+            "Executions waiting for their due time or a worker",
             value=float(len(state.pending)),
         )
         held = GaugeMetricFamily(

@@ -25,8 +25,8 @@ _SLICE: Final = 250
 """Number of queues and requirement sets read per loop iteration."""
 
 _REPLICATED: Final = {
-    "scheduled_executions": "Executions waiting for their due time or a worker, unless suspended",
-    "suspended_executions": "Executions that wait for a sleep, a message or a child",
+    "scheduled_executions": "Executions waiting for their due time or a worker",
+    "suspended_executions": "Scheduled executions that wait for a sleep, a message or a child",
     "leased_executions": "Executions currently leased to workers",
     "dead_executions": "Dead letters",
     "queue_bytes": "Size of the queue's unfinished jobs, schedules and running workflow steps",
@@ -80,7 +80,7 @@ class QueueMetrics(Collector):
         name, depths = counts.name, self._depths
         configured = self._state.configured.get(name)
         paused = configured is not None and configured.settings.state == PAUSED
-        depths["scheduled_executions"][label] += counts.scheduled - counts.suspended
+        depths["scheduled_executions"][label] += counts.scheduled
         depths["suspended_executions"][label] += counts.suspended
         depths["leased_executions"][label] += counts.leased
         depths["dead_executions"][label] += counts.dead

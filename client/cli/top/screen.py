@@ -85,7 +85,10 @@ def _charts(overview: Overview, width: int) -> list[Line]:
         "succeeded": (lambda b: b.succeeded / step_s, "{:,.1f}/s".format),
         "failures": (lambda b: b.failed_attempts / step_s, "{:,.1f}/s".format),
         "p99 lag": (lambda b: b.fire_lag_ms.p99 if b.fire_lag_ms else 0, _length),
-        "waiting": (lambda b: b.scheduled or 0, "{:,.0f}".format),
+        "waiting": (
+            lambda b: (b.scheduled if b.backlog is None else b.backlog) or 0,
+            "{:,.0f}".format,
+        ),
     }
     for name, (measure, show) in measures.items():
         values = [measure(bucket) for bucket in buckets][-max(width - _CHART_LEFT, 1) :] or [0]

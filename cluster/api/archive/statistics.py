@@ -174,6 +174,7 @@ def _bucket_view(bucket: queries.Bucket) -> messages.StatisticsBucket:
         scheduled=bucket.scheduled,
         leased=bucket.leased,
         suspended=bucket.suspended,
+        backlog=bucket.scheduled if bucket.backlog is None else bucket.backlog,
     )
 
 

@@ -86,6 +86,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
     scheduled: int = -1
     leased: int = -1
     suspended: int = -1
+    backlog: int = -1
     """The highest samples; -1 without one."""
 
     def add(self, other: Cell) -> None:
@@ -98,6 +99,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
         self.scheduled = max(self.scheduled, other.scheduled)
         self.leased = max(self.leased, other.leased)
         self.suspended = max(self.suspended, other.suspended)
+        self.backlog = max(self.backlog, other.backlog)
 
     def bucket(self, start_ms: int) -> Bucket:
         """Return the cell as an answer."""
@@ -109,6 +111,7 @@ class Cell(msgspec.Struct, array_like=True, gc=False):
             scheduled=None if self.scheduled < 0 else self.scheduled,
             leased=None if self.leased < 0 else self.leased,
             suspended=None if self.suspended < 0 else self.suspended,
+            backlog=None if self.backlog < 0 else self.backlog,
         )
 
 
@@ -140,6 +143,7 @@ class Counting:
                     _spread(cells, cell, TOTAL, second * 1_000, "", "")
         for time_ms, queue, scheduled, leased, suspended in backlog:
             cell = Cell(scheduled=scheduled, leased=leased, suspended=suspended)
+            cell.backlog = scheduled - suspended
             _spread(cells, cell, BACKLOG if queue else TOTAL, time_ms, queue, "")
         _store(self._db, cells)
 

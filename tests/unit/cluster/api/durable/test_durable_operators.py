@@ -37,7 +37,7 @@ async def test_suspended_executions_are_shown_filtered_and_counted(history_nodes
     assert (queue.scheduled, queue.suspended) == (2, 1)
     metrics = await nodes.admin("GET", "/metrics")
     assert b'timeball_suspended_executions{queue="mail"} 1.0' in metrics
-    assert b'timeball_scheduled_executions{queue="mail"} 1.0' in metrics
+    assert b'timeball_scheduled_executions{queue="mail"} 2.0' in metrics
 
 
 @virtual
@@ -49,7 +49,7 @@ async def test_statistics_do_not_count_suspended_executions_as_a_backlog(history
     await asyncio.sleep(3)
     for queue in (None, "mail"):
         [series] = (await client.statistics(queue=queue)).series
-        assert (series.total.scheduled, series.total.suspended) == (1, 2)
+        assert (series.total.scheduled, series.total.suspended, series.total.backlog) == (3, 2, 1)
 
 
 @virtual
