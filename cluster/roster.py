@@ -148,8 +148,8 @@ class Roster(Observer):
         found = []
         if (size := len(self.nodes)) % 2 == 0:
             found.append(
-                f"{size} nodes survive no more failures than {size - 1}, and a write needs "
-                f"{size // 2 + 1} of them: add or remove a node"
+                f"{size} nodes survive no more failures than {size - 1}: when all have a vote, a "
+                f"write needs {size // 2 + 1} of them; add or remove a node"
             )
         local = [node.name for node in self.nodes if node.raft.is_loopback]
         if 0 < len(local) < size:

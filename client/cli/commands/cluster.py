@@ -199,8 +199,9 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
         optional=("level", "skew ms", "last contact ms", "log index"),
     )
     shown: list[QueueView | QueueDetails] = [counts.get(own.name, own) for own in view.queues]
+    any_suspended = any(queue.suspended for queue in shown)
     queues = output.table(
-        ["queue", "waiting", "due", "running", "open claims"],
+        ["queue", "waiting", "due", "running", "open claims", *["suspended"] * any_suspended],
         [
             (
                 queue.name,
@@ -208,6 +209,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
                 queue.ready,
                 queue.leased,
                 queue.waiting_claims,
+                *[queue.suspended] * any_suspended,
             )
             for queue in shown
         ],

@@ -11,6 +11,7 @@ import functools
 import inspect
 import os
 import uuid
+import warnings
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
@@ -35,7 +36,7 @@ from timeball.client.tasks.durable.checkpoint_values import (
     return_type,
     value_type,
 )
-from timeball.client.times import Duration, duration_ms, instant
+from timeball.client.times import Duration, caller_level, duration_ms, instant
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.message_values import decode_message
 from timeball.client.values.value_types import ValueType
@@ -46,6 +47,8 @@ Fields = dict[str, Any]
 """The fields of a `CheckpointWrite` that depend on its kind."""
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
+_PROBABLY_SECONDS = 60
+"""A float below this is what one would pass to `asyncio.sleep`."""
 _MAX_THREADS = 1_000
 
 
@@ -250,6 +253,9 @@ def _delay_ms(duration: Duration, field: str) -> int:
     """A negative duration, such as the time until a deadline that has passed, is over at once."""
     if (delay_ms := duration_ms(duration, field)) > MAX_DELAY_MS:
         raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
+    if isinstance(duration, float) and 0 < duration < _PROBABLY_SECONDS:
+        message = f"{field}: a number means milliseconds; for seconds, pass a timedelta"
+        warnings.warn(message, RuntimeWarning, stacklevel=caller_level())
     return max(delay_ms, 0)
 
 

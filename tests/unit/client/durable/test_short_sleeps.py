@@ -34,6 +34,17 @@ async def test_short_sleeps_end_on_time_without_a_suspension():
         ] * 2
 
 
+async def test_a_sleep_that_probably_means_seconds_warns():
+    @task
+    async def pause() -> None:
+        await current_execution().sleep("pause", 0.5)
+
+    async with VirtualCluster() as cluster, Worker(client := cluster.client(), tasks=[pause]):
+        with pytest.warns(RuntimeWarning, match="means milliseconds") as caught:
+            await (await pause.submit(client)).result()
+    assert caught[0].filename == __file__
+
+
 @pytest.mark.parametrize(
     ("duration_ms", "options", "concurrency", "queue"),
     [
