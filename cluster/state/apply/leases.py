@@ -40,7 +40,7 @@ from timeball.cluster.state.model.records import (
     retry_of,
 )
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError, Options, RetryPolicy
 from timeball.cluster.state.schema.operations import (
@@ -530,6 +530,9 @@ def _close_attempt(
     if started_ms and not attempt.started_ms:
         # The worker's clock may differ, so clamp its start time to keep events in order.
         attempt.started_ms = min(max(started_ms, attempt.claimed_ms), store.log_time_ms)
+    elif started_ms and store.level >= feature_levels.REPORTED_STARTS:
+        # The stored time is that of the first heartbeat, a third of a lease after the start.
+        attempt.started_ms = min(max(started_ms, attempt.claimed_ms), attempt.started_ms)
     return attempt
 
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 7
+SUPPORTED_LEVEL: Final = 8
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -50,3 +50,5 @@ NOTIFICATIONS: Final = 6
 DURABLE_TASKS: Final = 7
 MEMBERSHIP_CHANGES: Final = 7
 DEFERRED_REPLAYS: Final = 7  # their ids are in the receipt
+
+REPORTED_STARTS: Final = 8  # replace the time of an attempt's first heartbeat

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from contextlib import suppress
+from datetime import datetime
 
 import pytest
 
@@ -211,3 +212,15 @@ async def test_jobs_run_together_again_after_a_single_crash(cluster):
     async with Worker(client, "default", handler):
         await cluster.advance(seconds=32)
         assert {(await client.execution(job.execution_id)).state for job in jobs} == {"succeeded"}
+
+
+async def test_the_duration_of_an_attempt_includes_the_time_before_its_first_heartbeat(cluster):
+    async def work(_):
+        await asyncio.sleep(4)
+
+    client = cluster.client()
+    async with Worker(client, "default", work):
+        job = await client.create()
+        (attempt,) = (await client.wait(job.execution_id)).attempts
+    began, ended = map(datetime.fromisoformat, (attempt.started_at, attempt.finished_at))
+    assert (ended - began).total_seconds() == pytest.approx(4, abs=0.1)

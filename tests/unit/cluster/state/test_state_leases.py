@@ -11,6 +11,7 @@ from timeball.cluster.state.schema.operations import (
     NUMBERED_PER_ENTRY,
     Claim,
     Expire,
+    RaiseLevel,
     Succeed,
     Success,
 )
@@ -333,6 +334,20 @@ def test_reported_start_time_is_clamped_between_claim_and_completion(log):
         log.succeed(hold, token, started_ms=reported_ms)
         (attempt,) = log.execution(hold).attempts
         assert attempt.started_ms == (log.now_ms if kept_ms is None else kept_ms)
+
+
+@pytest.mark.parametrize(
+    ("level", "reported_ms", "kept_ms"), [(8, 5, 5), (8, -5, 0), (8, 3_500, 3_000), (7, 5, 3_000)]
+)
+def test_reported_start_time_replaces_that_of_the_first_heartbeat(log, level, reported_ms, kept_ms):
+    log.apply(RaiseLevel(1, level))
+    hold, token = log.claimed()
+    claimed_ms = log.now_ms
+    log.pass_ms(3_000)
+    log.start(hold, token)
+    log.pass_ms(1_000)
+    log.succeed(hold, token, started_ms=claimed_ms + reported_ms)
+    assert log.execution(hold).latest.started_ms == claimed_ms + kept_ms
 
 
 def test_oversized_result_is_rejected_and_the_lease_is_kept(log):
