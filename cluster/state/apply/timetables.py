@@ -210,15 +210,19 @@ def apply_overlap_rule(store: Store, execution: Execution) -> None:
     place = place_in_line(execution)
     line = sorted(recurrence.live.values(), key=place_in_line)
     ahead = [other for other in line if place_in_line(other) < place]
-    if not ahead:
+    # A late timetable may create this occurrence in front of a run that was triggered meanwhile.
+    behind = [other for other in line[len(ahead) + 1 :] if origin_of(other) is Origin.TRIGGER]
+    if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:
+        behind = []
+    if not (ahead or behind):
         return
     if rule == SKIP:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     elif rule == BUFFER_ONE:
-        if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):
+        if any(origin_of(other) is not Origin.BACKFILL for other in (ahead + behind)[1:]):
             skip_occurrence(store, execution, OutcomeKind.SKIPPED, OVERLAP)
     else:
-        for other in ahead:
+        for other in [*ahead, execution] if behind else ahead:
             _supersede(store, other)
 
 

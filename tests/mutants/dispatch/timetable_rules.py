@@ -141,9 +141,17 @@ ONE_AT_A_TIME = (
         "buffer-without-bound",
         "Under buffer_one, at most one occurrence waits.",
         f"{TIMETABLES}::apply_overlap_rule",
-        "if any(origin_of(other) is not Origin.BACKFILL for other in ahead[1:]):",
+        "if any(origin_of(other) is not Origin.BACKFILL for other in (ahead + behind)[1:]):",
         "if False:",
         ["test_overlap_buffer_one_keeps_one_waiting_occurrence_and_skips_the_rest"],
+    ),
+    Mutant(
+        "late-occurrence-ignores-a-trigger",
+        "An overlap rule counts a triggered run that is behind a late occurrence.",
+        f"{TIMETABLES}::apply_overlap_rule",
+        "if store.level < feature_levels.OVERLAP_WITH_TRIGGERS:",
+        "if True:",
+        ["test_late_occurrence_yields_to_a_run_that_was_triggered_meanwhile"],
     ),
     Mutant(
         "running-is-not-cancelled",

@@ -414,6 +414,20 @@ def test_overlap_buffer_one_keeps_one_waiting_occurrence_and_skips_the_rest(log)
     assert states(log, job) == ["succeeded", "leased", "skipped", "scheduled", "scheduled"]
 
 
+@pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
+@pytest.mark.parametrize(("level", "late"), [(8, "skipped"), (7, "scheduled")])
+def test_late_occurrence_yields_to_a_run_that_was_triggered_meanwhile(log, overlap, level, late):
+    log.apply(RaiseLevel(1, level))
+    first = job, first_ms = recurring(log, first_in_ms=0, timetable=with_overlap(overlap))
+    token = log.claim_when_due(first)
+    if overlap == "skip":
+        log.succeed(first, token)
+    log.pass_ms(MINUTE_MS + 1_000)
+    assert log.apply(TriggerJob(job))[0].status is TriggerStatus.CREATED
+    assert advance(log, job, first_ms, [first_ms + MINUTE_MS, first_ms + 2 * MINUTE_MS])
+    assert states(log, job)[1:] == [late, "scheduled", "scheduled"]
+
+
 def test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("cancel_running"))
     first = come_due(log, job)
