@@ -158,6 +158,10 @@ def _create_occurrences(store: Store, job: Job, item: Advance) -> list[Execution
             made.append(add_execution(store, job, nominal_ms, due_ms, sequence))
         elif origin_of(present) is Origin.TRIGGER:  # triggered in the same millisecond
             del recurrence.asked[nominal_ms]
+            was_skipped = present.state is ExecutionState.SKIPPED
+            if was_skipped and store.level >= feature_levels.OVERLAP_WITH_TRIGGERS:
+                recurrence.fired -= 1
+                count_outcomes(store, recurrence, OutcomeKind.SKIPPED, 1)
     return [execution for execution in made if execution.due_ms <= store.log_time_ms]
 
 

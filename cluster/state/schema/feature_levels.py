@@ -52,4 +52,4 @@ MEMBERSHIP_CHANGES: Final = 7
 DEFERRED_REPLAYS: Final = 7  # their ids are in the receipt
 
 REPORTED_STARTS: Final = 8  # replace the time of an attempt's first heartbeat
-OVERLAP_WITH_TRIGGERS: Final = 8  # a late occurrence yields to a run that was triggered meanwhile
+OVERLAP_WITH_TRIGGERS: Final = 8  # a late timetable respects runs that were triggered meanwhile

@@ -428,6 +428,17 @@ def test_late_occurrence_yields_to_a_run_that_was_triggered_meanwhile(log, overl
     assert states(log, job)[1:] == [late, "scheduled", "scheduled"]
 
 
+@pytest.mark.parametrize(("level", "fired", "skipped"), [(8, 2, 1), (7, 3, 0)])
+def test_skipped_trigger_at_a_nominal_time_counts_as_skipped(log, level, fired, skipped):
+    log.apply(RaiseLevel(1, level))
+    first = job, first_ms = recurring(log, first_in_ms=0, timetable=with_overlap("skip"))
+    log.claim_when_due(first)
+    log.now_ms = first_ms + MINUTE_MS
+    assert log.apply(TriggerJob(job))[0].status is TriggerStatus.SKIPPED
+    assert advance(log, job, first_ms, [first_ms + MINUTE_MS, first_ms + 2 * MINUTE_MS])
+    assert totals(log, job) == (3, fired, 0, skipped, 0)
+
+
 def test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting(log):
     job, _ = recurring(log, first_in_ms=0, timetable=with_overlap("cancel_running"))
     first = come_due(log, job)
