@@ -44,6 +44,7 @@ TIMETABLES_BEYOND_RANDOM_SEEDS = {
     "empty-advance-is-accepted",
     "two-of-a-job-are-leased",
     "leased-occurrence-is-withdrawn",
+    "late-occurrence-ignores-a-trigger",
 }
 """More bugs that random seeds rarely find. The mutant table names their directed tests.
 
