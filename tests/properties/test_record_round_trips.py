@@ -30,6 +30,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
@@ -338,7 +339,7 @@ def states():
     driver.succeed("a/c")
     driver.kill("b")
     busy = Driver()  # and it may have none of the following at these points
-    busy.create("a")
+    busy.create("a", "b a", b={"options": Options(requires=("gpu",))})
     busy.claim("a")
     busy.upload(steps("x", "y"), size=1)
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
