@@ -60,8 +60,13 @@ async def orders(cluster, client):
 
     numbers = range(1035, 1050)
     once = Retry(max_attempts=1)
-    jobs = await client.create_many([NewJob("payments", payload(n), retry=once) for n in numbers])
-    await run_all(cluster, client, charge, jobs)
+    jobs = []
+    # Jobs finish in any order, and a queue's page lists only the ten that finished last.
+    for batch in (numbers[:-10], numbers[-10:]):
+        jobs += await client.create_many(
+            [NewJob("payments", payload(n), retry=once) for n in batch]
+        )
+        await run_all(cluster, client, charge, jobs)
     return {number: one.execution_id for number, one in zip(numbers, jobs, strict=True)}
 
 
