@@ -32,6 +32,7 @@ from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
     InstructWorker,
@@ -329,7 +330,7 @@ def archive_and_rebuild(state, record, repaired_to_ms):
 @pytest.fixture(scope="module")
 def states():
     """The state at several points of the newest golden journal."""
-    entries = golden.load(max(golden.HERE.glob("level-*.journal")))
+    entries = golden.load(golden.HERE / f"level-{SUPPORTED_LEVEL}.journal")
     machines = [StateMachine() for _ in SAMPLED_ENTRIES]
     for machine, count in zip(machines, SAMPLED_ENTRIES, strict=True):
         golden.replay(entries[:count], machine)
