@@ -8,6 +8,7 @@ complete late, or disconnect. The checkers of `bench` read the recorded history.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -271,7 +272,10 @@ class Submitter(Client):
     async def _cancel(self, job_id: str) -> None:
         around = self.around
         sent_us = around.judge_us()
-        answer = await self.ask("POST", f"/v1/jobs/{job_id}/cancel", kind=messages.JobCancelled)
+        # Never give up: a cancel without a response may have ended a recurring job, and the
+        # checkers would then miss its later occurrences.
+        path = f"/v1/jobs/{job_id}/cancel"
+        answer = await self.ask("POST", path, kind=messages.JobCancelled, patience_s=math.inf)
         if isinstance(answer, messages.JobCancelled):
             around.record(
                 CancelAcknowledged(
