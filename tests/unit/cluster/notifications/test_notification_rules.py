@@ -192,6 +192,7 @@ async def test_dead_notification_notifies_nobody_but_needs_attention(history_nod
     await fail_all(client, "second")
     assert await receive(client, 8) + await receive(client, 0, "second") == []
     await kill(client, 6, tags=(notifications.NOTIFICATION_TAG,))  # pushes it out of memory
+    assert await receive(client) == []  # the tag suffices, without the header of a real one
     assert "A notification of rule r has not been delivered" in await titles(client)
     await client.send_test_notification("r")
     assert [one.status for one in await receive(client, 0)] == ["test"]
