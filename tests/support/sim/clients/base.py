@@ -273,7 +273,7 @@ class Submitter(Client):
         around = self.around
         sent_us = around.judge_us()
         # Never give up: a cancel without a response may have ended a recurring job, and the
-        # checkers would then miss its later occurrences.
+        # checkers would then report its later occurrences as missed.
         path = f"/v1/jobs/{job_id}/cancel"
         answer = await self.ask("POST", path, kind=messages.JobCancelled, patience_s=math.inf)
         if isinstance(answer, messages.JobCancelled):
