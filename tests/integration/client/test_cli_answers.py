@@ -31,4 +31,5 @@ def test_cli_shows_outcome_runs_and_queue_counts_from_every_node(shared_cluster)
             r"cli-ready +active +1 +1 +0 +0 +0 ", shown("queue", "list", "--limit", "9999")
         )
         assert re.search(r"(?m)^due +1$", shown("queue", "show", "cli-ready"))
-        assert re.search(r"(?m)^cli-ready +1 +1 +0 +0$", shown("cluster"))
+        # The last column appears if any queue of the shared cluster has a suspended execution.
+        assert re.search(r"(?m)^cli-ready +1 +1 +0 +0( +0)?$", shown("cluster"))
