@@ -88,7 +88,7 @@ class Services:
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Allows one replay or purge at a time (see `archive.dead_moves`)."""
+    """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
     membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one change of the members or of the leader at a time."""
 

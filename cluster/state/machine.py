@@ -340,6 +340,11 @@ class StateMachine:
         """The size of the state, and its budget."""
         return self._store.memory
 
+    @property
+    def has_staged_letter(self) -> bool:
+        """Whether parts of a dead letter's record wait for the operation that uses them."""
+        return any(self._store.staged_letter)
+
     def refusal_of(self, demand: dict[str, Usage]) -> ChangeStatus | None:
         """Return why the budget or a quota would refuse this new work, given by queue."""
         return budget.refusal_of_all(self._store, demand)

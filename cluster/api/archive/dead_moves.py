@@ -11,7 +11,12 @@ from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
-from timeball.cluster.api.archive.letter_records import children_of, may_replay_run, record_of
+from timeball.cluster.api.archive.letter_records import (
+    children_of,
+    exclusive_letters,
+    may_replay_run,
+    record_of,
+)
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
 from timeball.cluster.api.call import NO_JOB, Call
@@ -213,7 +218,7 @@ async def _until_current(
 
     `propose` leaves its targets in `read`.
     """
-    async with call.services.dead_letter_lock:
+    async with exclusive_letters(call.services):
         for attempt in range(_READS):
             result = await write.run(lambda: propose(attempt > 0))  # noqa: B023 — awaited here
             if result is not ChangeStatus.OUTDATED:

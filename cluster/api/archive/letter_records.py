@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import msgspec
@@ -17,7 +18,9 @@ from timeball.client.errors import Conflict, Unavailable
 from timeball.cluster.api.archive.lookups import required
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
+from timeball.cluster.api.services import Services
 from timeball.cluster.archive.interface import Archived
+from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.apply.durable.endings import call_outcome
 from timeball.cluster.state.archived_letters import MAX_PARTS, PART_BYTES, staging
 from timeball.cluster.state.machine import StateMachine
@@ -27,6 +30,7 @@ from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_o
 from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.durable import CheckpointStatus
+from timeball.cluster.state.schema.operations import StageLetter
 from timeball.cluster.state.snapshot.dead_letter import Family, Related, encode_letter
 
 _log = logging.getLogger(__name__)
@@ -38,6 +42,18 @@ _NOT_RESUMED: Final = (
     durable.CHILD_EXPIRED,
     durable.CHILD_RESULT_TOO_LARGE,
 )
+
+
+@asynccontextmanager
+async def exclusive_letters(services: Services) -> AsyncIterator[None]:
+    """Hold the lock for replays and purges. Then discard a staged record that was not used."""
+    async with services.dead_letter_lock:
+        try:
+            yield
+        finally:
+            if services.state.has_staged_letter:
+                with suppress(ConsensusError):  # the next holder or the next term discards it
+                    await services.propose(StageLetter(0, b""))
 
 
 async def record_of(call: Call, dead: Execution, archived: Archived | None) -> tuple[bytes, int]:

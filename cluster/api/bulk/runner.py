@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from timeball.client.errors import Unavailable
 from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED, replay_of
 from timeball.cluster.api.archive.dead_pages import Letter
-from timeball.cluster.api.archive.letter_records import may_replay_run
+from timeball.cluster.api.archive.letter_records import exclusive_letters, may_replay_run
 from timeball.cluster.api.bulk.debounced import DebouncedLetters, is_debounced
 from timeball.cluster.api.bulk.selection import Matches, Selection
 from timeball.cluster.api.services import Services
@@ -100,7 +100,7 @@ class BulkRunner:
             selection = Selection(self._services, action.request, action.id)
             if action.request.kind != bulk.RETRY:
                 return await self._change(action, selection)
-            async with self._services.dead_letter_lock:
+            async with exclusive_letters(self._services):
                 return await self._retry(action, selection, again=again)
         except Unavailable as error:
             detail = f"{_WAITING}{error.detail}"[: bulk.MAX_DETAIL_CHARS]

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Overloaded
-from timeball.cluster.api.archive.letter_records import family_of
+from timeball.cluster.api.archive.letter_records import exclusive_letters, family_of
 from timeball.cluster.api.archive.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -320,7 +320,7 @@ async def retry_workflow(call: Call) -> HandlerResult:
         retry = operations.RetryWorkflow(workflow.id, moved if family else 0, family)
         return await write.propose(retry)
 
-    async with call.services.dead_letter_lock:
+    async with exclusive_letters(call.services):
         return _render_change(call, await write.run(attempt))
 
 

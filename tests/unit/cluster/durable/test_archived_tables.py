@@ -30,6 +30,29 @@ async def test_dead_letter_whose_table_exceeds_a_log_entry_is_replayed(history_n
     assert {name: one.value for name, one in (await Run.claim(client)).stored.items()} == values
 
 
+@virtual
+async def test_large_letter_takes_no_memory_after_a_bulk_retry_without_room(history_nodes):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    run = await Run.start(client, retry=Retry(1))
+    for number in range(5):
+        await run.write(f"part {number}", value="x" * 60_000)
+    await run.fail()
+    await nodes.configure("mail", max_pending=1)
+    waiting = await client.create(queue="mail")
+    memory = nodes.nodes["a"].group.state.memory
+    before = memory.used
+
+    action = await client.wait_for_bulk((await client.start_bulk("retry", queue="mail")).bulk_id)
+    await nodes.pass_ms(100)
+
+    assert (action.state, action.changed) == ("finished", 0)
+    assert memory.used < before + 10_000
+    await client.cancel(waiting.job_id)
+    assert (await client.replay([run.id]))[0].status == "replayed"
+    assert len((await Run.claim(client)).stored) == 5
+
+
 @pytest.mark.parametrize("keep", [0, 1], ids=["child archived", "child in memory"])
 @virtual
 async def test_archived_parent_gets_the_result_of_a_child_that_ended_later(history_nodes, keep):
