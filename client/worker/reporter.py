@@ -184,6 +184,8 @@ class Reporter:
         self._suspensions = ReportQueue[Suspension](
             self._send_suspensions, self._settle_suspensions, 0, rng
         )
+        self._waiting_for_room = 0
+        """Refused suspensions that will be sent again."""
         self.queues: Sequence[ReportQueue[Any]] = (
             self._starts,
             self._successes,
@@ -194,7 +196,7 @@ class Reporter:
 
     @property
     def unacknowledged(self) -> int:
-        return sum(len(queue) for queue in self.queues)
+        return sum(len(queue) for queue in self.queues) + self._waiting_for_room
 
     @property
     def allows_claims(self) -> bool:
@@ -311,9 +313,14 @@ class Reporter:
                 continue
             elif responses[place].status == 429:
                 log.warning("%s is not suspended yet: %s", self._describe(lease), why)
-                asyncio.get_running_loop().call_later(_NO_ROOM_S, self.suspend, lease)
+                self._waiting_for_room += 1
+                asyncio.get_running_loop().call_later(_NO_ROOM_S, self._suspend_again, lease)
                 continue
             self.fail(lease, CheckpointError(f"the cluster has refused to suspend it: {why}"))
+
+    def _suspend_again(self, lease: Lease) -> None:
+        self._waiting_for_room -= 1
+        self.suspend(lease)
 
     def _settle_starts(self, leases: list[Lease], responses: Responses) -> None:
         for place, lease in enumerate(leases):

@@ -1,5 +1,7 @@
 """A worker waits while the cluster has no room for a checkpoint or a suspension."""
 
+import asyncio
+
 import pytest
 
 from timeball.client import Overloaded, Retry, Worker, current_execution, task
@@ -53,3 +55,25 @@ async def test_a_refused_write_is_repeated_without_its_function_or_an_attempt(re
     assert calls == ["run", "charge"] + ["run"] * (refused == "suspension")
     assert ended.attempts_used == 1
     assert not any(attempt.error_type for attempt in ended.attempts)
+
+
+async def test_a_stopping_worker_repeats_a_refused_restart():
+    @task(retry=Retry(max_attempts=1))
+    async def poll() -> str:
+        run = current_execution()
+        return run.restart_value(str, "") or run.restart("second generation")
+
+    async with VirtualCluster(patience_s=60) as cluster:
+        client = cluster.client()
+        async with Worker(client, tasks=[poll]) as worker:
+            with pytest.MonkeyPatch.context() as patch:
+                fill_the_budget(patch, client)
+                job = await poll.submit(client)
+                await cluster.advance(seconds=0.5)
+                stopped = asyncio.create_task(worker.stop())
+                await cluster.advance(seconds=2)
+            await stopped
+        async with Worker(client, tasks=[poll]):
+            assert await job.result() == "second generation"
+        ended = await client.execution(job.execution_id)
+    assert [attempt.suspended for attempt in ended.attempts] == [True, False]
