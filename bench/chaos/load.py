@@ -91,7 +91,7 @@ class Submitter:
         """Submit until `stop`, then wait for the response to the last create."""
         while not stop.is_set():
             jobs = await self._submit()
-            await asyncio.sleep(self._rng.expovariate(self._rate / jobs))
+            await asyncio.sleep(jobs * self._rng.expovariate(self._rate))
 
     async def _submit(self) -> int:
         """Send one request until it is acknowledged. Return its number of jobs."""

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
+from collections import deque
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
+from timeball.bench.chaos import load as chaos_load
 from timeball.bench.load.generators.control import until_broken
 from timeball.bench.load.generators.submitter import Jobs, Submitter
 from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import Plan, read_payload, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, numbers
+from timeball.client import InvalidRequest
 from timeball.client.messages import (
     At,
     Claim,
@@ -396,3 +401,21 @@ async def test_exception_in_a_callback_stops_the_load_generator() -> None:
 
     with pytest.raises(ArithmeticError, match="in a callback"):
         await until_broken(generate())
+
+
+async def test_chaos_submitter_goes_on_after_an_outage_has_outlasted_a_schedule(monkeypatch):
+    monkeypatch.setattr(chaos_load, "_SHARES", (0, 0, 0, 0, 1))  # only recurring jobs
+    stop, requests = asyncio.Event(), []
+
+    async def submit(label, jobs, **_):
+        requests.append(jobs)
+        if len(requests) == 2:
+            stop.set()
+        raise InvalidRequest("schedule: has no future run time")
+
+    recorder = SimpleNamespace(clock_us=lambda: 1_800_000_000_000_000)
+    client = SimpleNamespace(submit=submit, name_request=lambda: "request", recorder=recorder)
+
+    await chaos_load.Submitter(client, random.Random(1), 100.0, deque()).run(stop)
+
+    assert len(requests) == 2
