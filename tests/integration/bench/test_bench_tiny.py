@@ -21,14 +21,15 @@ from timeball.bench.load.results import MUST_BE_ZERO
 from timeball.bench.load.scale import scale
 from timeball.bench.load.scenarios import Options
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.raft.config import CommitSettings
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-NEVER = ("early", "lost", "double_accepted", "duplicates", "refused")
+NEVER = ("early", "lost", "double_accepted", "duplicates")
 NAMED = (
     *("rate_requested", "rate_achieved", "seconds", "executions", "redelivered", "fire_lag_ms"),
     *("wheel_lag_ms", "commit_ms", "loop_stall_ms", "cpu_us_per_execution", "rss_mb"),
-    *("settings", "versions", "machine", *NEVER),
+    *("settings", "versions", "machine", "refused", *NEVER),
 )
 TIMEBALL = str(Path(sys.executable).parent / "timeball")
 
@@ -54,7 +55,21 @@ def is_empty(directory: Path) -> bool:
 
 
 def clean(figures: dict[str, Any]) -> bool:
+    """No guarantee was violated, and no job was refused unless the machine stalled a commit.
+
+    A create that joins the stalled commit waits for only a part of the stall.
+    """
+    stalled_ms = CommitSettings().max_wait_s * 1_000 / 2
+    if figures["refused"] and figures["submitters"]["create_ms"]["max"] < stalled_ms:
+        return False
     return {name: figures[name] for name in NEVER} == dict.fromkeys(NEVER, 0)
+
+
+def assert_accounts_for_every_job(figures: dict[str, Any], measured: int) -> None:
+    """Of 300 jobs, `measured` are due in the window, and all that were not refused have run."""
+    account, refused = figures["account"], figures["refused"]
+    assert measured - refused <= figures["executions"] <= measured
+    assert account["delivered"] == account["accepted"] == account["acknowledged"] == 300 - refused
 
 
 async def test_failover_benchmark_loses_no_job_and_measures_the_outage() -> None:
@@ -70,8 +85,7 @@ async def test_failover_benchmark_loses_no_job_and_measures_the_outage() -> None
     figures = json.loads(output)
     assert set(NAMED) <= set(figures)
     assert clean(figures)
-    assert figures["executions"] == 250
-    assert figures["account"]["accepted"] == figures["account"]["acknowledged"] == 300
+    assert_accounts_for_every_job(figures, 250)
     assert 0 < len(figures["failover"]["gaps_ms"]) <= figures["failover"]["kills"]
     assert figures["cpu_us_per_execution"]["leader"] is None  # it was not one and the same
 
@@ -91,8 +105,7 @@ async def test_fire_lag_benchmark_completes_without_violations_in_each_mode(
 ) -> None:
     figures, observed = await scenarios.fire_lag(tmp_path, tiny(cluster, **other), show)
     assert clean(figures)
-    assert figures["executions"] == 200
-    assert figures["account"]["delivered"] == figures["account"]["accepted"] == 300
+    assert_accounts_for_every_job(figures, 200)
     assert figures["client"] == other.get("client", "raw")
     assert figures["versions"]["core"] in ("compiled", "interpreted")
     stalls = figures["loop_stall_ms"]
