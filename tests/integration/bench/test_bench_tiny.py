@@ -25,11 +25,10 @@ from timeball.cluster.raft.config import CommitSettings
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
-NEVER = ("early", "lost", "double_accepted", "duplicates")
 NAMED = (
     *("rate_requested", "rate_achieved", "seconds", "executions", "redelivered", "fire_lag_ms"),
     *("wheel_lag_ms", "commit_ms", "loop_stall_ms", "cpu_us_per_execution", "rss_mb"),
-    *("settings", "versions", "machine", "refused", *NEVER),
+    *("settings", "versions", "machine", "refused", *MUST_BE_ZERO),
 )
 TIMEBALL = str(Path(sys.executable).parent / "timeball")
 
@@ -62,7 +61,7 @@ def clean(figures: dict[str, Any]) -> bool:
     stalled_ms = CommitSettings().max_wait_s * 1_000 / 2
     if figures["refused"] and figures["submitters"]["create_ms"]["max"] < stalled_ms:
         return False
-    return {name: figures[name] for name in NEVER} == dict.fromkeys(NEVER, 0)
+    return {name: figures[name] for name in MUST_BE_ZERO} == dict.fromkeys(MUST_BE_ZERO, 0)
 
 
 def assert_accounts_for_every_job(figures: dict[str, Any], measured: int) -> None:
