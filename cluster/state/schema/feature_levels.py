@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 8
+SUPPORTED_LEVEL: Final = 9
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -53,3 +53,5 @@ DEFERRED_REPLAYS: Final = 7  # their ids are in the receipt
 
 REPORTED_STARTS: Final = 8  # replace the time of an attempt's first heartbeat
 OVERLAP_WITH_TRIGGERS: Final = 8  # a late timetable respects runs that were triggered meanwhile
+
+DRAINING_BUDGET: Final = 9  # quotas cover work in progress, and a full cluster drains
