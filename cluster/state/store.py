@@ -411,10 +411,9 @@ def count_key(counts: QueueCounts, job: Job, one: int) -> None:
 
 
 def is_idle(job: Job) -> bool:
-    """Return whether a job has no current or future execution."""
+    """Return whether a job has no current or future execution. It may have been deleted."""
     executions = job.executions
     if type(executions) is Execution:
         return executions.state in TERMINAL
     recurrence = job.recurrence
-    assert recurrence is not None
-    return recurrence.ended and not recurrence.live
+    return recurrence is None or (recurrence.ended and not recurrence.live)

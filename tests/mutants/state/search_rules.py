@@ -44,6 +44,14 @@ RULES = (
         ["test_index_of_unfinished_jobs_follows_edits_failures_and_replays"],
     ),
     Mutant(
+        "search-fails-on-a-deleted-job",
+        "A job that ends and is deleted in one entry leaves the index of unfinished jobs.",
+        "cluster/state/store.py::is_idle",
+        "recurrence is None or ",
+        "",
+        ["test_searched_nodes_survive_jobs_that_end_and_leave_memory_in_one_entry"],
+    ),
+    Mutant(
         "search-trusts-a-partial-index",
         "A search scans the unfinished jobs while their index is incomplete.",
         "cluster/search/pending.py::PendingIndex.candidates",

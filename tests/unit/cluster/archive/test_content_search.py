@@ -123,6 +123,23 @@ async def test_index_of_unfinished_jobs_follows_edits_failures_and_replays(histo
             await nodes.finish()
 
 
+@pytest.mark.parametrize(("keep", "error"), [(0, None), (0, "Gone"), (5, None)])
+@virtual
+async def test_searched_nodes_survive_jobs_that_end_and_leave_memory_in_one_entry(
+    history_nodes, keep, error
+):
+    nodes = history_nodes("abc", keep=keep)
+    client = await nodes.ready()
+    await client.create_many([NewJob(queue="mail", payload={"order": 1}, retry=Retry(1))] * 20)
+    await nodes.settled()
+    for name in "abc":
+        assert len(await found(nodes.client(name), "order=1")) == 20
+    await nodes.finish(20, error=error)
+    assert [node.group.halt_reason for node in nodes.nodes.values()] == [None] * 3
+    assert await found(client, "order=1", state="unfinished") == []
+    assert len(await found(client, "order=1")) == 20
+
+
 @virtual
 async def test_value_among_too_many_to_index_is_still_found(history_nodes):
     nodes = history_nodes()
