@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -24,7 +23,6 @@ from timeball.bench.harness.console import (
     report_console,
     run_in_directory,
 )
-from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.history.commands import history
 from timeball.bench.load.commands import bench
 from timeball.bench.members.commands import members
@@ -34,6 +32,7 @@ from timeball.bench.timetables.commands import timetables
 from timeball.bench.ui.commands import ui
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
+from timeball.cluster.dev.time_limits import in_time
 
 __all__ = ["bench", "demo"]
 
@@ -55,7 +54,7 @@ bench.add_command(workflow)
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""
 
-_EXPECTED_ERRORS = (WaitTimedOut, NodeFailed, TimeballError)
+_EXPECTED_ERRORS = (TimeoutError, NodeFailed, TimeballError)
 """Errors that are reported in one line, because they are not bugs in the demo."""
 
 
@@ -77,10 +76,4 @@ def demo(as_json: bool, keep: Path | None) -> None:
 
 
 async def _in_time(directory: Path, show: Callable[[str], None]) -> Outcome:
-    limit = asyncio.timeout(LIMIT_S)
-    try:
-        async with limit:
-            return await run_demo(directory, show)
-    except TimeoutError as error:
-        what = f"the end of the demo within {LIMIT_S:g} s" if limit.expired() else "a ready cluster"
-        raise WaitTimedOut(f"timed out waiting for {what}") from error
+    return await in_time("the end of the demo", run_demo(directory, show), LIMIT_S)

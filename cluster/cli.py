@@ -273,7 +273,7 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
         detail = f"node {error.name} exited: {line.removeprefix('Error: ')}"
         raise _FAILURES.get(error.code, CommandFailed)(detail) from error
     except TimeoutError as error:
-        raise CommandFailed(f"no leader was elected; see {cluster.config.parent}/*.log") from error
+        raise CommandFailed(f"{error}\nSee {cluster.config.parent}/*.log") from error
     finally:
         running.cancel()
         stopped.cancel()

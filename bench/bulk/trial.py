@@ -12,6 +12,7 @@ import msgspec
 from timeball.client import Client, NewJob, Success
 from timeball.client.messages import MAX_BATCH, After
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import waiting_for
 
 RUNAWAY, STEADY, IDLE = "runaway", "steady", "idle"
 """The queue to cancel, the one whose lag is measured, and one whose jobs are mixed in."""
@@ -76,7 +77,7 @@ class Trial:
     async def run(self) -> Report:
         """Raises TimeoutError after `LIMIT_S`."""
         report = self._report
-        async with self._cluster as cluster, asyncio.timeout(LIMIT_S):
+        async with self._cluster as cluster, waiting_for("the jobs to be cancelled", LIMIT_S):
             async with Client(cluster.urls, timeout_ms=60_000) as client:
                 idle = await self._fill(client)
                 async with asyncio.TaskGroup() as tasks:

@@ -42,6 +42,7 @@ from timeball.client.messages import (
     Schedule,
     Success,
 )
+from timeball.cluster.dev.time_limits import waiting_for
 
 SUBMITTERS = 4
 WORKERS = 3
@@ -145,7 +146,7 @@ class Submitter:
     async def _answered(self, label: str, jobs: list[NewJob], *, single: bool = False) -> list[str]:
         """Submit until acknowledged, and occasionally once more. Return the job ids."""
         request_id = self._client.name_request()
-        async with asyncio.timeout(LAST_CREATES_S):
+        async with waiting_for(f"a response to the create {request_id}", LAST_CREATES_S):
             again = True
             while again:
                 try:
@@ -161,7 +162,7 @@ class Submitter:
         return ids
 
     async def _cancelled(self, job_id: str) -> None:
-        async with asyncio.timeout(LAST_CREATES_S):
+        async with waiting_for(f"a response to the cancel of {job_id}", LAST_CREATES_S):
             while True:
                 try:
                     await self._client.cancel(job_id)

@@ -19,7 +19,7 @@ from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.chaos.load import WorkerPool
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.harness.polling import Nodes, WaitTimedOut, node_observer, read_final_state
+from timeball.bench.harness.polling import Nodes, node_observer, read_final_state
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import (
@@ -30,6 +30,7 @@ from timeball.bench.verify.history import (
     wall_clock_us,
 )
 from timeball.bench.verify.run import Run
+from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
 
 IDLE_S = 60.0
 """How long the last executions may take after all faults are healed."""
@@ -140,18 +141,11 @@ class RoundRunner:
                 stop.set()
                 if injecting.done():
                     injecting.result()
-                await self._ended(tasks)
+                await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def _ended(self, tasks: list[asyncio.Task[None]]) -> None:
-        try:
-            async with asyncio.timeout(END_S):
-                await asyncio.gather(*tasks)
-        except TimeoutError as error:
-            raise NotRecovered("the load did not stop: a request never got a response") from error
 
     async def _settle(self, nodes: Nodes) -> None:
         self._show("waiting for the last executions")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from timeball.bench.harness import workload
-from timeball.bench.harness.polling import POLL_S, Nodes, WaitTimedOut, Watch, in_time
+from timeball.bench.harness.polling import POLL_S, Nodes, Watch
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
@@ -23,6 +23,7 @@ from timeball.bench.verify.history import (
 )
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
 
 WORKERS = 3
 LEASE_MS = 2_000

@@ -9,7 +9,6 @@ import click
 
 from timeball.bench.durable import faults, sleepers, speed
 from timeball.bench.harness.console import exit_with_json, keep_option, run_in_directory
-from timeball.bench.harness.polling import WaitTimedOut
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import NodeFailed
 
@@ -54,6 +53,6 @@ def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> 
             return await sleepers.measure_sleepers(size, seconds, directory, show)
         return await faults.run_trial(size, directory, show)
 
-    expected = (NodeFailed, ProcessLookupError, TimeballError, TimeoutError, WaitTimedOut)
+    expected = (NodeFailed, ProcessLookupError, TimeballError, TimeoutError)
     report = run_in_directory("durable", run, expected, keep)
     exit_with_json(report, report.violations)

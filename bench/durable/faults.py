@@ -15,10 +15,11 @@ from pathlib import Path
 import msgspec
 
 from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil
-from timeball.bench.harness.polling import POLL_S, in_time
+from timeball.bench.harness.polling import POLL_S
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.client import Client, TaskFailed
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import in_time
 
 WORKERS = 2
 ORDERS_PER_S = 50

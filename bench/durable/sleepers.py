@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 
 from timeball.bench.durable.shop import hibernate
-from timeball.bench.harness.polling import in_time
 from timeball.bench.harness.probes import Usage, read_family_usage
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.client import Client
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import in_time
 
 LIMIT_S = 900.0
 _DAY_MS = 86_400_000

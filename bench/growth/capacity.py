@@ -15,6 +15,7 @@ from timeball.bench.growth.session import Refused, WorkloadFailed
 from timeball.bench.growth.trial import session_with
 from timeball.bench.harness.probes import scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
+from timeball.cluster.dev.time_limits import waiting_for
 
 _LIMIT_S: Final = 300.0
 _RESTART_S: Final = 60.0
@@ -58,11 +59,11 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
         cluster.launcher = ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
         async with cluster, aiohttp.ClientSession() as http:
             try:
-                async with asyncio.timeout(_LIMIT_S):
+                async with waiting_for("the nodes to fill, restart and drain", _LIMIT_S):
                     return await _fill(cluster, http, dimension, memory_mib * _MIB)
             except (TimeoutError, WorkloadFailed) as error:
                 _peak_mib(cluster)  # report a dead node rather than its symptom
-                raise WorkloadFailed(f"{dimension}: {str(error) or 'timed out'}") from error
+                raise WorkloadFailed(f"{dimension}: {error}") from error
 
 
 async def _fill(

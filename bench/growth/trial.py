@@ -17,6 +17,7 @@ from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import Send, Session, WorkloadFailed
 from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
+from timeball.cluster.dev.time_limits import in_time
 
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0
@@ -128,17 +129,14 @@ async def _fill_free_memory(session: Session) -> None:
 
 
 async def measure(dimension: str, count: int) -> Run:
-    """Raises WorkloadFailed or NodeFailed, possibly in an ExceptionGroup."""
+    """Raises WorkloadFailed, NodeFailed or TimeoutError, possibly in an ExceptionGroup."""
     with tempfile.TemporaryDirectory(prefix="timeball-growth-") as directory:
         cluster = LocalCluster.in_directory(
             Path(directory), process={"connections_per_peer": 10_000}
         )
         async with cluster, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
-            try:
-                async with asyncio.timeout(_LIMIT_S):
-                    return await _measure(cluster, http, dimension, count)
-            except TimeoutError as error:
-                raise WorkloadFailed(f"{dimension} did not end in {_LIMIT_S:g} s") from error
+            measuring = _measure(cluster, http, dimension, count)
+            return await in_time(f"the workload {dimension} to end", measuring, _LIMIT_S)
 
 
 def session_with(http: aiohttp.ClientSession, leader: str) -> Session:
@@ -151,7 +149,7 @@ def session_with(http: aiohttp.ClientSession, leader: str) -> Session:
             async with http.request(method, leader + path, data=data, headers=headers) as response:
                 return response.status, await response.read()
         except aiohttp.ClientError as error:
-            raise WorkloadFailed(f"{method} {path} got no response: {error}") from error
+            raise WorkloadFailed(f"{method} {path} got no response: {error!r}") from error
 
     return Session(send, lambda: time.time_ns() // 1_000_000)
 

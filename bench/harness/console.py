@@ -6,6 +6,7 @@ import asyncio
 import signal
 import sys
 import tempfile
+import traceback
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ T = TypeVar("T")
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
+_BENCH = str(Path(__file__).parent.parent)
 
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print the report as one JSON object."
@@ -83,7 +85,7 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
         errors = list(_leaf_exceptions(error))
         if not all(isinstance(leaf, expected) for leaf in errors):
             raise
-        for line in dict.fromkeys(f"FAILED: {type(leaf).__name__}: {leaf}" for leaf in errors):
+        for line in dict.fromkeys(f"FAILED: {_describe(leaf)}" for leaf in errors):
             click.echo(line, err=True)
         sys.exit(EXIT_BROKEN)
 
@@ -112,6 +114,15 @@ def exit_with_json(report: msgspec.Struct, violations: Sequence[str]) -> NoRetur
     """Print a report and its violations as one JSON object. Exit with 1 if there are any."""
     click.echo(msgspec.json.encode(msgspec.structs.asdict(report) | {"violations": violations}))
     sys.exit(EXIT_BROKEN if violations else 0)
+
+
+def _describe(error: BaseException) -> str:
+    """Some libraries raise errors without a message. Those are described by where they arose."""
+    if text := str(error):
+        return f"{type(error).__name__}: {text}"
+    frames = traceback.extract_tb(error.__traceback__)
+    last = ([frame for frame in frames if frame.filename.startswith(_BENCH)] or frames)[-1]
+    return f"{type(error).__name__} in {last.name}, at {last.filename}:{last.lineno}: {last.line}"
 
 
 def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:

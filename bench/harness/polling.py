@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +20,7 @@ from timeball.bench.verify.history import (
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
+from timeball.cluster.dev.time_limits import in_time, waiting_for
 
 POLL_S = 0.02
 """How often a condition is checked."""
@@ -30,20 +31,6 @@ ANSWER_MS = 600
 """A node that takes longer than this to return its status counts as silent."""
 
 E = TypeVar("E", bound=Event)
-T = TypeVar("T")
-
-
-class WaitTimedOut(Exception):
-    """Something that the run depends on did not happen in time."""
-
-
-async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
-    """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            return await awaitable
-    except TimeoutError:
-        raise WaitTimedOut(f"timed out after {timeout_s:g} s waiting for {what}") from None
 
 
 class Watch:
@@ -106,12 +93,9 @@ class Nodes:
 
     async def leader(self, *, above_term: int = 0, timeout_s: float = 15.0) -> ClusterView:
         """Wait for a serving leader in a later term, and record it."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            raise WaitTimedOut(f"no leader was elected within {timeout_s:g} s") from None
+        async with waiting_for("the nodes to elect a leader", timeout_s):
+            while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
         observed = LeaderObserved(**self._recorder.stamp(), leader=view.node, term=view.term)
         self._recorder.record(observed)
         return view

@@ -18,6 +18,7 @@ from timeball.bench.history.checks import QUEUE, NodeReport
 from timeball.client import Client, Conflict
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import in_time, waiting_for
 from timeball.cluster.state.schema import feature_levels
 
 MAX_BACKLOG = 20_000
@@ -103,12 +104,15 @@ class Trial:
         while (await client.cluster(consistency="strong")).feature_level < needed:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         self._progress(f"Running {jobs:,} jobs")
-        await asyncio.wait_for(self._submit(client, jobs // 4), STEP_LIMIT_S)
+        await in_time(
+            "the first quarter of the jobs", self._submit(client, jobs // 4), STEP_LIMIT_S
+        )
         for quarter, fault in enumerate((self._kill_leader, self._wipe_disk, self._kill_leader), 2):
-            async with asyncio.timeout(STEP_LIMIT_S), asyncio.TaskGroup() as both:
+            step = f"quarter {quarter} of the jobs, and the recovery from its fault"
+            async with waiting_for(step, STEP_LIMIT_S), asyncio.TaskGroup() as both:
                 both.create_task(self._submit(client, jobs * quarter // 4))
                 both.create_task(fault())
-        async with asyncio.timeout(STEP_LIMIT_S):
+        async with waiting_for("the last jobs to finish", STEP_LIMIT_S):
             while True:
                 view = await client.cluster(consistency="strong")
                 if not any(queue.scheduled + queue.leased for queue in view.queues):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from timeball.bench.harness.probes import Usage, read_usage
 from timeball.bench.load.plan import ClientKind
+from timeball.cluster.dev.time_limits import in_time
 
 READY_S = 30.0
 END_S = 5.0
@@ -58,8 +59,7 @@ class Generator:
                 start_new_session=True,
             )
         self._reading = asyncio.get_running_loop().create_task(self._read())
-        async with asyncio.timeout(READY_S):
-            await self._ready.wait()
+        await in_time(f"the load generator {self.name} to start", self._ready.wait(), READY_S)
         self.check()
 
     def usage(self) -> Usage | None:

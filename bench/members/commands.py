@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from timeball.bench.harness.console import exit_with_json, keep_option, run_in_directory
-from timeball.bench.harness.polling import WaitTimedOut
 from timeball.bench.members.trial import Trial
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
@@ -31,7 +30,7 @@ def members(rate: int, pause: float, keep: Path | None) -> None:
     report = run_in_directory(
         "members",
         lambda directory, show: Trial(rate, pause, directory, show).run(),
-        (ChangeRefused, NodeFailed, TimeballError, TimeoutError, WaitTimedOut),
+        (ChangeRefused, NodeFailed, TimeballError, TimeoutError),
         keep,
     )
     exit_with_json(report, report.violations)

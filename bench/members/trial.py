@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from timeball.bench.chaos.round import LOGGED_ERRORS
-from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, in_time, node_observer
+from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, node_observer
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.members import checks, worker
@@ -24,6 +24,7 @@ from timeball.client import Client, Conflict
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
+from timeball.cluster.dev.time_limits import in_time
 
 CHANGES = ("+b", "+c", "+d", "+e", "-a", "+f", "-b", "-c")
 BATCHES_PER_S = 50

@@ -20,6 +20,7 @@ from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import NewJob, NewStep
 from timeball.client.worker import Worker
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import waiting_for
 
 FACTOR = 10
 _CONCURRENCY = 500
@@ -110,7 +111,7 @@ class _Trial:
         self._starts_s, self._expected = [], count
         self._last = asyncio.get_running_loop().create_future()
         began_s = time.perf_counter()
-        async with asyncio.timeout(_RUN_LIMIT_S):
+        async with waiting_for(f"{count:,} jobs to finish", _RUN_LIMIT_S):
             await submit()
             last = await self._client.wait(await self._last)
         ended_s = time.perf_counter()

@@ -14,6 +14,7 @@ import msgspec
 from timeball.client import Client
 from timeball.client.messages import MAX_BATCH, After, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import in_time
 
 PENDING, LOAD = "pending", "load"
 NEW_NODES = ("n1", "n2", "n3", "n4", "n5")
@@ -74,7 +75,7 @@ class Trial:
             Client(old.urls, timeout_ms=120_000, attempt_timeout_ms=60_000) as client,
         ):
             with self._step("create", "Creating jobs on three nodes"):
-                await asyncio.wait_for(self._fill(client), STEP_LIMIT_S)
+                await in_time("the jobs to be created", self._fill(client), STEP_LIMIT_S)
             with self._step("backup", "Backing up the leader under load"):
                 await self._back_up(old.url(await old.leader()), client)
         new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
@@ -87,7 +88,7 @@ class Trial:
                     await new.start_node(name)
                 await new.wait_ready(timeout_s=STEP_LIMIT_S)
             with self._step("check", "Checking every job"):
-                await asyncio.wait_for(self._check(new), STEP_LIMIT_S)
+                await in_time("the check of every job", self._check(new), STEP_LIMIT_S)
         finally:
             await new.close()
         return self._report
@@ -172,9 +173,10 @@ async def _timeball(*arguments: str | Path) -> None:
         stderr=asyncio.subprocess.PIPE,
     )
     try:
-        _, errors = await asyncio.wait_for(process.communicate(), STEP_LIMIT_S)
+        _, errors = await in_time(f"`timeball {arguments[0]}`", process.communicate(), STEP_LIMIT_S)
     finally:
         with suppress(ProcessLookupError):
             process.kill()
     if process.returncode:
-        raise CommandFailed(errors.decode(errors="replace").strip())
+        output = errors.decode(errors="replace").strip() or "no message"
+        raise CommandFailed(f"`timeball {arguments[0]}` exited with {process.returncode}: {output}")

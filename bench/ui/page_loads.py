@@ -15,6 +15,7 @@ from timeball.bench.load.driver import RunFailed
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import waiting_for
 from timeball.cluster.state.schema import feature_levels
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class _Filler:
 
     async def _wait_for_feature_level(self) -> None:
         """A new cluster accepts tasks and workflows only once it has raised its level."""
-        async with asyncio.timeout(LEVEL_TIMEOUT_S):
+        async with waiting_for("the cluster to raise its feature level", LEVEL_TIMEOUT_S):
             while True:
                 cluster = await self._call("GET", "/v1/cluster")
                 if cluster["feature_level"] >= feature_levels.WORKFLOWS:
@@ -115,7 +116,7 @@ class _Filler:
 
     async def _wait_for_archive(self) -> None:
         wanted = self._size // len(QUEUES) * len(QUEUES)
-        async with asyncio.timeout(ARCHIVE_TIMEOUT_S):
+        async with waiting_for(f"the archive to have {wanted:,} executions", ARCHIVE_TIMEOUT_S):
             while True:
                 series = (await self._call("GET", "/v1/history/statistics"))["series"]
                 totals = [one["total"] for one in series]

@@ -25,6 +25,7 @@ import msgspec
 
 from timeball.client.messages import ClusterView, Membership, MemberView
 from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.dev.time_limits import waiting_for
 from timeball.cluster.log_time import MAX_AHEAD_MS
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -47,7 +48,7 @@ class NodeFailed(Exception):
     """A node exited unexpectedly. Holds its exit code and the end of its log."""
 
     def __init__(self, name: str, code: int | None, log: str) -> None:
-        super().__init__(f"node {name} exited with code {code}: {log}")
+        super().__init__(f"node {name} exited with code {code}: {log or 'its log is empty'}")
         self.name = name
         self.code = code
         self.log = log
@@ -233,7 +234,7 @@ class LocalCluster:
         """Start every node and wait until all are ready.
 
         Raises ConfigError if a port is in use (another cluster would respond in place of this one),
-        NodeFailed if a node exits, and TimeoutError if no leader is elected.
+        NodeFailed if a node exits, and TimeoutError if one is not ready in time.
         """
         self._check_ports()
         try:
@@ -354,7 +355,7 @@ class LocalCluster:
 
     async def wait_for_vote(self, name: str, timeout_s: float = JOIN_S) -> None:
         """Wait until an added node votes and is ready. Raises NodeFailed and TimeoutError."""
-        async with asyncio.timeout(timeout_s):
+        async with waiting_for(f"node {name} to get its vote", timeout_s):
             while not any(one.name == name and one.votes for one in (await self.members()).members):
                 if not self.running(name):
                     raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
@@ -384,7 +385,8 @@ class LocalCluster:
 
     async def _ask_leader(self, method: str, path: str, body: object = None) -> Membership:
         """These requests are safe to repeat, so they are retried until a leader responds."""
-        async with asyncio.timeout(START_S), self.session() as session:
+        answer = f"a leader to answer {method} /v1/cluster/{path}"
+        async with waiting_for(answer, START_S), self.session() as session:
             while True:
                 url = f"{self.url(await self.leader())}/v1/cluster/{path}"
                 with contextlib.suppress(aiohttp.ClientError):
@@ -408,7 +410,7 @@ class LocalCluster:
 
     async def leader(self, timeout_s: float = START_S) -> str:
         """Wait for a serving leader and return its name. Raises TimeoutError."""
-        async with asyncio.timeout(timeout_s):
+        async with waiting_for("the nodes to elect a leader", timeout_s):
             while True:
                 views = await asyncio.gather(*(self.view(name) for name in self.names))
                 serving = [view for view in views if view is not None and view.serving]
@@ -420,14 +422,20 @@ class LocalCluster:
         self, names: Sequence[str] | None = None, timeout_s: float = START_S
     ) -> None:
         """Wait until the nodes are ready and one leads. Raises NodeFailed if one exits."""
-        names = self.names if names is None else names
-        async with asyncio.timeout(timeout_s):
-            for name in names:
+        name = ""
+
+        def awaited() -> str:
+            last = self.log_end(name).rpartition("\n")[2]
+            log = f"its log ends with: {last}" if last else "its log is empty: is the machine busy?"
+            return f"node {name} to be ready; {log}"
+
+        async with waiting_for(awaited, timeout_s):
+            for name in self.names if names is None else names:
                 while not (await self.is_ready(name) or await self._needs_time_repair(name)):
                     if not self.running(name):
                         raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
                     await asyncio.sleep(POLL_S)
-            await self.leader(timeout_s)
+        await self.leader(timeout_s)
 
     async def _needs_time_repair(self, name: str) -> bool:
         """Such a node never gets ready by itself, and has to keep running to be repaired."""
@@ -441,7 +449,8 @@ class LocalCluster:
 
         A node that is ready may still be slightly behind.
         """
-        async with asyncio.timeout(timeout_s):
+        name = ""
+        async with waiting_for(lambda: f"node {name} to apply every write", timeout_s):
             for name in self.names if names is None else names:
                 strong = f"{self.url(name)}/v1/cluster?consistency=strong"
                 while await self._get(strong) is None:  # noqa: ASYNC110 — another process

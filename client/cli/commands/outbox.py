@@ -42,7 +42,8 @@ def _with_outboxes(command: Callable[..., None]) -> Callable[..., None]:
             raise click.ClickException(str(error)) from error
         except Exception as error:  # each database library has its own
             first_line = str(error).strip().partition("\n")[0]
-            raise click.ClickException(f"{type(error).__name__}: {first_line}") from error
+            detail = first_line or "the outbox's database gave no reason; check that it responds"
+            raise click.ClickException(f"{type(error).__name__}: {detail}") from error
 
     return run
 

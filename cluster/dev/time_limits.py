@@ -1,0 +1,35 @@
+"""Time limits whose error says what was awaited. That of `asyncio.timeout` has no message."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class WaitTimedOut(TimeoutError):
+    """Something did not happen in time."""
+
+
+@asynccontextmanager
+async def waiting_for(what: str | Callable[[], str], timeout_s: float) -> AsyncIterator[None]:
+    """Limit a block's duration. Raises `WaitTimedOut`; a function `what` is called only then."""
+    limit = asyncio.timeout(timeout_s)
+    try:
+        async with limit:
+            yield
+    except TimeoutError as error:
+        if str(error):  # an inner limit has said what it was for
+            raise
+        which = f"timed out after {timeout_s:g} s" if limit.expired() else "a request timed out"
+        awaited = what if isinstance(what, str) else what()
+        raise WaitTimedOut(f"{which} waiting for {awaited}") from error
+
+
+async def in_time(what: str, awaitable: Awaitable[T], timeout_s: float) -> T:
+    """Await a result. Raises `WaitTimedOut`, naming `what`, after `timeout_s`."""
+    async with waiting_for(what, timeout_s):
+        return await awaitable
