@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from timeball.client.messages import HealthStatus
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.log_time import format_duration
+from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
@@ -26,11 +28,12 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
+from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.schema.settings import PAUSED
 
-Status = Literal["healthy", "late", "failing", "blocked", "paused"]
-UNHEALTHY: tuple[Status, ...] = ("late", "failing", "blocked")
+Status = HealthStatus
+UNHEALTHY: tuple[HealthStatus, ...] = ("late", "failing", "blocked")
 
 LATE_MS = 30_000
 """A shorter wait is ordinary queueing, or a worker that restarts."""
@@ -47,7 +50,7 @@ _LOST_RUNS = {
 class Health(NamedTuple):
     """`cause` is a sentence without its full stop. `succeeded_ms` is 0 if no success is known."""
 
-    status: Status
+    status: HealthStatus
     cause: str
     succeeded_ms: int
 
@@ -67,7 +70,9 @@ class ScheduleJudge:
         succeeded_ms = recurrence.succeeded_ms or _last_success_in_records(job, recurrence)
         return Health(*self._judge(job, recurrence, succeeded_ms), succeeded_ms)
 
-    def _judge(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> tuple[Status, str]:
+    def _judge(
+        self, job: Job, recurrence: Recurrence, succeeded_ms: int
+    ) -> tuple[HealthStatus, str]:
         if recurrence.parked:
             return "blocked", f"It has stopped after an error: {recurrence.parked}"
         failure = _failure(job, recurrence, succeeded_ms)
@@ -89,7 +94,9 @@ class ScheduleJudge:
         if overdue is not None:
             waited = format_duration(self._now_ms - overdue.due_ms)
             return "late", f"A run has waited for {waited}{self._why_waiting(overdue)}"
-        late = lost or self._held_up(job, recurrence)
+        late = (
+            lost or self._held_up(job, recurrence) or self._cut_short(job, recurrence, succeeded_ms)
+        )
         return ("late", late) if late else ("healthy", "")
 
     def _overdue(self, recurrence: Recurrence) -> Iterator[Execution]:
@@ -134,17 +141,31 @@ class ScheduleJudge:
     def _held_up(self, job: Job, recurrence: Recurrence) -> str:
         """Explain that a long run delays or displaces the following ones; "" if none does."""
         live = list(islice(recurrence.live.values(), _EXAMINED))
-        begun = (one for one in live if one.state is not ExecutionState.SCHEDULED or one.suspended)
-        running = next(begun, None)
-        if running is None or (took_ms := self._now_ms - running.latest.claimed_ms) < LATE_MS:
+        running = min((one for one in live if one.token), key=_began_ms, default=None)
+        if running is None or (took_ms := self._now_ms - _began_ms(running)) < LATE_MS:
             return ""
         last = _last_outcome(job, recurrence)
-        skips = last is not None and last.reason == "overlap" and last.last_ms > running.nominal_ms
+        skips = last is not None and last.reason == OVERLAP and last.last_ms > running.nominal_ms
         delayed = (each for each in live if each.due_ms <= self._now_ms - LATE_MS)
         if skips or any(each is not running and waits(each) for each in delayed):
-            what = "suspended" if running.suspended else "running"
-            return f"A run has been {what} for {format_duration(took_ms)}, and holds up later ones"
+            return f"A run began {format_duration(took_ms)} ago, and holds up later ones"
         return ""
+
+    def _cut_short(self, job: Job, recurrence: Recurrence, succeeded_ms: int) -> str:
+        """Explain that runs are replaced before they can succeed; "" if they are not."""
+        if recurrence.timetable.overlap != CANCEL_RUNNING:
+            return ""
+        last = _last_outcome(job, recurrence)
+        is_replaced = last is not None and last.reason in ("cancelled", SUPERSEDED)
+        if is_replaced and self._now_ms - (succeeded_ms or job.created_ms) >= LATE_MS:
+            return "Its last run was cancelled: a run must end before the next one is due"
+        return ""
+
+
+def _began_ms(run: Execution) -> int:
+    """Return when a run was first leased, or its nominal time if that lease is no longer kept."""
+    first = run.attempts[0]
+    return first.claimed_ms if first.number == 1 else min(run.nominal_ms, first.claimed_ms)
 
 
 def _newest(job: Job) -> Iterator[Execution]:

@@ -1,12 +1,23 @@
 """The health of schedules, as the API and the metrics report it, in virtual time."""
 
 import asyncio
+import contextlib
 
 import pytest
 from prometheus_client import generate_latest
 
 from support.archive.durable_runs import Run
-from timeball.client import Cron, Every, NewJob, Retry, Worker, Workflow, task
+from timeball.client import (
+    Cron,
+    Every,
+    NewJob,
+    NotificationCondition,
+    NotificationJob,
+    Retry,
+    Worker,
+    Workflow,
+    task,
+)
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.monitoring import schedule_metrics
 
@@ -107,7 +118,7 @@ async def test_suspended_run_is_healthy_unless_it_displaces_later_ones(cluster, 
         assert await health(cluster, seconds=40) == ("healthy", "")
         status, cause = await health(cluster, seconds=30)
     assert status == ("late" if overlap == "skip" else "healthy")
-    assert ("has been suspended" in cause) is (overlap == "skip")
+    assert ("holds up later ones" in cause) is (overlap == "skip")
 
 
 @pytest.mark.parametrize(
@@ -126,6 +137,95 @@ async def test_long_run_makes_the_following_ones_late(cluster, digest, overlap, 
         status, text = await health(cluster, seconds=45)
         assert status == "late"
         assert text.endswith(cause)
+
+
+async def snooze(run):
+    await run.suspend(delay_ms=10_000)
+
+
+async def sleep(run):
+    await run.wait_for(f"nap {run.hold[1]}", "sleep", delay_ms=10_000)
+
+
+async def receive(run):
+    await run.wait_for(f"news {run.hold[1]}", "receive", message="news", timeout_ms=10_000)
+
+
+async def restart(run):
+    if run.delivery.durable and "nap" in run.stored:
+        await run.suspend(restart=True)
+    else:
+        await run.wait_for("nap", "sleep", delay_ms=10_000)
+
+
+async def snooze_briefly(run):
+    """The kept attempts then cover less than 30 s."""
+    await run.suspend(delay_ms=1_000)
+
+
+async def retry(run):
+    await run.fail(retry_after_ms=10_000)
+
+
+@contextlib.asynccontextmanager
+async def polling(client, poll):
+    """A worker whose runs never end."""
+
+    async def work():
+        while True:
+            claimed = await client.claim(worker="w", queue="default", wait_ms=20_000)
+            for delivery in claimed.executions:
+                await poll(Run(client, delivery))
+
+    worker = asyncio.create_task(work())
+    try:
+        yield
+    finally:
+        assert worker.cancel(), worker.result()
+        await asyncio.wait([worker])
+
+
+@pytest.mark.parametrize(
+    ("overlap", "poll", "status"),
+    [
+        *(("skip", poll, "late") for poll in (snooze, sleep, receive, restart, snooze_briefly)),
+        ("buffer_one", snooze, "late"),
+        ("cancel_running", snooze, "late"),
+        ("skip", retry, "failing"),
+        ("allow", snooze, "healthy"),
+    ],
+)
+async def test_run_that_polls_for_ever_is_reported_if_it_displaces_others(
+    cluster, overlap, poll, status
+):
+    overdue = NotificationCondition("schedule_overdue", for_ms=20_000, queues=("default",))
+    await cluster.api.put_notification_rule("overdue", overdue, NotificationJob("tell"))
+    schedule = Every(20_000, overlap=overlap)
+    await cluster.api.put_job("sync", schedule=schedule, retry=Retry(max_attempts=100))
+    async with polling(cluster.api, poll):
+        await cluster.advance(seconds=65)
+        assert {(await health(cluster, seconds=7))[0] for _ in range(4)} == {status}
+    (rule,) = await cluster.api.notification_rules()
+    assert rule.subjects == (() if status == "healthy" else ("sync",))
+
+
+@pytest.mark.parametrize("overlap", ["skip", "buffer_one", "cancel_running"])
+async def test_scheduled_workflow_whose_step_polls_for_ever_is_late(cluster, digest, overlap):
+    steps = Workflow(digest.step()).steps
+    await cluster.api.put_job("flow", schedule=Every(20_000, overlap=overlap), steps=steps)
+    async with polling(cluster.api, snooze):
+        assert (await health(cluster, seconds=85))[0] == "late"
+
+
+async def test_schedule_recovers_once_a_run_ends_before_the_next_cancels_it(cluster, digest):
+    schedule = Cron("* * * * *", overlap="cancel_running")
+    await cluster.api.put_job("sync", schedule=schedule, payload=CALL)
+    digest.takes_s = 100
+    async with Worker(cluster.client(), tasks=[digest]):
+        assert await health(cluster, seconds=60) == ("healthy", "")
+        assert (await health(cluster, seconds=45))[0] == "late"
+        digest.takes_s = 0
+        assert await health(cluster, seconds=60) == ("healthy", "")
 
 
 async def test_runs_that_expire_without_a_worker_do_not_hide_it(cluster, digest):
