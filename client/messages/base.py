@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 from msgspec import Meta
@@ -82,11 +82,11 @@ Consistency = Literal["applied", "strong"]
 """The minimum freshness of a read; see "Reads" in the protocol reference."""
 
 
-ExecutionStateName = Literal[
-    "scheduled", "retry", "leased", "running", "succeeded", "dead", "cancelled", "skipped"
-]
+ActiveStateName = Literal["scheduled", "retry", "leased", "running"]
+EndedStateName = Literal["succeeded", "dead", "cancelled", "skipped"]
+ExecutionStateName = Literal[ActiveStateName, EndedStateName]
 
-ENDED = frozenset({"succeeded", "dead", "cancelled", "skipped"})
+ENDED: frozenset[str] = frozenset(get_args(EndedStateName))
 """The final states. Only a replay moves an execution out of one."""
 
 

@@ -8,22 +8,15 @@ from typing import Any, Literal
 
 import msgspec
 
-from timeball.client.messages.base import Answer, ExecutionStateName
+from timeball.client.messages.base import (
+    ActiveStateName,
+    Answer,
+    EndedStateName,
+    ExecutionStateName,
+)
 
-SearchState = Literal[
-    "any",
-    "finished",
-    "succeeded",
-    "dead",
-    "cancelled",
-    "skipped",
-    "unfinished",
-    "scheduled",
-    "retry",
-    "leased",
-    "running",
-    "suspended",
-]
+UnfinishedFilterState = Literal["unfinished", ActiveStateName, "suspended"]
+SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
 """A state to search for. "finished" and "unfinished" each stand for the four that follow them.
 
 "suspended" selects those of the `scheduled` executions that have `waiting_for`.

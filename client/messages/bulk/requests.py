@@ -7,10 +7,11 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from timeball.client.messages.base import MAX_INDEX, Instant, QueueName, Request
+from timeball.client.messages.executions import UnfinishedFilterState
 
 BulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
 """What a bulk action does. `empty` cancels all waiting executions of one queue."""
-BulkFilterState = Literal["unfinished", "scheduled", "retry", "leased", "running", "dead"]
+BulkFilterState = Literal[UnfinishedFilterState, "dead"]
 
 
 class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):

@@ -48,6 +48,7 @@ _POLL_S: Final = 0.05
 _CURSOR: Final = "bulk"
 _ACTION: Final = Reply(messages.BulkAction, "The action and its progress.")
 _HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
+_UNKNOWN_REASON: Final = "A later release gave this reason. Upgrade this node to see what it means."
 _EXPLANATIONS: Final = {
     obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
     obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
@@ -59,6 +60,9 @@ _EXPLANATIONS: Final = {
     obstacles.JOB_CANCELLED: "Their job has been cancelled.",
     obstacles.EXPIRED: "They have expired.",
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
+    obstacles.SUSPENDED: (
+        "They wait for a sleep, a message or a child. End the sleep, or send the message."
+    ),
 }
 
 
@@ -251,4 +255,7 @@ def _view(action: bulk.BulkAction) -> messages.BulkAction:
 
 def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
     """A leader with a later release may have counted a reason that this one does not know."""
-    return [messages.LeftAlone(why, count, _EXPLANATIONS.get(why, "")) for why, count in counts]
+    return [
+        messages.LeftAlone(why, count, _EXPLANATIONS.get(why, _UNKNOWN_REASON))
+        for why, count in counts
+    ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, get_args
 
 import msgspec
 
@@ -15,9 +15,9 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
 from timeball.cluster.state.schema import bulk
 
-_WAITING: Final = ("unfinished", "scheduled", "retry")
+_WAITING: Final = ("unfinished", "scheduled", "retry", "suspended")
 _STATES: Final = {
-    bulk.CANCEL: (*_WAITING, "suspended", "leased", "running"),
+    bulk.CANCEL: get_args(messages.UnfinishedFilterState),
     bulk.EMPTY: ("unfinished",),
     bulk.RUN_NOW: _WAITING,
     bulk.MOVE: _WAITING,
@@ -62,7 +62,7 @@ def parse_request(
         text,
         queue or "",
         body.to_queue or "",
-        kind == bulk.CANCEL and state not in ("scheduled", "retry", "suspended"),
+        kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
         call.key_name,
         () if call.scope is None else tuple(call.scope.patterns),
         -1 if expected is None else expected,

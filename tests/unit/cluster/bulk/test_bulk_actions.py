@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from support.archive.durable_runs import Run
 from support.auth_nodes import ADMIN
 from support.raft_harness import virtual
 from timeball.client import (
@@ -475,3 +476,37 @@ async def test_numbers_of_running_and_remembered_bulk_actions_are_limited(
         await act(client, "empty", queue=queue)
     assert [one.filter["queue"] for one in await client.bulk_actions()] == ["c", "b"]
     await reloaded(nodes)
+
+
+async def suspend_two(client):
+    """Leave a run that waits for a message, a snoozed one, a running one and a delayed one."""
+    await (await Run.start(client)).wait_for("approval", "receive")
+    await (await Run.start(client)).suspend(delay_ms=3_600_000)
+    await Run.start(client)
+    await submit(client, 1, schedule=LATER)
+
+
+@pytest.mark.parametrize(
+    ("action", "arguments", "expected"),
+    [
+        ("cancel", {}, (2, {})),
+        ("move", {"to_queue": "other"}, (2, {})),
+        ("run_now", {}, (1, {"suspended": 1})),
+    ],
+)
+@virtual
+async def test_action_can_select_the_suspended_executions(
+    history_nodes, action, arguments, expected
+):
+    client = await history_nodes().ready()
+    await suspend_two(client)
+    assert await previewed_and_done(client, action, state="suspended", **arguments) == expected
+
+
+@virtual
+async def test_preview_explains_why_it_leaves_a_suspended_execution_alone(history_nodes):
+    client = await history_nodes().ready()
+    await suspend_two(client)
+    preview = await client.preview_bulk("run_now", queue="mail")
+    details = {one.reason: one.detail for one in preview.left_alone}
+    assert "send the message" in details["suspended"]

@@ -16,10 +16,11 @@ import { exceptions, filterTags, KINDS } from "./reports.js";
 /** @typedef {{action: Kind, filter: Filter, to_queue?: string}} Selection */
 
 const TYPING_PAUSE_MS = 400;
-const WAITING = ["any", "unfinished", "scheduled", "retry"];
-/** @type {Partial<Record<Kind, string[]>>} The searched states in which each action has matches. */
+/** @type {Api.SearchState[]} */
+const WAITING = ["any", "unfinished", "scheduled", "retry", "suspended"];
+/** @type {Partial<Record<Kind, Api.SearchState[]>>} The searched states in which each action has matches. */
 const STATES = {
-  cancel: [...WAITING, "suspended", "leased", "running"],
+  cancel: [...WAITING, "leased", "running"],
   run_now: WAITING,
   move: WAITING,
   retry: ["any", "finished", "dead"],
@@ -48,7 +49,7 @@ export function bulkControls({ state, ...conditions }) {
   const filter = narrow ? { ...conditions, state } : conditions;
   if (!Object.keys(filter).length) return null;
   return /** @type {Kind[]} */ (Object.keys(STATES))
-    .filter((kind) => STATES[kind]?.includes(searched) && (!ended || kind === "retry"))
+    .filter((kind) => STATES[kind]?.some((one) => one === searched) && (!ended || kind === "retry"))
     .map((kind) =>
       dialogButton(
         `${KINDS[kind].name}…`,
