@@ -125,6 +125,11 @@ class EventLog(Observer):
         """Wake the readers, which must notice that a snapshot has skipped events."""
         self._wake()
 
+    def on_failed(self, index: int) -> None:
+        """Drop the events. Readers notice that, as they do after a snapshot."""
+        self._begin(index)
+        self._wake()
+
     @property
     def index(self) -> int:
         """The index of the last recorded entry."""

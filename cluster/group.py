@@ -3,6 +3,7 @@
 activate   consensus reports a term → propose Lead(settings) → once that is applied in the same
            term, and the feature level is raised if possible, the dispatcher starts
 step down  consensus ends the term → the dispatcher stops in the same loop iteration
+rebuild    the leader's work has raised → the dispatcher stops, and is activated again
 halt       consensus has stopped itself → the node is notified
 """
 
@@ -14,6 +15,7 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from timeball.cluster import derived
 from timeball.cluster.api import openapi
 from timeball.cluster.api.bulk.runner import BulkRunner
 from timeball.cluster.api.completion_waiters import CompletionWaiters
@@ -61,6 +63,8 @@ READY_LAG = 100
 """A member is ready while at most this many entries are committed but not yet applied."""
 ACTIVATION_RETRY_S = 0.05
 """The pause before a new leader proposes its first operation again."""
+REBUILD_PAUSE_S = 1.0
+"""The least time between two rebuilds of the leader's work, if it keeps failing."""
 
 
 class RaftGroup(Observer):
@@ -75,6 +79,7 @@ class RaftGroup(Observer):
         clock: Callable[[], float],
         rng: random.Random,
         metrics: Metrics,
+        views: derived.DerivedViews,
         halted: Callable[[], None],
         network: Network | None,
         disk: Disk | None,
@@ -91,6 +96,9 @@ class RaftGroup(Observer):
         self._name = name
         self._halted = halted
         self._guarded_clock = guarded_clock
+        self._views = views
+        self._rebuilding = False
+        self._rebuild_after_s = float("-inf")
         self.halt_reason: str | None = None
         self.removed = False
         """Whether it has halted because it is no longer a member."""
@@ -132,13 +140,14 @@ class RaftGroup(Observer):
             )
         on_disk = disk is None and member is None
         self.roster = Roster(settings, name, self.consensus, reread=on_disk)
-        self.consensus.add_observer(self.roster)
+        observe = partial(views.observe, self.consensus)
+        observe(derived.ROSTER, self.roster)
         # Observes before the group commit does: a caller that gets a result may read its events.
         event_bytes = min(settings.process.event_history_bytes, memory.events)
         self.event_log = EventLog(self.state, settings.process.event_history, event_bytes)
-        self.consensus.add_observer(self.event_log)
+        observe(derived.EVENTS, self.event_log)
         self.completion_waiters = CompletionWaiters()
-        self.consensus.add_observer(self.completion_waiters)
+        observe(derived.WAITERS, self.completion_waiters)
         self.archive = self._build_archive(archive, clock, guarded_clock.now_ms)
         self._check_level = level_check(self.state)
         self.commit = GroupCommit(
@@ -157,6 +166,7 @@ class RaftGroup(Observer):
             clock_settling=guarded_clock.settling,
             may_wait=partial(may_wait, self.state),
             blocks_proposer=blocks_proposer,
+            proposer_failed=self._dispatch_failed,
         )
         self.upgrader = FeatureLevelUpgrader(self.state, self.consensus, self.commit.propose)
         configured = Budget(settings.limits.max_state_bytes, settings.limits.queue_share_pct)
@@ -178,15 +188,16 @@ class RaftGroup(Observer):
             timers=timers,
             settings=dispatch,
             instruments=metrics.dispatch,
+            failed=self._dispatch_failed,
         )
         self.consensus.observe_fsync.append(metrics.journal_sync_s.observe)
         # Observes after the group commit does, so that it can propose when it becomes the leader.
-        self.consensus.add_observer(self)
+        observe(derived.DISPATCH, self)
         catch_up = CatchUp(self.consensus)
-        self.consensus.add_observer(catch_up)
+        observe(derived.WAITERS, catch_up)
         pending_index = PendingIndex(self.state)
         metrics.search_index_bytes.set_function(lambda: pending_index.size)
-        self.consensus.add_observer(pending_index)
+        observe(derived.SEARCH, pending_index)
         self.services = Services(
             settings=settings,
             me=settings.node(name),
@@ -210,6 +221,7 @@ class RaftGroup(Observer):
             openapi_document=openapi.document(),
             archive=self.archive or Archive(),
             pending_index=pending_index,
+            views=views,
         )
         """What request handlers use of this group."""
         self._bulk = BulkRunner(self.services, self.archive)
@@ -309,6 +321,10 @@ class RaftGroup(Observer):
                 self._notifier.wake()
             self._bulk.check()
 
+    def on_failed(self, index: int) -> None:  # noqa: ARG002
+        """Rebuild the leader's work."""
+        self._rebuild()
+
     def on_members(self, members: Members) -> None:
         """Let the other nodes' clocks outvote this one, once there are any."""
         if len(members.nodes) > 1:
@@ -323,8 +339,8 @@ class RaftGroup(Observer):
         if not self.removed:
             _log.critical("node %s is halting: %s", self._name, reason)
         self.halt_reason = reason
-        self._stop_serving()
         self._halted()
+        self._stop_serving()
 
     # --- activating the leader ---------------------------------------------------------------
 
@@ -355,7 +371,9 @@ class RaftGroup(Observer):
             raising.add_done_callback(lambda _: self._serve(term))
 
     def _serve(self, term: int) -> None:
-        if self.consensus.leading_term == term:
+        if self.consensus.leading_term != term or self.serving:
+            return
+        with self._views.guard(derived.DISPATCH, self._rebuild):
             self._budget.start()  # its proposal precedes those of any request
             self.serving = True
             self.dispatcher.start(term)
@@ -369,6 +387,23 @@ class RaftGroup(Observer):
         self._budget.stop()
         self._bulk.stop()
         self._notifier.stop()
+
+    def _dispatch_failed(self, error: Exception) -> None:
+        self._views.failed(derived.DISPATCH, error, self._rebuild)
+
+    def _rebuild(self) -> None:
+        """Discard the leader's work, and derive it from the state as a new leader would."""
+        term, loop = self.consensus.leading_term, asyncio.get_running_loop()
+        if term is not None and not self._rebuilding:
+            at_s = max(loop.time(), self._rebuild_after_s)
+            self._rebuilding, self._rebuild_after_s = True, at_s + REBUILD_PAUSE_S
+            loop.call_at(at_s, self._activate_again)
+        self._stop_serving()
+
+    def _activate_again(self) -> None:
+        self._rebuilding = False
+        if (term := self.consensus.leading_term) is not None and not self.serving:
+            self._activate(term)
 
     def _check_proposal(self, operation: operations.Operation) -> ConsensusError | None:
         if self.log_time.refuses(operation):

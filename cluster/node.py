@@ -28,6 +28,7 @@ from timeball.cluster.api.routes import all_routes
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
+from timeball.cluster.derived import DerivedViews
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.server import HttpServer
@@ -98,6 +99,7 @@ class Node:
         """The time for every part of the node. It ignores a step that no majority confirms."""
         self._stop_requested = asyncio.Event()
         self.stalls = LoopLagMonitor()
+        self.views = DerivedViews(clock)
         self.metrics = Metrics(self)
         self.tls = None
         if settings.tls is not None:  # `cryptography` is slow to import, and large
@@ -123,6 +125,7 @@ class Node:
             clock=clock,
             rng=rng,
             metrics=self.metrics,
+            views=self.views,
             halted=self.request_stop,
             network=network,
             disk=disk,

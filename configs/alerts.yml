@@ -117,6 +117,13 @@ groups:
         annotations:
           summary: "The wall clock of {{ $labels.instance }} has stepped by half a second or more."
           description: "The cluster follows a step only if a majority of its clocks make it. The node's log gives the size."
+      - alert: TimeballDerivedViewFailed
+        expr: increase(timeball_derived_view_failures_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A bug made {{ $labels.instance }} drop and rebuild its {{ $labels.view }}."
+          description: "No job is lost. Report the traceback in the node's log."
       - alert: TimeballLogTimeAhead
         expr: timeball_log_time_ahead_seconds > 2
         for: 1m

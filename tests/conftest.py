@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import gc
 import importlib.util
+import logging
 import os
-from collections.abc import AsyncIterator, Generator
+from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,34 @@ def pytest_configure(config: pytest.Config) -> None:
         share = len(local_cluster.PORTS) // worker["workercount"]
         first = int(worker["workerid"].removeprefix("gw")) % worker["workercount"] * share
         local_cluster.PORTS = local_cluster.PORTS[first : first + share]
+
+
+class _ViewFailures(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__()
+        self.logged: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.logged.append(self.format(record))
+
+
+@pytest.fixture(autouse=True)
+def view_failures() -> Iterator[list[str]]:
+    """A node survives a derived view that fails, but a test does not, unless it clears this."""
+    handler, logger = _ViewFailures(), logging.getLogger("timeball.cluster.derived")
+    logger.addHandler(handler)
+    yield handler.logged
+    logger.removeHandler(handler)
+    assert not handler.logged, handler.logged[0]
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_view_fails_in_a_real_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    yield
+    for path in tmp_path_factory.getbasetemp().rglob("*.log"):
+        log = path.read_bytes() if path.is_file() else b""
+        found = log.find(b"derived view failed")
+        assert found < 0, f"{path}: {log[found : found + 3000].decode(errors='replace')}"
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -16,6 +17,7 @@ from timeball.cluster.api.declarations.holds import Holds
 from timeball.cluster.api.encoding.codec import check_queue_name
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.config import NodeSettings, Settings
+from timeball.cluster.derived import HEALTH, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.http.messages import Request, Response
@@ -79,6 +81,8 @@ class Services:
     """Finished executions and statistics on this node's disk."""
     pending_index: PendingIndex | None = None
     """Finds unfinished jobs by their content. Without it, a search scans them."""
+    views: DerivedViews = field(default_factory=lambda: DerivedViews(time.monotonic))
+    """Receives the failures of what is only derived from the state."""
     declaration_holds: Holds = field(default_factory=Holds)
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)
@@ -104,7 +108,11 @@ class Services:
     def schedule_health(self, job: Job) -> Health:
         """Judge a recurring job by what this node knows now."""
         dispatcher = self.dispatcher if self.serving() else None
-        return ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
+        try:
+            return ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
+        except Exception as error:  # noqa: BLE001 — one schedule must not hide the others
+            self.views.failed(HEALTH, error)
+        return Health("blocked", f"Its health is unknown: see the log of node {self.me.name}", 0)
 
     async def wait_until_caught_up(self) -> None:
         """Wait until the state is no older than before a restart. Raises Unavailable."""

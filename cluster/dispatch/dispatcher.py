@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mypy_extensions import mypyc_attr
@@ -18,6 +18,7 @@ from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
+from timeball.cluster.runtime.loop_errors import reraise
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -44,14 +45,17 @@ class Dispatcher:
         timers: Timers | None = None,
         settings: DispatchSettings | None = None,
         instruments: Instruments | None = None,
+        failed: Callable[[Exception], None] = reraise,
     ) -> None:
-        """Raises ValueError for inconsistent settings."""
+        """Raises ValueError for inconsistent settings. See `Context` for `failed`."""
         self._state = state
         self._wall_clock_ms = wall_clock_ms
         self._instruments = instruments or Instruments()
         settings = settings or DispatchSettings()
         settings.validate()
-        self._context = Context(state, commit, timers or LoopTimers(), settings, self._instruments)
+        self._context = Context(
+            state, commit, timers or LoopTimers(), settings, self._instruments, failed
+        )
         self._scheduler: Scheduler | None = None
         self._workflows: WorkflowDriver | None = None
         self.term: int | None = None
@@ -201,5 +205,9 @@ class Dispatcher:
             raise NotServing("this node is not the leader")
         return self._scheduler
 
-    def _source(self, log_time_ms: int, room: int) -> Iterable[tuple[Any, int, Any]]:
-        return () if self._scheduler is None else self._scheduler.source(log_time_ms, room)
+    def _source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
+        if self._scheduler is not None:
+            try:
+                yield from self._scheduler.source(log_time_ms, room)
+            except Exception as error:  # noqa: BLE001 — executions may have been lost on their way
+                self._context.failed(error)

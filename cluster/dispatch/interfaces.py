@@ -81,3 +81,5 @@ class Context:
     timers: Timers
     settings: DispatchSettings
     instruments: Instruments
+    failed: Callable[[Exception], None]
+    """Receives an exception after which the derived state cannot be trusted."""

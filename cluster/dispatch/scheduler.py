@@ -50,6 +50,7 @@ class Scheduler(SchedulerHooks):
         self._timers = context.timers
         self._settings = context.settings
         self._instruments = context.instruments
+        self._failed = context.failed
         self._wheel: TimingWheel[Item] = TimingWheel(max(self.now_ms(), 0))
         self._places: dict[Item, Timer | None] = {}
         """Each scheduled execution and timetable loaded from its bucket, with its timer in the
@@ -343,10 +344,16 @@ class Scheduler(SchedulerHooks):
         return first_ms is None or first_ms > min(self._firing_to_ms, now_ms)
 
     def _tick(self) -> None:
-        """Do one bounded round of work and set the timer for the next."""
         self._wakeup = None
         if self._closed:
             return
+        try:
+            self._advance()
+        except Exception as error:  # noqa: BLE001 — executions may have been lost on their way
+            self._failed(error)
+
+    def _advance(self) -> None:
+        """Do one bounded round of work and set the timer for the next."""
         now_ms, monotonic_ms = self.now_ms(), self._timers.monotonic_ms()
         step = self._settings.step
         self._enqueue_near_buckets(now_ms)

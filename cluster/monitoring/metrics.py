@@ -17,6 +17,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, gene
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from timeball.cluster.derived import HEALTH, METRICS, DerivedViews
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.interfaces import Instruments
 from timeball.cluster.event_log import EventLog
@@ -119,6 +120,9 @@ class MetricsSource(Protocol):
     def stalls(self) -> LoopLagMonitor: ...
 
     @property
+    def views(self) -> DerivedViews: ...
+
+    @property
     def open_requests(self) -> int: ...
 
     @property
@@ -168,23 +172,31 @@ class Metrics:
             registry=self.registry,
         )
         self._activity = QueueActivity()
-        self.dispatch = DispatchInstruments(self.registry, self._activity)
+        self.dispatch = DispatchInstruments(self.registry, self._activity, node.views)
         self.registry.register(_NodeCollector(node))
         self.registry.register(self._totals)
         self._schedules = ScheduleMetrics()
 
     async def scrape(self) -> bytes:
-        """Return all metrics in the Prometheus text format."""
-        node = self._node
+        """Return all metrics in the Prometheus text format. A part that fails is left out."""
+        node, guard = self._node, self._node.views.guard
         await self._totals.confirm()
         dispatcher = node.group.dispatcher if node.group.serving else None
-        queues = QueueMetrics(node.group.state, dispatcher, node.wall_clock_ms())
-        await queues.read()
-        await self._schedules.read(node.group.state, dispatcher, node.wall_clock_ms())
-        self._activity.assign_labels(node.group.state.queues, node.group.state.queue_names)
-        activity = await self._activity.render()
-        activity += await self.dispatch.tasks.render(node.group.state.queues)
-        return b"".join(map(generate_latest, (self.registry, queues, self._schedules))) + activity
+        state, parts = node.group.state, list[bytes]()
+        with guard(METRICS):
+            queues = QueueMetrics(state, dispatcher, node.wall_clock_ms())
+            await queues.read()
+            parts.append(generate_latest(queues))
+        with guard(HEALTH, self._schedules.clear):
+            await self._schedules.read(state, dispatcher, node.wall_clock_ms())
+            parts.append(generate_latest(self._schedules))
+        with guard(METRICS):
+            self._activity.assign_labels(state.queues, state.queue_names)
+            parts.append(await self._activity.render())
+            parts.append(await self.dispatch.tasks.render(state.queues))
+        with guard(METRICS):
+            parts.insert(0, generate_latest(self.registry))
+        return b"".join(parts) + generate_latest(_ViewFailures(node.views))
 
     def clock_stepped(self, step_ms: int) -> None:
         """Log and count a step of the wall clock (negative: backwards)."""
@@ -195,8 +207,11 @@ class Metrics:
 class DispatchInstruments(Instruments):
     """Records the measurements that the leader's dispatcher reports."""
 
-    def __init__(self, registry: CollectorRegistry, activity: QueueActivity) -> None:
+    def __init__(
+        self, registry: CollectorRegistry, activity: QueueActivity, views: DerivedViews
+    ) -> None:
         self._activity = activity
+        self._views = views
         self.tasks = TaskActivity()
         self._fire_lag = BatchHistogram(
             "timeball_fire_lag_seconds",
@@ -245,15 +260,24 @@ class DispatchInstruments(Instruments):
     def observe_claim(self, queue: str, lag_ms: int, count: int) -> None:
         """Record the fire lag of delivered executions."""
         self._fire_lag.observe_ms(lag_ms, count)
-        self._activity.observe_lag(queue, lag_ms, count)
+        try:
+            self._activity.observe_lag(queue, lag_ms, count)
+        except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
+            self._views.failed(METRICS, error)
 
     def observe_transitions(self, transitions: Transitions) -> None:
         """Record the outcomes and durations of one log entry."""
-        self._activity.observe_transitions(transitions)
+        try:
+            self._activity.observe_transitions(transitions)
+        except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
+            self._views.failed(METRICS, error)
 
     def observe_tasks(self, transitions: TaskTransitions) -> None:
         """Record the outcomes and durations of one log entry by task."""
-        self.tasks.observe(transitions)
+        try:
+            self.tasks.observe(transitions)
+        except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
+            self._views.failed(METRICS, error)
 
     def leases_refused(self, count: int) -> None:
         """Count leases that the log rejected because the execution had changed."""
@@ -274,6 +298,24 @@ class DispatchInstruments(Instruments):
     def proposal_failed(self, kind: str, items: int) -> None:
         """Count the items of a failed internal operation."""
         self._failed.labels(kind).inc(items)
+
+
+class _ViewFailures(Collector):
+    """Is not in the registry, so that it can report a failure of the registry."""
+
+    def __init__(self, views: DerivedViews) -> None:
+        self._views = views
+
+    def collect(self) -> Iterator[Metric]:
+        """The failures of each view."""
+        family = CounterMetricFamily(
+            "timeball_derived_view_failures",
+            "Times that a bug made this node drop and rebuild something derived from its state",
+            labels=("view",),
+        )
+        for view, failures in self._views.failures.items():
+            family.add_metric((view,), failures.count)
+        yield family
 
 
 class _TotalsCollector(Collector):

@@ -48,16 +48,20 @@ class ScheduleMetrics(Collector):
     """Reports the last complete survey, or the first one so far."""
 
     def __init__(self) -> None:
-        self._running = self._shown = _Survey()
         self._lock = asyncio.Lock()
         self._leading = False
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop the surveys."""
+        self._running = self._shown = _Survey()
 
     async def read(self, state: StateMachine, dispatcher: Dispatcher | None, now_ms: int) -> None:
         """Continue the survey. `dispatcher` is None on a node that does not serve."""
         async with self._lock:
             self._leading = dispatcher is not None
             if dispatcher is None:
-                self._running = self._shown = _Survey()
+                self.clear()
                 return
             judge, survey = ScheduleJudge(state, dispatcher, now_ms), self._running
             for _ in range(JUDGED_PER_SCRAPE // _SLICE):

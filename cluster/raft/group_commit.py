@@ -45,6 +45,7 @@ from timeball.cluster.raft.errors import (
 from timeball.cluster.raft.interface import Proposer, Replica
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.proposal_queue import Proposal, ProposalQueue, WrittenEntry
+from timeball.cluster.runtime.loop_errors import reraise
 
 ResultFuture: TypeAlias = "asyncio.Future[object]"
 Source: TypeAlias = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
@@ -98,6 +99,7 @@ class GroupCommit(Observer):
         clock_settling: Returns True while the time is in doubt. No entry is written then.
         may_wait: Returns True for an operation that is not urgent.
         blocks_proposer: Returns True for one whose proposer sends no more until it has the result.
+        proposer_failed: Receives an exception that a proposer raised when it got its outcome.
     """
 
     def __init__(
@@ -113,6 +115,7 @@ class GroupCommit(Observer):
         clock_settling: Callable[[], bool] = lambda: False,
         may_wait: Callable[[Any], bool] = lambda _op: False,
         blocks_proposer: Callable[[Any], bool] = lambda _op: False,
+        proposer_failed: Callable[[Exception], None] = reraise,
     ) -> None:
         settings.validate()
         self._replica = replica
@@ -125,6 +128,7 @@ class GroupCommit(Observer):
         self._clock_settling = clock_settling
         self._may_wait = may_wait
         self._blocks_proposer = blocks_proposer
+        self._proposer_failed = proposer_failed
         self._sources: list[Source] = []
         self._new_work = ProposalQueue()
         self._in_progress_work = ProposalQueue()
@@ -509,7 +513,10 @@ class GroupCommit(Observer):
         assert len(results) == len(written.proposals), "one result for each operation"
         for proposal, result in zip(written.proposals, results, strict=True):
             if not proposal.waiter.done():
-                proposal.waiter.set_result(result)
+                try:
+                    proposal.waiter.set_result(result)
+                except Exception as error:  # noqa: BLE001 — a proposer is no part of consensus
+                    self._proposer_failed(error)
         self._schedule()
 
     def _measure(self, written: WrittenEntry) -> None:
@@ -543,7 +550,10 @@ class GroupCommit(Observer):
     def _fail(self, proposals: Iterable[Proposal], error: ConsensusError) -> None:
         for proposal in proposals:
             if not proposal.waiter.done():
-                proposal.waiter.set_exception(error)
+                try:
+                    proposal.waiter.set_exception(error)
+                except Exception as raised:  # noqa: BLE001 — a proposer is no part of consensus
+                    self._proposer_failed(raised)
 
     def _watch_deadlines(self) -> None:
         if self._deadline_timer is None and (self._in_flight or self.pending):

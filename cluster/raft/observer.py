@@ -28,7 +28,8 @@ class Applied(Protocol):
 class Observer:
     """Base class for observers. Each method does nothing unless overridden.
 
-    The engine calls the methods in the middle of its own work, so they must not block or raise.
+    The engine calls the methods in the middle of its own work, so they must not block, and an
+    exception halts the node. Add one that is no part of consensus with `DerivedViews.observe`.
     """
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
@@ -42,6 +43,10 @@ class Observer:
 
     def on_installed(self, index: int) -> None:
         """The state was replaced by a snapshot at `index`; `on_applied` skipped what it covers."""
+
+    def on_failed(self, index: int) -> None:
+        """Another method has raised. Drop what was derived, and go on from the state at `index`."""
+        self.on_installed(index)
 
     def on_members(self, members: Members) -> None:
         """`Replica.members` is now `members`, or `Replica.committed_members` has changed.

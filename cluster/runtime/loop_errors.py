@@ -1,4 +1,4 @@
-"""Logs the errors that reach the event loop, except a harmless one of uvloop."""
+"""Handlers for the errors of callbacks, which have no caller to raise them to."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ import asyncio
 from typing import Any
 
 
+def reraise(error: Exception) -> None:
+    """Leave an error to whatever runs the callback."""
+    raise error
+
+
 def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """The exception handler of a node's event loop.
+    """The exception handler of a node's event loop. It logs all but one harmless error.
 
     A forwarded request is cancelled when the leader changes. If its TLS handshake has just ended,
     uvloop writes to the transport that it has closed, and reports that as a fatal error.

@@ -61,9 +61,10 @@ class PendingIndex(Observer):
     def __init__(self, state: StateMachine) -> None:
         self._state = state
         self._used_ms = 0
-        self._clear()
+        self.clear()
 
-    def _clear(self) -> None:
+    def clear(self) -> None:
+        """Drop the index. The next search begins to build it again."""
         self._buckets: list[bytearray] = []
         self._jobs = array("q")
         self._starts = array("I", [0])
@@ -87,7 +88,7 @@ class PendingIndex(Observer):
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Drop the index, because any job may have changed."""
-        self._clear()
+        self.clear()
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
         """Note the indexed jobs that may have changed."""
@@ -105,7 +106,7 @@ class PendingIndex(Observer):
                     changed.add(job.id)
         unused = abs(self._state.log_time_ms - self._used_ms) > KEEP_MS
         if unused or (len(changed) > max(before, _SPARE_JOBS // 10) and self._is_full()):
-            self._clear()
+            self.clear()
 
     # Building.
 
@@ -117,7 +118,7 @@ class PendingIndex(Observer):
         state = self._state
         self._used_ms = state.log_time_ms
         if len(self._jobs) > 2 * (len(state.pending) + len(state.leased)) + _SPARE_JOBS:
-            self._clear()
+            self.clear()
         while not self._is_full():
             if self._changed:
                 yield self._add(self._take_changed())

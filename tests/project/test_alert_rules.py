@@ -32,6 +32,7 @@ def everywhere(metric, value, labels=""):
 
 MAIL = 'queue="mail"'
 DROPPED = "timeball_archive_dead_letters_dropped_total"
+VIEW_FAILURES = "timeball_derived_view_failures_total"
 NODE_EXPIRY = on("a", "timeball_tls_certificate_expiry_timestamp_seconds", 'certificate="node"')
 HEALTHY = {
     **everywhere("up", 1),
@@ -50,6 +51,7 @@ HEALTHY = {
     NODE_EXPIRY: 16 * DAY_S,
     **everywhere("timeball_clock_skew_seconds", -0.4),
     **everywhere("timeball_clock_step_seconds_count", 1),
+    **everywhere(VIEW_FAILURES, 1, 'view="metrics"'),
     **everywhere("timeball_log_time_ahead_seconds", -60),
     on("a", "timeball_oldest_due_age_seconds", MAIL): 299,
     **everywhere("timeball_paused_queue", 0, MAIL),
@@ -104,6 +106,7 @@ CASES = [
     at_node("TimeballClockSkewed", "timeball_clock_skew_seconds", -0.6, 1),
     at_node("TimeballClockSkewed", "timeball_peer_clock_skew_seconds", 0.6, 1, 'peer="c"'),
     at_node("TimeballClockStepped", "timeball_clock_step_seconds_count", 2, 0),
+    at_node("TimeballDerivedViewFailed", VIEW_FAILURES, 2, 0, 'view="metrics"'),
     at_node("TimeballLogTimeAhead", "timeball_log_time_ahead_seconds", 3, 1),
     Case(OLD_BACKLOG, 5, "TimeballBacklogOld", MAIL),
     Case(everywhere("timeball_dead_executions", 2, MAIL), 1, "TimeballDeadLetters", MAIL),

@@ -15,6 +15,7 @@ from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.views.executions import has_state
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
+from timeball.cluster.derived import SEARCH
 from timeball.cluster.search.pending import content_of, cost_of
 from timeball.cluster.search.terms import Matcher, Query, Term
 from timeball.cluster.state.model.events import error_type_of
@@ -113,13 +114,17 @@ async def _indexed_jobs(call: Call, wanted: Filter) -> set[int] | None:
     if index is None or not query[0]:
         return None
     await time_slice.begin()
-    for cost in index.update():
-        spent += cost
-        if spent > MAX_INDEXED:
-            break
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
-    return index.candidates(query)
+    try:
+        for cost in index.update():
+            spent += cost
+            if spent > MAX_INDEXED:
+                break
+            if time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
+        return index.candidates(query)
+    except Exception as error:  # noqa: BLE001 — a scan gives the same result
+        call.services.views.failed(SEARCH, error, index.clear)
+        return None
 
 
 def _executions_of(call: Call, jobs: set[int], after: PagePosition | None) -> Iterator[Execution]:

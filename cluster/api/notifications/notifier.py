@@ -14,6 +14,7 @@ from functools import partial
 from timeball.cluster.api.notifications.content import Composer
 from timeball.cluster.api.notifications.observer import Found, Observer
 from timeball.cluster.api.services import Services
+from timeball.cluster.derived import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.apply.notifications.rules import is_on_its_way
 from timeball.cluster.state.schema.notifications import (
@@ -74,8 +75,9 @@ class Notifier:
                     ticks_to_skip = observer.checks // _CHECKS_PER_TICK
             except ConsensusError as error:
                 _log.warning("could not create a notification, retrying: %r", error)
-            except Exception:  # noqa: BLE001 — a bug must not end all notifications
-                _log.exception("could not check the notification rules, retrying")
+            except Exception as error:  # noqa: BLE001 — a bug must not end all notifications
+                self._services.views.failed(NOTIFICATIONS, error)
+                observer = self._observer = Observer(self._services, self._services.now_ms())
         self._task = None
 
     def _rules(self, *, counted: bool) -> list[NotificationRule]:
@@ -96,11 +98,9 @@ class Notifier:
     async def _report(
         self, decide: Callable[[Services, NotificationRule], Notify | None], rule: NotificationRule
     ) -> None:
-        try:
+        operation = None
+        with self._services.views.guard(NOTIFICATIONS):  # one rule must not silence those after it
             operation = decide(self._services, rule)
-        except Exception:  # noqa: BLE001 — one rule must not silence those after it
-            _log.exception("could not check the notification rule %r", rule.definition.name)
-            return
         if operation is not None:
             await self._services.propose(operation).wait()
 

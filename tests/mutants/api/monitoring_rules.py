@@ -6,6 +6,30 @@ ACTIVITY = "cluster/monitoring/queue_activity.py"
 
 RULES = (
     Mutant(
+        "a-derived-view-halts-the-node",
+        "An exception in a derived view does not halt the node.",
+        "cluster/derived.py::_Contained.on_applied",
+        "self._views.failed(self._view, error, self._drop)",
+        "raise",
+        ["test_view_that_fails_is_rebuilt_and_reported"],
+    ),
+    Mutant(
+        "a-failed-view-is-kept",
+        "A derived view that has raised is dropped.",
+        "cluster/derived.py::DerivedViews.failed",
+        "drop()",
+        "pass",
+        ["test_view_that_fails_is_rebuilt_and_reported"],
+    ),
+    Mutant(
+        "a-proposer-halts-the-node",
+        "An exception in the receiver of a result does not halt the node.",
+        "cluster/raft/group_commit.py::GroupCommit.on_applied",
+        "self._proposer_failed(error)",
+        "raise",
+        ["test_proposer_that_raises_at_its_result_does_not_halt_the_node"],
+    ),
+    Mutant(
         "log-text-is-not-escaped",
         "Text quoted in a log message cannot start a record of its own.",
         "client/logs.py::TextFormatter.format",
