@@ -27,8 +27,10 @@ from support.sim import run
 from support.sim.clients import durable, members, timekeeper
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
-from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault, Plan
-from support.sim.run import OPERATED_EVERY, simulate
+from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
+from support.sim.limits import Limits
+from support.sim.plans import Plan
+from support.sim.run import simulate
 from support.sim.unsafe import unsafe
 from timeball.client.messages import Every
 
@@ -49,8 +51,7 @@ class Scenario:
         with contextlib.ExitStack() as stack:
             for patch in self._patches:
                 stack.enter_context(mock.patch.object(*patch))
-            # These seeds also have the client that limits queues.
-            return simulate(replace(self._plan, seed=seed * OPERATED_EVERY)).violations
+            return simulate(replace(self._plan, seed=seed)).violations
 
 
 def repeated(kind: str, every_ms: int, until_s: int, for_ms: int = 0) -> list[Fault]:
@@ -99,7 +100,7 @@ def durable_runs(*stages: list[Step], rate: float = 0.0, restarts: int = 0) -> S
     return Scenario(3, patches=patches, directors=3)
 
 
-JOBS = Scenario(20, workers=3, submitters=3)
+JOBS = Scenario(20, workers=3, submitters=3, queue_limits=True)
 BAD_WORKERS = Scenario(20, patches=[misbehaving(0.8)], workers=3, submitters=3)
 CRASHES = Scenario(
     6, *repeated("crash_worker", 500, 6), patches=[misbehaving(1.0)], workers=2, submitters=2
@@ -127,7 +128,9 @@ SLOW_SNAPSHOT = Scenario(
 )
 EARLY_PAUSES = Scenario(10, early_pauses=True)
 WORKFLOWS = Scenario(20, composers=3)
-SHORT_RETENTION = Scenario(20, composers=2, short_retention=True)
+SHORT_RETENTION = Scenario(
+    20, composers=2, limits=Limits(keep_finished=4, keep_dead=3, small_entries=True)
+)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)

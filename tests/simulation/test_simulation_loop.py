@@ -17,11 +17,11 @@ from support.sim.faults import (
     PAIR_FAULTS,
     VICTIM_FAULTS,
     WIDE_FAULTS,
-    plan,
 )
 from support.sim.injector import Injector
 from support.sim.loop import Process, SimLoop, Spinning
 from support.sim.net import Endpoint, Network
+from support.sim.plans import plan
 from timeball.cluster.raft.transport.messages import AppendReply
 
 

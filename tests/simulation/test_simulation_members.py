@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from support.sim.checks.members import MembersChecker
-from support.sim.faults import CHANGES, plan
+from support.sim.faults import CHANGES
+from support.sim.plans import plan
 from timeball.cluster.raft.members import ClusterMember, Members
 
 FIRST = Members.first(ClusterMember(name, (name, 1)) for name in "abc")

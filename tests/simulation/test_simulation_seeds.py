@@ -10,14 +10,15 @@ import os
 import re
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from support.sim.command import main
-from support.sim.faults import LEAP, UPGRADE, durable_only, plan
-from support.sim.run import OPERATED_EVERY, simulate
+from support.sim.faults import LEAP, UPGRADE
+from support.sim.limits import DEFAULTS
+from support.sim.plans import plan
+from support.sim.run import simulate
 from support.sim.shrink import shrink
 
 RUN = Path(__file__).with_name("simulate.py")
@@ -48,14 +49,19 @@ def test_same_seed_gives_the_same_trace_within_one_process():
 
 
 def test_simulation_runs_include_jobs_with_options_and_jobs_that_expire():
-    runs = (simulate(plan(seed, basic=True)) for seed in range(4, 10))
+    runs = (simulate(plan(seed, (), ["jobs"], DEFAULTS)) for seed in range(6))
     assert any(run.demands > 20 and run.expired > 5 for run in runs)
 
 
 def test_simulation_runs_include_workflow_retries_added_steps_and_stale_follow_ups():
-    seen = Counter(simulated(3).workflows) + Counter(simulated(7).workflows)
-    kinds = ("steps", "retries", "added steps", "follow-ups", "stale follow-ups", "scheduled runs")
-    assert all(seen[kind] for kind in kinds), seen
+    missing = {"steps", "retries", "added steps", "follow-ups", "stale follow-ups"}
+    missing.add("scheduled runs")
+    for seed in range(10):
+        run = simulate(plan(seed, ["kill"], ["workflows", "scheduled_workflow"], DEFAULTS))
+        missing -= {kind for kind, count in run.workflows.items() if count}
+        if not missing:
+            break
+    assert not missing
 
 
 def test_simulation_runs_include_every_durable_operation():
@@ -65,9 +71,8 @@ def test_simulation_runs_include_every_durable_operation():
         *("children", "failed calls", "cancelled children", "restarts", "waits inspected"),
         *("replays", "replays from a checkpoint", "time repairs", "writes before the upgrade"),
     }
-    only = (LEAP, UPGRADE)
     for seed in range(20):
-        run = simulate(durable_only(plan(seed, only, basic=True), only))
+        run = simulate(plan(seed, [LEAP, UPGRADE], ["durable"], DEFAULTS))
         assert run.violations == []
         missing -= {kind for kind, count in run.durable.items() if count}
         if not missing:
@@ -76,12 +81,12 @@ def test_simulation_runs_include_every_durable_operation():
 
 
 def test_simulation_runs_include_queue_limits_across_leader_changes():
-    runs = (simulate(plan(seed, basic=True)) for seed in range(0, 18, OPERATED_EVERY))
+    runs = (simulate(plan(seed, (), ["jobs", "queue_limits"], DEFAULTS)) for seed in range(10))
     assert any(run.limited > 100 and run.leaderships > 1 and not run.violations for run in runs)
 
 
 def test_writes_whose_responses_are_lost_take_effect_once():
-    run = simulate(plan(1, ["lose_responses", "kill", "throttle"]))
+    run = simulate(plan(1, ["lose_responses", "kill", "throttle"], ["administrator"], DEFAULTS))
     assert run.violations == []
     assert run.repeated > 5
     assert run.leaderships > 1

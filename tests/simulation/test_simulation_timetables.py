@@ -17,7 +17,8 @@ from support.sim.checks.timetable_events import (
     Responded,
 )
 from support.sim.checks.timetables import RULES, judge_timetables
-from support.sim.faults import plan
+from support.sim.limits import DEFAULTS
+from support.sim.plans import plan
 from support.sim.run import Simulation, quiet
 from support.sim.schedules import beats
 from timeball.bench.verify.history import Delivered, FinalState
@@ -34,7 +35,7 @@ from timeball.client.messages import (
 )
 
 Falsify = Callable[[list[Any], FinalState], tuple[list[Any], FinalState]]
-SEEDS = [seed for seed in range(20) if plan(seed).timekeepers == 4]
+SEEDS = range(8)
 """Each of these runs has nearly every kind of timetable request; together they have all."""
 
 
@@ -42,7 +43,7 @@ SEEDS = [seed for seed in range(20) if plan(seed).timekeepers == 4]
 def good(seed: int) -> Simulation:
     """The run of a seed without its faults, so that every outcome is certain."""
     with quiet():
-        run = Simulation(replace(plan(seed), faults=[], administrator=False))
+        run = Simulation(replace(plan(seed, (), ["recurring"], DEFAULTS), faults=[], timekeepers=4))
         assert run.run().violations == []
     return run
 

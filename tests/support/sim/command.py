@@ -15,7 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from support.sim.faults import KINDS, Fault, Plan, durable_only, plan
+from support.sim.faults import KINDS, Fault
+from support.sim.limits import DEFAULTS
+from support.sim.plans import EARLY_PAUSES, FEATURES, Plan, plan
 from support.sim.run import Outcome, simulate
 from support.sim.shrink import shrink
 from support.sim.unsafe import UNSAFE, unsafe
@@ -28,21 +30,13 @@ def main(arguments: list[str] | None = None) -> int:
     asked = _parser().parse_args(arguments)
     if asked.plan is not None:
         chosen = [msgspec.json.decode(asked.plan.read_bytes(), type=Plan)]
-    elif asked.seed is not None:
-        chosen = [plan(asked.seed, asked.only, basic=asked.basic)]
     else:
         seeds = range(asked.first, asked.first + asked.seeds)
-        chosen = [plan(seed, asked.only, basic=asked.basic) for seed in seeds]
-    if asked.durable:
+        limits = DEFAULTS if asked.default_limits else None
         chosen = [
-            durable_only(plan(one.seed, asked.only, basic=True), asked.only) for one in chosen
+            plan(seed, asked.only, asked.features, limits)
+            for seed in (seeds if asked.seed is None else [asked.seed])
         ]
-    if asked.early_pauses:
-        chosen = [msgspec.structs.replace(one, early_pauses=True) for one in chosen]
-    if asked.debounce or asked.outbox:
-        alone = {"workers": 0, "submitters": 0, "timekeepers": 0, "composers": 0, "directors": 0}
-        alone |= {"debouncer": asked.debounce, "outbox": asked.outbox}
-        chosen = [msgspec.structs.replace(one, administrator=False, **alone) for one in chosen]
     failed = _run_all(chosen, asked)
     if asked.shrink and failed:
         _shorten(failed[0], asked)
@@ -55,18 +49,15 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seeds", type=int, default=50, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--seed", type=int, help="replay this seed alone, and keep its trace")
-    parser.add_argument("--debounce", action="store_true", help="submit only debounced jobs")
-    parser.add_argument("--outbox", action="store_true", help="submit only through an outbox")
-    parser.add_argument("--durable", action="store_true", help="run only durable executions")
     parser.add_argument("--plan", type=Path, help="replay a plan that was written before")
     parser.add_argument("--shrink", action="store_true", help="leave out faults while it fails")
     parser.add_argument(
         "--only", nargs="+", default=(), choices=sorted(KINDS), help="these kinds of faults"
     )
-    parser.add_argument("--basic", action="store_true", help="only plain jobs, on fixed members")
     parser.add_argument(
-        "--early-pauses", action="store_true", help="also pause jobs before their first run"
+        "--features", nargs="+", default=(), choices=[*FEATURES, EARLY_PAUSES], help="only these"
     )
+    parser.add_argument("--default-limits", action="store_true", help="draw no limits")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--traces", type=Path, default=Path("build/simulation"))
     parser.add_argument("--unsafe", choices=sorted(UNSAFE), help="inject a bug that has been fixed")
@@ -134,9 +125,8 @@ def _tell(outcome: Outcome, asked: argparse.Namespace) -> None:
     trace, kept = _keep(outcome, asked)
     switched = f" --unsafe {asked.unsafe}" if asked.unsafe else ""
     only = f" --only {' '.join(asked.only)}" if asked.only else ""
-    only += " --basic" if asked.basic else ""
-    only += " --durable" if asked.durable else ""
-    only += " --early-pauses" if asked.early_pauses else ""
+    only += f" --features {' '.join(asked.features)}" if asked.features else ""
+    only += " --default-limits" if asked.default_limits else ""
     print(f"seed {outcome.plan.seed} broke something:")
     for violation in outcome.violations[:10]:
         print(f"    {violation}")

@@ -1,6 +1,6 @@
-"""The fault plan of a run, generated from the seed before the run begins.
+"""The faults of a run, generated from the seed before the run begins.
 
-A plan is plain data. Each fault includes its own repair, so any fault can be removed, which is how
+They are plain data. Each fault includes its own repair, so any fault can be removed, which is how
 a failing run is shrunk. The kinds of fault and their frequencies differ from seed to seed ("swarm
 testing"): a run with only slow disks finds bugs that a run with everything hides.
 """
@@ -57,21 +57,6 @@ THROTTLE, LOSE_RESPONSES = LINK_FAULTS = ("throttle", "lose_responses")
 BYTES_PER_S = (125_000_000, 1_250_000, 125_000)
 """The bandwidth of the links between nodes while they are not throttled."""
 
-TIMEKEEPERS = (0, 2, 4)
-"""How many recurring jobs exist throughout a run."""
-
-SHORT_RETENTION_EVERY = 4
-BULK_SEEDS = 2
-"""Seeds with this remainder of 8 have a client that starts bulk actions."""
-OUTBOX_SEEDS = 1
-"""Seeds with this remainder of 8 have an outbox."""
-DEBOUNCER_SEEDS = 5
-"""Seeds with this remainder of 8 have a client that submits debounced jobs."""
-DURABLE_SEEDS = (0, 4)
-"""Seeds with these remainders of 8 have durable executions instead of workflows."""
-DURABLE_ONLY_SEEDS = 6
-"""Seeds with this remainder of 8 have only durable executions."""
-
 LEAP, UPGRADE = "leap", "upgrade"
 """All clocks are ahead for a while; a node restarts with support for the latest feature level."""
 LEAP_MS = 200_000
@@ -82,7 +67,6 @@ CHANGES = ("add", "remove", "remove_dead", "move", "transfer")
 INTERRUPT = "interrupt"
 """The fault `other` hits the next leader that appends a change, `amount` seconds later."""
 MACHINES = 5
-CHANGING_SHARE = 0.6
 
 QUIET_MS = 2_000
 """No fault starts before this time."""
@@ -99,108 +83,53 @@ class Fault(msgspec.Struct, frozen=True, omit_defaults=True):
     amount: float = 0.0
 
 
-class Plan(msgspec.Struct, frozen=True):
-    """All inputs of a run. It is generated from the seed, and can be saved to a file."""
-
-    seed: int
-    nodes: int
-    """The number of first members."""
-    workers: int
-    submitters: int
-    length_ms: int
-    snapshot_entries: int
-    skews_ms: list[int]
-    """One for each machine, including those that are not members at first."""
-    faults: list[Fault]
-    timekeepers: int = 0
-    bytes_per_s: int = BYTES_PER_S[0]
-    administrator: bool = False
-    tasks: bool = False
-    """Whether jobs have tasks, and claims name some of them."""
-    composers: int = 0
-    """How many clients run workflows."""
-    short_retention: bool = False
-    """Whether the run has only workflows, keeps few ended records, and does little per entry."""
-    early_pauses: bool = False
-    """Whether one more timekeeper pauses each of its jobs before the first run."""
-    debouncer: bool = False
-    bulk: bool = False
-    outbox: bool = False
-    directors: int = 0
-    """How many clients run durable executions."""
-
-    def has(self, kind: str) -> bool:
-        return any(fault.kind == kind for fault in self.faults)
-
-
 EVERYTHING = NODE_FAULTS | PAIR_FAULTS | WIDE_FAULTS | VICTIM_FAULTS
 KINDS = (*EVERYTHING, CLOCK_JUMP, *LINK_FAULTS, LEAP, UPGRADE, *CHANGES, INTERRUPT)
 
 
-def plan(seed: int, only: Collection[str] = (), *, basic: bool = False) -> Plan:
-    """The run of a seed; with `only`, of these kinds of faults.
-
-    A `basic` run has no tasks, no workflows and fixed members.
-    """
-    chosen = _basic_plan(seed, only)
-    return chosen if basic else with_changes(_with_clients(chosen, only), only)
-
-
-def _with_clients(chosen: Plan, only: Collection[str]) -> Plan:
-    """A client of workflows or of durable executions replaces a second submitter."""
-    seed = chosen.seed
-    if seed % SHORT_RETENTION_EVERY == SHORT_RETENTION_EVERY - 1:
-        nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
-        return replace(chosen, **nobody_else, composers=2, short_retention=True)
-    if seed % 8 == DURABLE_ONLY_SEEDS:
-        return durable_only(chosen, only)
-    chosen = replace(chosen, debouncer=seed % 8 == DEBOUNCER_SEEDS, bulk=seed % 8 == BULK_SEEDS)
-    chosen = replace(chosen, outbox=seed % 8 == OUTBOX_SEEDS)
-    chosen = replace(chosen, submitters=max(1, chosen.submitters - 1), tasks=True)
-    if seed % 8 in DURABLE_SEEDS:
-        return replace(chosen, directors=1)
-    return replace(chosen, composers=1)
-
-
-def durable_only(chosen: Plan, only: Collection[str] = ()) -> Plan:
-    """Replace a plan's clients with durable executions. Some plans get an upgrade, or a leap."""
-    rng = random.Random(f"{chosen.seed}/durable")
-    faults, skews_ms, length_ms = list(chosen.faults), chosen.skews_ms, chosen.length_ms
-    if UPGRADE in only if only else rng.random() < 0.3:
-        times_ms = {
-            name: rng.randint(QUIET_MS, length_ms // 3) for name in node_names(chosen.nodes)
-        }
-        faults += [Fault(at_ms, UPGRADE, name, "", 300) for name, at_ms in times_ms.items()]
-    if LEAP in only if only else rng.random() < 0.35:
-        # Without other clock faults, the true time can judge the waits that begin after the leap.
-        faults = [fault for fault in faults if fault.kind not in ("clock", CLOCK_JUMP)]
-        skews_ms = [0] * chosen.nodes
+def draw_faults(
+    seed: int, length_ms: int, only: Collection[str], *, changes: bool, leaps: bool
+) -> tuple[int, list[int], list[Fault]]:
+    """Return the number of first members, the skew of each machine, and the faults in order."""
+    rng = random.Random(f"{seed}/faults")
+    names = node_names(5 if rng.random() < 0.15 else 3)
+    kinds = _kinds(rng)
+    if only:
+        kinds = {kind: weight for kind, weight in EVERYTHING.items() if kind in only}
+    if leaps:  # without other clock faults, the true time can judge the waits after the leap
+        kinds.pop("clock", None)
+    faults = _random_faults(rng, kinds, names, length_ms)
+    faults += _link_faults(seed, names, length_ms, only)
+    if not leaps:
+        faults += _clock_jumps(seed, names, length_ms, only)
+    skews_ms = [rng.choice([0, 0, -20, 35, -1_200, 2_500]) * ("clock" in kinds) for _ in names]
+    nodes = len(names)
+    if changes and (not only or {*CHANGES} & {*only}):
+        nodes = rng.choice([1, 1, 2, nodes, nodes, nodes])
+        faults = _with_changes(rng, faults, nodes, length_ms, only)
+        skews_ms = (skews_ms * 2)[:MACHINES]
+    if UPGRADE in only if only else rng.random() < 0.1:
+        for name in node_names(nodes):
+            faults.append(Fault(rng.randint(QUIET_MS, length_ms // 3), UPGRADE, name, "", 300))
+    if leaps:
         at_ms, for_ms = rng.randint(length_ms // 3, length_ms * 2 // 3), rng.randint(2_000, 6_000)
         faults.append(Fault(at_ms, LEAP, "n1", "", for_ms, LEAP_MS))
-    faults.sort(key=lambda fault: fault.at_ms)
-    nobody_else = {"workers": 0, "submitters": 0, "timekeepers": 0, "administrator": False}
-    return replace(chosen, **nobody_else, faults=faults, skews_ms=skews_ms, directors=2)
+    return nodes, skews_ms, sorted(faults, key=lambda fault: fault.at_ms)
 
 
-def with_changes(chosen: Plan, only: Collection[str] = ()) -> Plan:
-    """Let most plans change their members, beginning with one to five."""
-    rng = random.Random(f"{chosen.seed}/changes")
-    if not ({*CHANGES} & {*only} if only else rng.random() < CHANGING_SHARE):
-        return chosen
-    nodes = rng.choice([1, 1, 2, chosen.nodes, chosen.nodes, chosen.nodes])
-    faults = _changes(rng, nodes, chosen.length_ms)
+def _with_changes(
+    rng: random.Random, others: list[Fault], nodes: int, length_ms: int, only: Collection[str]
+) -> list[Fault]:
+    """Add changes of the members, and aim the other faults at whichever nodes are in use."""
+    faults = _changes(rng, nodes, length_ms)
     for change in [fault for fault in faults if fault.kind in CHANGES and rng.random() < 0.3]:
-        at_ms = min(change.at_ms + rng.choice([1, 5, 300, 1_000]), chosen.length_ms - 1)
+        at_ms = min(change.at_ms + rng.choice([1, 5, 300, 1_000]), length_ms - 1)
         faults.append(Fault(at_ms, "wipe", ANY, "", rng.choice([20, 600, 3_000])))
     faults = [fault for fault in faults if not only or fault.kind in only]
-    for fault in chosen.faults:
-        if fault.kind in (UPGRADE, LEAP):
-            faults.append(fault)
-        else:
-            who = LEADER if fault.who == LEADER else ANY
-            faults.append(replace(fault, who=who, other=fault.other and ANY))
-    faults.sort(key=lambda fault: fault.at_ms)
-    return replace(chosen, nodes=nodes, faults=faults, skews_ms=(chosen.skews_ms * 2)[:MACHINES])
+    for fault in others:
+        who = LEADER if fault.who == LEADER else ANY
+        faults.append(replace(fault, who=who, other=fault.other and ANY))
+    return faults
 
 
 def _changes(rng: random.Random, size: int, length_ms: int) -> list[Fault]:
@@ -223,14 +152,9 @@ def _changes(rng: random.Random, size: int, length_ms: int) -> list[Fault]:
     return changes
 
 
-def _basic_plan(seed: int, only: Collection[str]) -> Plan:
-    rng = random.Random(f"{seed}/plan")
-    nodes = 5 if rng.random() < 0.15 else 3
-    length_ms = rng.choice([20_000, 40_000, 60_000])
-    names = node_names(nodes)
-    kinds = _kinds(rng)
-    if only:
-        kinds = {kind: weight for kind, weight in EVERYTHING.items() if kind in only}
+def _random_faults(
+    rng: random.Random, kinds: dict[str, int], names: list[str], length_ms: int
+) -> list[Fault]:
     gap_ms = rng.choice([300, 700, 1_500, 4_000])
     victim = rng.choice(names)
     faults: list[Fault] = []
@@ -241,25 +165,7 @@ def _basic_plan(seed: int, only: Collection[str]) -> Plan:
             break
         kind = rng.choices(list(kinds), list(kinds.values()))[0]
         faults.append(_fault(rng, int(at_ms), kind, names, victim))
-    link_faults = _link_faults(seed, names, length_ms, only)
-    faults += link_faults
-    faults = sorted(faults + _clock_jumps(seed, names, length_ms, only), key=lambda f: f.at_ms)
-    skews = [0] * nodes
-    if "clock" in kinds:
-        skews = [rng.choice([0, 0, -20, 35, -1_200, 2_500]) for _ in names]
-    return Plan(
-        seed=seed,
-        nodes=nodes,
-        workers=rng.randint(1, 3),
-        submitters=rng.randint(1, 3),
-        length_ms=length_ms,
-        snapshot_entries=rng.choice([60, 200, 800]),
-        skews_ms=skews,
-        faults=faults,
-        timekeepers=random.Random(f"{seed}/timekeepers").choice(TIMEKEEPERS),
-        bytes_per_s=random.Random(f"{seed}/bandwidth").choice(BYTES_PER_S),
-        administrator=seed % 4 == 1 or any(fault.kind == LOSE_RESPONSES for fault in link_faults),
-    )
+    return faults
 
 
 def _clock_jumps(seed: int, names: list[str], length_ms: int, only: Collection[str]) -> list[Fault]:

@@ -18,10 +18,11 @@ from unittest import mock
 
 from support.sim.disk import FaultyDisk
 from support.sim.http import Passing, Web
+from support.sim.limits import Limits
 from support.sim.loop import Process, SimLoop
 from support.sim.net import Endpoint, Network
 from timeball.cluster import group
-from timeball.cluster.config import Address, Limits, NodeSettings, Settings
+from timeball.cluster.config import Address, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
@@ -34,7 +35,7 @@ EPOCH_MS = 1_800_000_000_000
 SUPERVISOR_S = 0.5
 
 
-def settings_for(names: list[str], short_retention: bool = False) -> Settings:
+def settings_for(names: list[str], limits: Limits) -> Settings:
     """One cluster's configuration; hosts are named like the nodes."""
     return Settings(
         path=Path("/simulated/timeball.toml"),
@@ -42,7 +43,8 @@ def settings_for(names: list[str], short_retention: bool = False) -> Settings:
         secret=b"simulated secret",
         nodes=tuple(NodeSettings(n, Address(n, 7101), Address(n, 7201)) for n in names),
         queues=None,
-        limits=Limits(keep_finished=4, keep_dead=3) if short_retention else Limits(),
+        limits=limits.of_state(),
+        archive=limits.of_archive(),
         process=ProcessSettings(),
     )
 

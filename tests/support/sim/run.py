@@ -37,13 +37,14 @@ from support.sim.clients.workflows import (
     WorkflowClient,
     check_at_rest,
 )
-from support.sim.faults import CHANGES, CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, Plan, node_names
+from support.sim.faults import CHANGES, CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
 from support.sim.machines import Machines, MembersWitness
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
+from support.sim.plans import Plan
 from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
@@ -55,8 +56,6 @@ from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
 
 SETTLE_S = 90.0
 """How long the cluster has to finish all due work after the last fault."""
-OPERATED_EVERY = 3
-"""One seed in this many has a client that pauses and limits queues."""
 BORROWED_TIME_LAG_MS = 2_100
 """How far behind a node may be that takes its time from a peer: the longest round trip."""
 DIGEST_EVERY = 500
@@ -132,6 +131,7 @@ class Simulation:
             ends_ms=EPOCH_MS + plan.length_ms,
             skewed=self._skewed,
             tasks=plan.tasks,
+            limits=plan.limits,
         )
         self.durable = DurableWorkload(self._around, plan)
         self._workers: dict[str, Worker] = {}
@@ -151,7 +151,7 @@ class Simulation:
     def _make_places(self) -> dict[str, Place]:
         plan = self.plan
         names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
-        settings = settings_for(first, plan.short_retention)
+        settings = settings_for(first, plan.limits)
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,
@@ -172,7 +172,7 @@ class Simulation:
                 self.network,
                 self.web,
                 name,
-                settings if name in first else settings_for([*first, name], plan.short_retention),
+                settings if name in first else settings_for([*first, name], plan.limits),
                 raft,
                 self._new_rng(),
                 lambda place: [_Witness(self, place), MembersWitness(self.machines, place)],
@@ -207,7 +207,7 @@ class Simulation:
         if plan.early_pauses:
             place = plan.timekeepers + 1
             self._submitters.append(EarlyPauser(self._around, f"t{place}", self._new_rng(), place))
-        if plan.seed % OPERATED_EVERY == 0 and plan.submitters:
+        if plan.queue_limits:
             rng = random.Random(f"{plan.seed}/operator")
             self._submitters.append(Operator(self._around, "operator", rng))
         if plan.administrator:
@@ -222,7 +222,7 @@ class Simulation:
         if plan.outbox:
             rng = random.Random(f"{plan.seed}/relays")
             self._submitters.append(Relays(self._around, "relays", rng))
-        if plan.composers:
+        if plan.composers or plan.scheduled_workflow:
             self._start_workflows()
         self._submitters += self.durable.start()
         self._auditor.process.start(self._audit())
@@ -250,8 +250,8 @@ class Simulation:
         for queue in STEP_QUEUES:
             StepWorker(*parts(f"{queue}-worker"), queue)
         for number in range(plan.composers):
-            self._submitters.append(Composer(*parts(f"composer{number}"), plan.short_retention))
-        if plan.seed % 3 == 1:
+            self._submitters.append(Composer(*parts(f"composer{number}")))
+        if plan.scheduled_workflow:
             self._submitters.append(Scheduler(*parts("scheduler")))
 
     def _outcome(self) -> Outcome:
@@ -301,10 +301,10 @@ class Simulation:
             for submitter in self._submitters:
                 if isinstance(submitter, Debouncer | Relays):
                     self._consensus_checker.violations += submitter.judge()
-            if self.plan.composers:
+            if self.plan.composers or self.plan.scheduled_workflow:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
-                await check_at_rest(auditor, self.plan.short_retention)
+                await check_at_rest(auditor)
         await self.durable.judge(self._auditor.process, at_rest=final is not None)
         self.done = True
 
@@ -554,7 +554,7 @@ def quiet() -> Iterator[None]:
 
 def simulate(plan: Plan) -> Outcome:
     """Run a plan."""
-    work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.short_retention else {}
+    work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.limits.small_entries else {}
     forgetful = mock.patch.object(row_receipts, "RELEASED_KEPT", RELEASED_KEPT)
     with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
         return Simulation(plan).run()

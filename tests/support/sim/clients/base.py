@@ -26,6 +26,7 @@ from support.sim.checks.options import (
 from support.sim.checks.timetable_events import QUEUE, PayloadDelivered
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.http import Answer, Lost, Refused, Web, render_request
+from support.sim.limits import DEFAULTS, Limits
 from support.sim.loop import Process, SimLoop
 from timeball.bench.verify.history import (
     AnyEvent,
@@ -77,6 +78,7 @@ class Environment(msgspec.Struct, eq=False):
     """Whether workers have stopped misbehaving."""
     skewed: bool = False
     tasks: bool = False
+    limits: Limits = DEFAULTS
     demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
 
 

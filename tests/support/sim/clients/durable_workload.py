@@ -8,8 +8,9 @@ from support.sim.checks.durable import DurableChecker
 from support.sim.clients.base import Environment
 from support.sim.clients.durable import Director, DurableClient, TimeRepairer
 from support.sim.clients.durable_worker import DurableWorker
-from support.sim.faults import LEAP, LEAP_MS, Plan
+from support.sim.faults import LEAP, LEAP_MS
 from support.sim.loop import Process
+from support.sim.plans import Plan
 
 
 class DurableWorkload:

@@ -64,16 +64,10 @@ class Composer(WorkflowClient):
     """Runs one workflow after the other, interferes with it, and retries it."""
 
     def __init__(
-        self,
-        around: Environment,
-        name: str,
-        rng: random.Random,
-        judge: WorkflowChecker,
-        short_retention: bool,
+        self, around: Environment, name: str, rng: random.Random, judge: WorkflowChecker
     ) -> None:
         super().__init__(around, name, rng, judge)
         self.ended = asyncio.Event()
-        self._short_retention = short_retention
         self.process.start(self._compose())
 
     async def _compose(self) -> None:
@@ -90,7 +84,7 @@ class Composer(WorkflowClient):
                 around.broken(f"workflow {label} was refused: {created.detail}")
                 break
             await self._follow(run, f"/v1/workflows/{created.workflow_id}")
-            await asyncio.sleep(rng.expovariate(1 / (1.0 if self._short_retention else 2.5)))
+            await asyncio.sleep(rng.expovariate(1 / 2.0))
         self.ended.set()
 
     async def _follow(self, run: Run, path: str) -> None:
@@ -116,7 +110,7 @@ class Composer(WorkflowClient):
                 return
 
     def _require_removable(self, run: Run, problem: messages.Problem) -> None:
-        if problem.status != 404 or not self._short_retention or run.live():
+        if problem.status != 404 or not self.around.limits.forgets or run.live():
             self.around.violated(f"workflow_lost: {run.label}: {problem.detail}")
         run.checked = True
 
@@ -239,7 +233,7 @@ class StepWorker(WorkflowClient):
         return await self.ask("POST", f"/v1/executions/{verb}", batch, kind=messages.Reports)
 
 
-async def check_at_rest(client: WorkflowClient, short_retention: bool) -> None:
+async def check_at_rest(client: WorkflowClient) -> None:
     """Check that every workflow has ended, and check those that no composer has followed."""
     judge = client.judge
     listed = await client.read("/v1/workflows", messages.WorkflowList, "&limit=1000")
@@ -254,5 +248,5 @@ async def check_at_rest(client: WorkflowClient, short_retention: bool) -> None:
                 path = f"/v1/workflows/{summary.workflow_id}"
                 judge.ended(run, await client.read(path, messages.WorkflowView))
     for run in (*judge.runs.values(), *judge.started_by.values()):
-        if run.live() or not (run.checked or short_retention):
+        if run.live() or not (run.checked or client.around.limits.forgets):
             judge.violated(f"workflow_lost: {run.label} has no view; live steps: {run.live()}")

@@ -1,0 +1,143 @@
+"""Draws the plan of a seed: its features, its limits and its faults.
+
+Each feature is drawn by itself, at a rate that differs from seed to seed, so some runs have one
+feature and some have all. A run with more features is shorter.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+
+import msgspec
+
+from support.sim.faults import BYTES_PER_S, LEAP, Fault, draw_faults
+from support.sim.limits import DEFAULTS, Limits
+
+FEATURES = {
+    "jobs": 3,
+    "tasks": 0,
+    "queue_limits": 1,
+    "recurring": 4,
+    "administrator": 1,
+    "workflows": 3,
+    "scheduled_workflow": 1,
+    "durable": 3,
+    "real_worker": 3,
+    "debounce": 2,
+    "bulk": 2,
+    "outbox": 2,
+    "members": 2,
+    "archive": 2,
+    "searches": 1,
+    "notifications": 1,
+}
+"""Each feature, and roughly the CPU time that a second of it takes, relative to the others."""
+EARLY_PAUSES = "early_pauses"
+"""A feature that a run has only on request."""
+_WORK = 350_000
+"""The most that a run's length in ms, multiplied by the cost of its features, may be."""
+_NEEDED_BY_LEAP = {"durable"}
+_BROKEN_BY_LEAP = {"jobs", "recurring", "administrator", "workflows", "scheduled_workflow"}
+_BROKEN_BY_LEAP |= {"real_worker", "debounce", "bulk", EARLY_PAUSES}
+"""Their checkers need the true time, which a leap of all clocks takes from the cluster."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """All inputs of a run. It is generated from the seed, and can be saved to a file."""
+
+    seed: int
+    nodes: int
+    """The number of first members."""
+    workers: int
+    submitters: int
+    length_ms: int
+    snapshot_entries: int
+    skews_ms: list[int]
+    """One for each machine, including those that are not members at first."""
+    faults: list[Fault]
+    limits: Limits = DEFAULTS
+    bytes_per_s: int = BYTES_PER_S[0]
+    tasks: bool = False
+    """Whether jobs have tasks, and claims name some of them."""
+    queue_limits: bool = False
+    """Whether a client pauses and limits queues."""
+    timekeepers: int = 0
+    """How many recurring jobs exist throughout the run."""
+    early_pauses: bool = False
+    """Whether one more timekeeper pauses each of its jobs before the first run."""
+    administrator: bool = False
+    composers: int = 0
+    """How many clients run workflows."""
+    scheduled_workflow: bool = False
+    directors: int = 0
+    """How many clients run durable executions."""
+    real_worker: bool = False
+    """Whether the client library's `Worker` runs durable tasks."""
+    debouncer: bool = False
+    bulk: bool = False
+    outbox: bool = False
+    archive: bool = False
+    searches: bool = False
+    notifications: bool = False
+
+    def has(self, kind: str) -> bool:
+        return any(fault.kind == kind for fault in self.faults)
+
+
+def draw_features(seed: int) -> set[str]:
+    """Return the features of a seed. At least one of them submits work."""
+    rng = random.Random(f"{seed}/features")
+    share = rng.choice([0.2, 0.35, 0.35, 0.5, 0.5, 0.75, 1.0])
+    common = ("members", "archive", "searches")
+    drawn = {name for name in FEATURES if rng.random() < max(share, 0.6 * (name in common))}
+    work = ["jobs", "recurring", "workflows", "durable", "real_worker"]
+    return drawn if drawn.intersection(work) else {*drawn, rng.choice(work)}
+
+
+def plan(
+    seed: int,
+    only: Collection[str] = (),
+    features: Collection[str] = (),
+    limits: Limits | None = None,
+) -> Plan:
+    """Return the run of a seed. `only` restricts the kinds of fault; the rest replace the draws."""
+    rng = random.Random(f"{seed}/clients")
+    on = {*features} or draw_features(seed)
+    leaps = LEAP in only if only else rng.random() < (0.35 if features else 0.06)
+    if leaps and not features:
+        on = on - _BROKEN_BY_LEAP | _NEEDED_BY_LEAP
+    leaps = leaps and on >= _NEEDED_BY_LEAP and not on & _BROKEN_BY_LEAP
+    cost = max(1, sum(FEATURES.get(name, 1) for name in on))
+    length_ms = min(rng.choice([20_000, 40_000, 60_000]), _WORK // cost // 1_000 * 1_000)
+    nodes, skews_ms, faults = draw_faults(
+        seed, length_ms, only, changes="members" in on, leaps=leaps
+    )
+    most = 3 if cost < 12 else 2
+    return Plan(
+        seed=seed,
+        nodes=nodes,
+        workers=rng.randint(1, most) * ("jobs" in on),
+        submitters=rng.randint(1, most) * ("jobs" in on),
+        length_ms=length_ms,
+        snapshot_entries=rng.choice([60, 200, 800]),
+        skews_ms=skews_ms,
+        faults=faults,
+        limits=DEFAULTS if limits is None else limits,
+        bytes_per_s=rng.choice(BYTES_PER_S),
+        tasks="tasks" in on,
+        queue_limits="queue_limits" in on,
+        timekeepers=rng.choice([2, 4]) * ("recurring" in on),
+        early_pauses=EARLY_PAUSES in on,
+        administrator="administrator" in on,
+        composers=(most - 1) * ("workflows" in on),
+        scheduled_workflow="scheduled_workflow" in on,
+        directors=(most - 1) * ("durable" in on),
+        real_worker="real_worker" in on,
+        debouncer="debounce" in on,
+        bulk="bulk" in on,
+        outbox="outbox" in on,
+        archive="archive" in on,
+        searches="searches" in on,
+        notifications="notifications" in on,
+    )
