@@ -237,11 +237,18 @@ class RaftGroup(Observer):
         limits = Limits(own.keep_ms, own.max_bytes, own.keep_runs, min_free_bytes)
         raft = replica if isinstance(replica, Consensus) else None
         archive = ArchiveService(
-            self.state, replica, raft, location, limits, clock=clock, wall_clock_ms=now_ms
+            self.state,
+            replica,
+            raft,
+            location,
+            limits,
+            clock=clock,
+            wall_clock_ms=now_ms,
+            views=self._views,
         )
         archive.feed.max_bytes = min(archive.feed.max_bytes, self._memory.archive_feed)
         if raft is not None:
-            raft.before_snapshot = archive.try_to_catch_up
+            raft.before_snapshot, raft.may_apply = archive.before_snapshot, archive.may_apply
         return archive
 
     def _has_history(self) -> bool:

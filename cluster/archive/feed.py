@@ -1,7 +1,8 @@
 """Follows the applied log, and buffers its rows until the archive's storage takes them.
 
-The buffer is bounded. If the storage falls too far behind, the buffer is dropped, and the entries
-that it held become a gap, like those that a snapshot skips.
+The buffer takes all rows of an entry, however many. While it is full, the node applies no further
+entry. If the storage is down, the buffer is dropped instead, and the entries that it held become a
+gap, like those that a snapshot skips.
 """
 
 from __future__ import annotations
@@ -54,11 +55,6 @@ class Feed(Observer):
         self._chunks: deque[_Chunk] = deque()
         self.bytes = 0
         self.max_bytes = MAX_BUFFER_BYTES
-        self._allowance = 0
-        """The size of the largest entry that ended a workflow, until the buffer has drained.
-
-        It may exceed the limit on its own, on every node. Its rows only refer to the results.
-        """
         self.index = 0
         """The last entry that was seen."""
         self.changed_index = 0
@@ -87,20 +83,30 @@ class Feed(Observer):
     ) -> None:
         """Buffer the rows of an entry."""
         assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
-        try:
-            if applied.previous != self.index:
-                self._skip_to(applied.previous)
-            self._capture(index, applied)
-        except Exception:  # noqa: BLE001 — a bug here must not halt the node
-            _log.exception("entry %d could not be archived", index)
-            self._skip_to(index)
+        if applied.previous != self.index:
+            self._skip_to(applied.previous)
+        self._capture(index, applied)
+
+    def is_full(self) -> bool:
+        """Whether the rows exceed `max_bytes` plus the free part of the memory budget.
+
+        So records that end move from the state to the buffer without waiting for room.
+        """
+        memory = self._state.memory
+        return self.bytes > self.max_bytes + max(memory.budget.max_bytes - memory.used, 0)
+
+    def drop(self) -> None:
+        """Empty the buffer. Its entries become a gap."""
+        _log.error("the archive is not being written: skipping the entries up to %d", self.index)
+        self.overflows += 1
+        self._chunks.clear()
+        self.bytes = 0
+        self._skip_to(self.index)
 
     def _capture(self, index: int, applied: ApplyResult) -> None:
         state = self._state
         time_ms, counters = state.log_time_ms, state.counters
         removed = counters.replayed + counters.purged
-        if self.bytes <= self.max_bytes // 2:
-            self._allowance = 0
         if index > self.stored_index:
             capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
             if time_ms < self._time_ms:
@@ -113,8 +119,6 @@ class Feed(Observer):
             for workflow in applied.workflows:
                 if workflow.finished_ms:  # or the same entry has retried it
                     capture.workflow(workflow)
-            if applied.workflows:
-                self._allowance = max(self._allowance, sum(part.size for part in capture.parts))
             for part in capture.parts:
                 if part is capture.parts[-1] and part.size < WRITE_BYTES:
                     data = encode(part.rows)
@@ -129,12 +133,6 @@ class Feed(Observer):
         self.index, self._time_ms, self._removed = index, time_ms, removed
         for queue in applied.queues:
             self._read_limits(queue)
-        if self.bytes > self.max_bytes + self._allowance:
-            _log.error("the archive is too far behind: skipping the entries up to %d", index)
-            self.overflows += 1
-            self._chunks.clear()
-            self.bytes = 0
-            self._skip_to(index)
 
     def _append(self, chunk: _Chunk) -> None:
         self._chunks.append(chunk)
@@ -145,6 +143,10 @@ class Feed(Observer):
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Notice the entries that a snapshot has skipped."""
         self.follow_the_state()
+
+    def on_failed(self, index: int) -> None:  # noqa: ARG002
+        """Make a gap of the latest entry, unless all its rows are buffered."""
+        self._skip_to(self._state.applied_index)
 
     def follow_the_state(self) -> None:
         """Notice that a snapshot was loaded."""

@@ -12,6 +12,7 @@ import msgspec
 from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, StatisticsPage
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import encode
+from timeball.cluster.derived import ARCHIVE, DerivedViews
 
 _log = logging.getLogger(__name__)
 
@@ -48,8 +49,12 @@ class Peers:
     """Asks the other nodes' archives, and answers them with `answer`."""
 
     def __init__(
-        self, channel: PeerChannel | None, answer: Callable[[Question], Awaitable[Answer]]
+        self,
+        channel: PeerChannel | None,
+        answer: Callable[[Question], Awaitable[Answer]],
+        views: DerivedViews,
     ) -> None:
+        self._views = views
         self._channel = channel
         self._answer = answer
         self._number = 0
@@ -57,7 +62,7 @@ class Peers:
         self._waiting: dict[tuple[str, int], asyncio.Future[Answer | None]] = {}
         self._serving: dict[str, asyncio.Task[None]] = {}
         if channel is not None:
-            channel.on_aside = self._receive
+            channel.on_aside = self._on_aside
 
     def known(self) -> dict[str, bool | None]:
         """Return whether each peer keeps an archive; None for one that is not connected."""
@@ -79,6 +84,10 @@ class Peers:
             del self._waiting[key]
         # A reply to this node's previous process may carry the same number.
         return answer if answer is not None and answer.after == question.after else None
+
+    def _on_aside(self, peer: str, data: bytes) -> None:
+        with self._views.guard(ARCHIVE):  # the message is lost, and the question is asked again
+            self._receive(peer, data)
 
     def _receive(self, peer: str, data: bytes) -> None:
         try:

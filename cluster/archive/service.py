@@ -36,6 +36,7 @@ from timeball.cluster.archive.queries import (
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
 from timeball.cluster.archive.workflow_reader import WorkflowReader
+from timeball.cluster.derived import ARCHIVE, DerivedViews
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
@@ -47,8 +48,7 @@ R = TypeVar("R")
 
 TICK_S = 1.0
 SLOW_S = 5.0
-"""The time limit of a read, and the duration of a write that makes the archive degraded."""
-SNAPSHOT_WAIT_S = 10.0
+"""The time limit of a read, and the duration of a write after which the storage counts as down."""
 STOP_WAIT_S = 2.0
 START_WAIT_S = 1.0
 SPACING_S = 0.025
@@ -78,7 +78,9 @@ class ArchiveService(Archive):
         *,
         clock: Callable[[], float],
         wall_clock_ms: Callable[[], int],
+        views: DerivedViews,
     ) -> None:
+        self._views = views
         self._state = state
         self._replica = replica
         link, self._directory = location
@@ -89,7 +91,7 @@ class ArchiveService(Archive):
         self._wake = asyncio.Event()
         self.feed = Feed(state, self._wake.set)
         self.storage = StorageClient(link, self.feed, clock, self._storage_changed)
-        self._peers = Peers(channel, self.export)
+        self._peers = Peers(channel, self.export, views)
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
         )
@@ -104,7 +106,7 @@ class ArchiveService(Archive):
         self._created = clock()
         self._disk_low = False
         self._degraded_since: float | None = None
-        replica.add_observer(self.feed)
+        views.observe(replica, ARCHIVE, self.feed)
 
     # Life cycle.
 
@@ -244,11 +246,29 @@ class ArchiveService(Archive):
         """Wait until the archive has every applied entry. Raises ArchiveUnavailable."""
         await self._wait_for(self.feed.changed_index, SLOW_S)
 
-    async def try_to_catch_up(self, timeout_s: float = SNAPSHOT_WAIT_S) -> None:
-        """Wait until the archive has durably reached the applied index, but not for long.
+    def may_apply(self) -> bool:
+        """Return whether the next entry's rows have room. Make room if waiting is of no use."""
+        if self.feed.bytes <= self.feed.max_bytes:
+            return True
+        with self._views.guard(ARCHIVE, self.feed.drop):
+            if self.feed.is_full():
+                if not self._is_down():
+                    self._wake.set()
+                    return False
+                self.feed.drop()
+        return True
 
-        A snapshot calls this before it replaces the entries from which the archive would resume.
-        """
+    async def before_snapshot(self) -> None:
+        """Wait until the archive no longer needs the entries so far to resume, or is down."""
+        with self._views.guard(ARCHIVE):
+            index = self.feed.index
+            while not self._is_down():
+                with contextlib.suppress(ArchiveUnavailable):
+                    await self._wait_for(index, TICK_S)
+                    return
+
+    async def try_to_catch_up(self, timeout_s: float = 2 * SLOW_S) -> None:
+        """Wait until the archive has durably reached the applied index, but not for long."""
         with contextlib.suppress(ArchiveUnavailable):
             await self._wait_for(self.feed.index, timeout_s)
 
@@ -284,8 +304,12 @@ class ArchiveService(Archive):
         """Execute a command once the archive has caught up. Raises ArchiveUnavailable."""
         if self._is_slow():
             raise ArchiveUnavailable(_SLOW)
-        await self.caught_up()
-        return await _within(asyncio.create_task(self.storage.read(command, expected)), SLOW_S)
+        while True:
+            await self.caught_up()
+            lacked = self._lacks_records()
+            found = await _within(asyncio.create_task(self.storage.read(command, expected)), SLOW_S)
+            if not lacked or self._lacks_records():  # or `status` would not admit what it missed
+                return found
 
     async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
         found = await self.read(commands.Lookup(job_id, nominal_ms), Found)
@@ -345,6 +369,13 @@ class ArchiveService(Archive):
         since = self.storage.waiting_since
         return since is not None and self._clock() - since >= SLOW_S
 
+    def _is_down(self) -> bool:
+        writing = bool(self._tasks) and not self._tasks[0].done()
+        return not writing or bool(self.storage.problem) or self._is_slow()
+
+    def _lacks_records(self) -> bool:
+        return self.storage.summary.needs_peers or self._is_filling()
+
     def has_settled(self) -> bool:
         """Whether nothing is left to copy from peers, or waiting for that is hopeless."""
         state = self.status().state
@@ -369,6 +400,7 @@ class ArchiveService(Archive):
             executions=summary.executions,
             oldest_ms=summary.oldest_ms,
             complete_since_ms=lost_ms,
+            kept_since_ms=min(summary.oldest_ms or END_MS, summary.time_ms - self._limits.keep_ms),
             partial=has_gap or summary.lacks != "nothing",
             dead_letters_intact=not (failing or has_gap or copying)
             and summary.lacks != "dead letters",

@@ -114,9 +114,11 @@ class Consensus:
         self.observe_fsync: list[Callable[[float], None]] = []
         """Callbacks that receive the duration of each journal sync in seconds."""
         self.on_aside: Callable[[str, bytes], None] | None = None
-        """Receives what peers send with `send_aside`. Set it, and the next, before `start`."""
+        """Receives what peers send with `send_aside`. Set it, and the next two, before `start`."""
         self.before_snapshot: Callable[[], Awaitable[None]] | None = None
         """Awaited before a snapshot is published: a restart does not apply its entries again."""
+        self.may_apply: Callable[[], bool] = lambda: True
+        """Asked before each entry is applied. While it says no, the entries wait in the log."""
         self.stats = Stats()
 
     def add_observer(self, observer: Observer) -> None:
@@ -166,6 +168,7 @@ class Consensus:
         self._engine.fsync_observers = self.observe_fsync
         self._engine.on_aside, self._engine.before_snapshot = self.on_aside, self.before_snapshot
         self._engine.level, self._engine.state_capacity = self._level, self._state_capacity
+        self._engine.may_apply = self.may_apply
         self._engine.history_caught_up = self._history_caught_up
         self._engine.cluster_level = self._cluster_level
         try:

@@ -18,7 +18,6 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.views.executions import execution_view
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
-from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import is_visible
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -26,7 +25,7 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 T = TypeVar("T")
 
 
-def history_status(call: Call, problem: str = "", from_ms: int = END_MS) -> messages.HistoryStatus:
+def history_status(call: Call, problem: str = "", from_ms: int = 0) -> messages.HistoryStatus:
     """Describe the archive for a response that reaches back to `from_ms`.
 
     `problem` is why this request could not read the archive.
@@ -34,7 +33,9 @@ def history_status(call: Call, problem: str = "", from_ms: int = END_MS) -> mess
     status = call.services.archive.status()
     if problem and status.state != "off":
         return messages.HistoryStatus(state="degraded", detail=problem)
-    if status.state == "complete" and status.complete_since_ms > max(from_ms, status.oldest_ms):
+    if status.state == "complete" and status.complete_since_ms >= max(
+        from_ms, status.kept_since_ms, 1
+    ):
         return messages.HistoryStatus(state="incomplete", detail=status.detail)
     return messages.HistoryStatus(state=status.state, detail=status.detail)
 

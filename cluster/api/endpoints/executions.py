@@ -137,7 +137,7 @@ async def _executions_of(
             status = history_status(call, str(error))
         else:
             listed = [one for one in found if horizon_ms is None or one.nominal_ms >= horizon_ms]
-            return listed, horizon_ms, history_status(call)
+            return listed, horizon_ms, history_status(call, from_ms=job.created_ms)
     return list(reversed(call.services.state.executions_of(job))), None, status
 
 

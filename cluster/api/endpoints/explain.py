@@ -77,8 +77,8 @@ async def explain_job(call: Call) -> HandlerResult:
     history = None
     try:
         archived, _ = await with_archived(call, job, before_ms, limit)
-        if services.archive.status().state in ("incomplete", "degraded"):
-            history = history_status(call)
+        status = history_status(call, from_ms=job.created_ms)
+        history = status if status.state in ("incomplete", "degraded") else None
     except ArchiveUnavailable as error:
         history = history_status(call, str(error))
     now_ms = services.now_ms()

@@ -214,6 +214,9 @@ class Writer:
         progress = self.progress
         self._now_ms = write.now_ms
         self._retention.configure(write.queues)
+        rows = list(chain.from_iterable(map(_received, write.chunks)))
+        if rows and self._follows_lost_rows(rows[0].position):
+            write = replace(write, after=rows[0].position >> PLACE_BITS, after_ms=write.through_ms)
         if write.after > progress.index:
             after, through = max(end_of(progress.index), progress.position), end_of(write.after)
             gap = Gap(after, through, progress.time_ms, write.after_ms)
@@ -224,7 +227,6 @@ class Writer:
             progress.gaps, progress.tail = [*progress.gaps, gap], (0, 0, 0)
             self._blocks.begin_era(through + 1)
             progress.index, progress.time_ms = write.after, write.after_ms
-        rows = list(chain.from_iterable(map(_received, write.chunks)))
         stored = max(end_of(progress.index), progress.position)
         if rows and rows[0].position <= stored:
             rows = [row for row in rows if row.position > stored]
@@ -235,6 +237,11 @@ class Writer:
             progress.position = rows[-1].position
         if write.through > progress.index:
             progress.index, progress.time_ms = write.through, write.through_ms
+
+    def _follows_lost_rows(self, position: int) -> bool:
+        """Whether earlier rows of this row's entry are missing. A large entry takes many writes."""
+        stored = max(end_of(self.progress.index), self.progress.position)
+        return position % (1 << PLACE_BITS) > 0 and position - 1 > stored
 
     def _add(self, rows: list[Row], *, live: bool) -> None:
         """Store rows in position order. `live` rows are newer than all that are stored."""

@@ -118,9 +118,10 @@ class Engine(PySyncObjAdapter):
         self.fsync_observers: list[Callable[[float], None]] = []
         self.on_aside: Callable[[str, bytes], None] | None = None
         self.before_snapshot: Callable[[], Awaitable[None]] | None = None
+        self.may_apply: Callable[[], bool] = lambda: True
         self.history_caught_up: Callable[[], bool] = lambda: True
         self.cluster_level: Callable[[], int] = lambda: 1
-        """See `Consensus`, for these four."""
+        """See `Consensus`, for these five."""
         self.answers_clock_probes = clocks is not None
         self._network = network
         self._loop = loop
@@ -128,6 +129,8 @@ class Engine(PySyncObjAdapter):
         self._connected: set[str] = set()
         self._guard = _FailStopGuard(self)
         self._applying = False
+        self._held = False
+        """Whether `may_apply` has said no. The next tick asks again."""
         self._apply_scheduled = False
         self._apply_until: float | None = None
         self.apply_s = 0.0
@@ -273,6 +276,8 @@ class Engine(PySyncObjAdapter):
                 self._candidacy.tick(now)
             if self.leadership is not None:
                 self.changes.tick(self.leadership, now)
+            if self._held:
+                self._apply_soon()
             self.read_waiters.tick(now)
             self.journal_sync.tick(now)
 
@@ -382,19 +387,23 @@ class Engine(PySyncObjAdapter):
         """Apply committed entries, each exactly once, within the budget of one loop iteration."""
         if self._applying:
             return  # an observer proposed: the running loop applies that too
-        self._applying = True
+        self._applying, self._held = True, False
         try:
             limit = self.applied_index + self.settings.max_apply_per_turn
             ends = self._apply_deadline()
             while self.applied_index < min(self.commit_index, limit) and self.halted is None:
                 if self.clock() >= ends:
                     break
+                if not self.may_apply():
+                    self._held = True
+                    break
                 self._apply(self.storage.entry(self.applied_index + 1))
             self.snapshotter.consider()
         finally:
             self._applying = False
         self.read_waiters.applied()
-        self._apply_soon()
+        if not self._held:
+            self._apply_soon()
 
     def _apply_deadline(self) -> float:
         """Return when applying must stop. All callers in a loop iteration share the deadline."""

@@ -125,7 +125,7 @@ async def test_archive_buffer_overflow_leaves_a_gap_that_a_peer_fills(tmp_path, 
         for _ in range(8):
             holds += await cluster.run(30, noise=1_000)
             await cluster.settled()
-            assert cluster.archive(slow).feed.bytes <= 100_000
+            assert cluster.archive(slow).feed.bytes <= 100_000 + 40_000  # and one entry
             for name in cluster.others(cluster.nodes[slow]):
                 await cluster.archive(name).caught_up()
         cluster.links[slow].gate.set()
