@@ -154,6 +154,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._timers: list[tuple[float, int, SimHandle]] = []
         self._number = 0
         self._ending = False
+        self._task_factory: Callable[..., asyncio.Task[Any]] | None = None
         self.grave: list[Any] = []
         """Callbacks and objects of dead processes, kept so that no destructor runs."""
 
@@ -177,6 +178,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         handle = SimHandle(self.current, self._now, callback, args, context)
         self._ready.append(handle)
         return handle
+
+    call_soon_threadsafe = call_soon
 
     def call_later(self, delay, callback, *args, context=None):
         return self.call_at(self.time() + delay, callback, *args, context=context)
@@ -295,7 +298,15 @@ class SimLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def create_task(self, coro, *, name=None, context=None):
-        return asyncio.Task(coro, loop=self, name=name)
+        if self._task_factory is None:
+            return asyncio.Task(coro, loop=self, name=name, context=context)
+        return self._task_factory(self, coro, name=name, context=context)
+
+    def get_task_factory(self):
+        return self._task_factory
+
+    def set_task_factory(self, factory):
+        self._task_factory = factory
 
     def call_exception_handler(self, context):
         error = context.get("exception")

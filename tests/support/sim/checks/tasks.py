@@ -1,0 +1,183 @@
+"""Checks real durable tasks: what their functions saw, against what the cluster has committed."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import NamedTuple
+from zlib import crc32
+
+import msgspec
+
+from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+
+MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
+FAILED, TIMED_OUT = "failed", "timed out"
+
+
+class Step(NamedTuple):
+    """One step of a program. `amount` is a size, a duration, or the number of a child's program."""
+
+    kind: str
+    amount: int = 0
+
+
+def child_program(number: int) -> list[Step]:
+    """Return one of a few programs. The last two have children themselves."""
+    return [
+        [],
+        [Step("value", 10)],
+        [Step("flaky", 10), Step("sleep", 200)],
+        [Step("value", 2_000), Step("die")],
+        [Step("value", 2_000), Step("sleep", 3_500), Step("value", 10)],
+        [Step("receive", 300)],
+        [Step("call", 1), Step("value", 10)],
+        [Step("calls", 1)],
+    ][number]
+
+
+CHILD_PROGRAMS = 8
+FAN_OUT = 3
+"""A step `calls` runs this many consecutive programs at once."""
+
+
+def value_of(name: str, size: int) -> str:
+    """Return what the checkpoint or message of this name holds."""
+    return name.ljust(size, ".")
+
+
+def digest(outcomes: list[object]) -> int:
+    """Return a program's result from the outcomes of its steps."""
+    return crc32(repr(outcomes).encode())
+
+
+def expected_result(program: list[Step]) -> int | str:
+    """Compute a program's result without a cluster."""
+    outcomes: list[object] = []
+    for position, (kind, amount) in enumerate(program):
+        name = f"{kind} {position}"
+        if kind in ("value", "flaky"):
+            outcomes.append(value_of(name, amount))
+        elif kind == "receive":
+            outcomes.append(value_of(name, 100))
+        elif kind == "timeout":
+            outcomes.append(TIMED_OUT)
+        elif kind == "call":
+            outcomes.append(expected_result(child_program(amount)))
+        elif kind == "calls":
+            outcomes.append([expected_result(child_program(amount + n)) for n in range(FAN_OUT)])
+        elif kind == "die":
+            return FAILED
+        else:
+            outcomes.append(None)
+    return digest(outcomes)
+
+
+class TasksChecker:
+    """Follows the log, and the checkpoint functions of all workers."""
+
+    def __init__(self, violated: Callable[[str], None], overdraft_bytes: int) -> None:
+        self.counts: Counter[str] = Counter()
+        self.state = StateMachine()
+        """The state of the node that was first to apply the latest entry."""
+        self.unfinished: dict[str, str] = {}
+        """The queue of each execution that has not ended."""
+        self.ended: set[str] = set()
+        self.progress = 0
+        """Grows when an execution outside the plain queue gets further than it has been."""
+        self._violated = violated
+        self._overdraft_bytes = overdraft_bytes
+        self._index = 0
+        self._runs: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+        self._stored: dict[tuple[str, str], int] = {}
+        self._reached: dict[str, int] = {}
+        self._over_quota: set[str] = set()
+
+    # --- what the tasks report -----------------------------------------------------------------
+
+    def reached(self, execution_id: str, position: int) -> None:
+        """A task begins the step at this position."""
+        if position > self._reached.get(execution_id, -1):
+            self._reached[execution_id] = position
+            self.progress += 1
+
+    def ran(self, execution_id: str, name: str, token: int) -> int:
+        """A checkpoint's function runs under this token. Return how often it has run."""
+        runs = self._runs[execution_id, name]
+        runs.append(token)
+        self.counts["checkpoints run again" if len(runs) > 1 else "checkpoints"] += 1
+        return len(runs)
+
+    def returned(self, execution_id: str, name: str, token: int) -> None:
+        """A checkpoint has returned the value that its function computed under this token."""
+        first = self._stored.setdefault((execution_id, name), token)
+        if first != token:
+            self._violated(f"task_checkpoint: {name!r} of {execution_id} has had two values")
+
+    # --- what the cluster commits --------------------------------------------------------------
+
+    def applied(self, index: int, state: StateMachine, applied: ApplyResult) -> None:
+        """Process an entry when the first node has applied it."""
+        if index <= self._index:
+            return
+        self._index, self.state = index, state
+        ended_bytes = 0
+        for one in applied.touched:
+            if isinstance(one, Execution) and one.job.queue in QUEUES:
+                ended_bytes += self._follow(one)
+        self.counts["entries that end over 100 kB"] += ended_bytes > 100_000
+        if self.unfinished:
+            self.counts["entries over the budget"] += not state.memory.fits(0)
+            self._check_quotas(index, state)
+
+    def _follow(self, execution: Execution) -> int:
+        """Return the size of the execution if it has just ended."""
+        execution_id = encode_execution_id(str(execution.job.id), execution.nominal_ms)
+        if execution.state not in TERMINAL:
+            self.unfinished[execution_id] = execution.job.queue
+            return 0
+        if self.unfinished.pop(execution_id, None) is None:
+            return 0
+        self.ended.add(execution_id)
+        self.progress += execution.job.queue != PLAIN
+        self.counts["plain jobs" if execution.job.queue == PLAIN else "programs"] += 1
+        self._check_result(execution_id, execution)
+        return execution.size
+
+    def _check_result(self, execution_id: str, execution: Execution) -> None:
+        steps = msgspec.msgpack.decode(execution.job.payload)["args"]["program"]
+        expected = expected_result([Step(*step) for step in steps])
+        error = execution.latest.error
+        if execution.state is ExecutionState.SUCCEEDED:
+            found = msgspec.msgpack.decode(execution.result)
+        else:
+            found = FAILED if error is not None and error.error_type == "NonRetryable" else error
+        if found != expected:
+            self._violated(
+                f"task_result: {execution_id} is {execution.state.name} with {found!r}, "
+                f"not {expected!r}: {steps}"
+            )
+
+    def _check_quotas(self, index: int, state: StateMachine) -> None:
+        for queue in (MAIN, HELPERS):
+            configured, counts = state.configured.get(queue), state.queues.get(queue)
+            quota = configured.settings.max_bytes if configured else 0
+            if not quota or counts is None or counts.size <= quota:
+                continue
+            self.counts["entries over a quota"] += 1
+            if counts.size > quota + self._overdraft_bytes and queue not in self._over_quota:
+                self._over_quota.add(queue)
+                self._violated(f"task_quota: {queue} has {counts.size} of {quota} bytes at {index}")
+
+    def judge(self) -> None:
+        """A stale worker may still run a function whose value is stored, but no later lease may."""
+        for (execution_id, name), token in self._stored.items():
+            runs = self._runs[execution_id, name]
+            if [one for one in runs if one >= token] != [token]:
+                self._violated(
+                    f"task_checkpoint: {name!r} of {execution_id} was stored under {token}, "
+                    f"and ran under {runs}"
+                )

@@ -1,0 +1,93 @@
+"""The real `Client` on the simulated network, and what keeps a real `Worker` deterministic."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from support.sim.clients.base import Environment
+from support.sim.http import Lost, Refused, node_at, render_request
+from support.sim.loop import Process, SimLoop
+from timeball.client import Client
+from timeball.client.api.environment import Surroundings
+from timeball.client.handlers import outcomes
+from timeball.client.transport.async_http import drive
+from timeball.client.transport.failover import FailureKind
+from timeball.client.transport.flow import NoReply, Reply, Send, Steps
+from timeball.client.worker import lease, registration
+
+
+def real_client(
+    around: Environment,
+    urls: Sequence[str],
+    place: str,
+    process: Process,
+    rng: random.Random,
+    **options: Any,
+) -> Client:
+    """Return a client that runs in `process`, at this place of the network."""
+    return Client(
+        rng.sample(urls, len(urls)),
+        rng=random.Random(rng.random()),
+        transport=_Transport(around, place, process),
+        surroundings=Surroundings(around.true_ms),
+        **options,
+    )
+
+
+class _Transport:
+    """Sends each attempt of a call over a simulated stream."""
+
+    def __init__(self, around: Environment, place: str, process: Process) -> None:
+        self._around = around
+        self._place = place
+        self._process = process
+
+    async def drive(self, steps: Steps[Any]) -> Any:
+        return await drive(steps, self._send)
+
+    async def close(self) -> None:
+        return
+
+    async def _send(self, send: Send) -> Reply | NoReply:
+        around, place, node = self._around, self._place, node_at(send.url)
+        request = render_request(send.method, send.path, send.body or b"", dict(send.headers))
+        timeout_s = send.timeout_ms / 1000
+        began_s = around.loop.time()
+        try:
+            answer = await around.web.ask(place, self._process, node, request, timeout_s)
+        except Refused as error:
+            return NoReply(FailureKind.UNREACHABLE, str(error))
+        except Lost as error:
+            around.log("unanswered", place, node, send.path, "Lost")
+            is_late = around.loop.time() >= began_s + timeout_s
+            return NoReply(FailureKind.TIMED_OUT if is_late else FailureKind.BROKEN, str(error))
+        around.log("answer", place, node, send.path, answer.status)
+        if answer.status == 500:
+            around.broken(f"{send.path} was answered with 500: {answer.body[:200]!r}")
+        header = answer.headers.get
+        return Reply(
+            status=answer.status,
+            content_type=header("Content-Type", ""),
+            body=answer.body,
+            retry_after=header("Retry-After", ""),
+            applied_index=header("Timeball-Applied-Index", ""),
+            idempotent="Timeball-Idempotent" in answer.headers,
+            leader=header("Timeball-Leader", ""),
+        )
+
+
+@contextlib.contextmanager
+def deterministic_workers(loop: SimLoop) -> Iterator[None]:
+    """Keep the real clock, the host's name, file paths and object addresses out of workers."""
+    with (
+        mock.patch.object(lease, "time", SimpleNamespace(monotonic=loop.time)),
+        mock.patch.object(registration, "socket", SimpleNamespace(gethostname=lambda: "simulated")),
+        mock.patch.object(outcomes, "backtrace_of", lambda *_: "a simulated backtrace"),
+        mock.patch.object(lease.Lease, "__hash__", lambda self: self.delivery.token),
+    ):
+        yield

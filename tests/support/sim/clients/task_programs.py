@@ -1,0 +1,143 @@
+"""Real durable tasks that interpret random programs."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from support.sim.checks.tasks import (
+    CHILD_PROGRAMS,
+    FAILED,
+    FAN_OUT,
+    HELPERS,
+    MAIN,
+    PLAIN,
+    TIMED_OUT,
+    Step,
+    TasksChecker,
+    child_program,
+    digest,
+    value_of,
+)
+from timeball.client import App, ChildFailed, NonRetryable, ReceiveTimeout, Retry, current_execution
+
+SUSPENDING_MS = 3_500
+"""A sleep this long never stays in its worker."""
+
+
+class World(NamedTuple):
+    """What the tasks of one run can reach outside their worker."""
+
+    checker: TasksChecker
+    request_message: Callable[[str, str, int], None]
+    """Has a message of this name sent to an execution, after this many milliseconds."""
+
+
+WORLD: ContextVar[World] = ContextVar("world")
+
+app = App("simulated", retry=Retry(max_attempts=100, initial_ms=50, max_ms=1_000))
+
+
+@app.task(name="main", queue=MAIN)
+async def main(program: list[tuple[str, int]]) -> int:
+    return await _interpret(program)
+
+
+@app.task(name="helper", queue=HELPERS)
+async def helper(program: list[tuple[str, int]]) -> int:
+    return await _interpret(program)
+
+
+@app.task(name="plain", queue=PLAIN)
+async def plain(program: list[tuple[str, int]]) -> int:
+    return digest(list(program))
+
+
+async def _interpret(program: list[tuple[str, int]]) -> int:
+    outcomes = []
+    for position, (kind, amount) in enumerate(program):
+        WORLD.get().checker.reached(current_execution().execution_id, position)
+        outcomes.append(await _perform(f"{kind} {position}", kind, amount))
+    return digest(outcomes)
+
+
+async def _perform(name: str, kind: str, amount: int) -> object:
+    run, world = current_execution(), WORLD.get()
+    match kind:
+        case "value" | "flaky":
+            token, value = await run.checkpoint(name, _compute, name, amount, kind == "flaky")
+            world.checker.returned(run.execution_id, name, token)
+            return value
+        case "sleep":
+            return await run.sleep(name, amount)
+        case "receive":
+            world.request_message(run.execution_id, name, amount)
+            return await run.receive(name, str)
+        case "timeout":
+            try:
+                return await run.receive(name, str, timeout_ms=amount)
+            except ReceiveTimeout:
+                return TIMED_OUT
+        case "call":
+            return await _call(name, amount)
+        case "calls":
+            return await asyncio.gather(*(_call(f"{name} {n}", amount + n) for n in range(FAN_OUT)))
+        case "align":  # all that are here go on at the same instant, and so end in one report
+            period_s = amount / 1000
+            return await asyncio.sleep(period_s - asyncio.get_running_loop().time() % period_s)
+    raise NonRetryable("the program says so")
+
+
+async def _compute(name: str, size: int, fails_once: bool) -> tuple[int, str]:
+    run = current_execution()
+    runs = WORLD.get().checker.ran(run.execution_id, name, run.token)
+    await asyncio.sleep(0.02)
+    if fails_once and runs == 1:
+        raise RuntimeError("the first run fails")
+    return run.token, value_of(name, size)
+
+
+async def _call(name: str, number: int) -> int | str:
+    task = helper if number % 2 else main
+    try:
+        return await current_execution().call(name, task.step(as_arguments(child_program(number))))
+    except ChildFailed:
+        return FAILED
+
+
+def as_arguments(program: list[Step]) -> list[tuple[str, int]]:
+    return [(kind, amount) for kind, amount in program]
+
+
+LARGE_VALUES = 4
+"""No program stores more large values than this."""
+
+
+def mixed_program(rng: random.Random, large_bytes: int) -> list[Step]:
+    """Return up to five steps of any kind."""
+    steps = [
+        Step("value", rng.choice([10, 10, 1_000, large_bytes])),
+        Step("value", 10),
+        Step("flaky", rng.choice([10, large_bytes])),
+        Step("sleep", rng.choice([1, 200, 1_500, SUSPENDING_MS])),
+        Step("receive", rng.choice([0, 300, 2_000])),
+        Step("timeout", rng.choice([1, 300, 1_500])),
+        Step("call", rng.randrange(CHILD_PROGRAMS)),
+        Step("calls", rng.randrange(CHILD_PROGRAMS - FAN_OUT + 1)),
+    ]
+    return rng.sample(steps, rng.randint(1, 5)) + [Step("die")] * (rng.random() < 0.1)
+
+
+def filling_program(rng: random.Random, large_bytes: int) -> list[Step]:
+    """Return a program that takes much room, waits without a slot, and then needs some more."""
+    waits = [Step("sleep", SUSPENDING_MS)] * 3 + [Step("receive", 2_000), Step("call", 4)]
+    return [*[Step("value", large_bytes)] * LARGE_VALUES, rng.choice(waits), Step("value", 10)]
+
+
+def aligned_program(rng: random.Random, large_bytes: int) -> list[Step]:
+    """Return a program that is large when it ends, together with others."""
+    steps = [*[Step("value", large_bytes)] * rng.randint(1, LARGE_VALUES), Step("align", 2_000)]
+    return steps + [Step("die")] * (rng.random() < 0.3)

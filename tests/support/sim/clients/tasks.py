@@ -1,0 +1,256 @@
+"""Runs durable tasks with the real client and real workers, which are killed, stopped and paused.
+
+A trickle of mixed programs lasts for the whole run. One wave of large programs, more than there are
+slots, fills the quota or the budget if the run has one. A plain queue is probed throughout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Iterator, Sequence
+from unittest import mock
+
+from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, value_of
+from support.sim.clients import task_programs as programs
+from support.sim.clients.base import Environment
+from support.sim.clients.real_client import deterministic_workers, real_client
+from support.sim.loop import Process
+from support.sim.node import InOrder
+from timeball.client import Worker
+from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, Overloaded, Unavailable
+from timeball.cluster.state.apply.durable import room
+from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+
+STALL_S = 30.0
+"""Once faults have ended, some task must get further within this time."""
+PROBE_S = 3.0
+"""The time between two jobs of the plain queue."""
+PLAIN_S = 20.0
+"""Once faults have ended, a job of the plain queue must end within this time."""
+SMALL_BYTES = 10_000
+"""More than a program stores beside its large values."""
+_TEMPORARY = (Overloaded, OutcomeUnknown, Unavailable)
+
+
+class TaskWorkload:
+    """The real tasks of one simulation, their workers, and the client that submits them."""
+
+    name = "tasks"
+
+    def __init__(self, around: Environment, seed: int, urls: Sequence[str]) -> None:
+        self.around = around
+        self.urls = urls
+        self.rng = rng = random.Random(f"{seed}/tasks")
+        self.ended = asyncio.Event()
+        self._large_bytes = rng.choice([4_000, 8_000, 8_000, 20_000, 60_000])
+        self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
+        self._overdraft_bytes = 2 * self._table_bytes
+        self.checker = TasksChecker(around.violated, self._overdraft_bytes)
+        self.world = programs.World(self.checker, self._request_message)
+        self._process = Process(around.loop, self.name)
+        self._client = real_client(around, urls, self.name, self._process, rng, timeout_ms=8_000)
+        self._requested: set[tuple[str, str]] = set()
+        self._acknowledged: list[str] = []
+        self._hosts: list[WorkerHost] = []
+
+    @contextlib.contextmanager
+    def patches(self) -> Iterator[None]:
+        """As in the product, half of the overdraft holds the largest table."""
+        scaled = mock.patch.object(room, "OVERDRAFT_BYTES", self._overdraft_bytes)
+        with deterministic_workers(self.around.loop), scaled:
+            yield
+
+    def start(self) -> list[TaskWorkload | WorkerHost]:
+        """Return the clients that must end before the final checks."""
+        self._hosts = [WorkerHost(self, f"task-worker{n}") for n in range(self.rng.randint(1, 2))]
+        self._process.start(self._run())
+        return [self, *self._hosts]
+
+    async def _run(self) -> None:
+        while self.checker.state.level < SUPPORTED_LEVEL and not self.around.honest:
+            await asyncio.sleep(0.5)
+        await self._set_quota()
+        probe = asyncio.create_task(self._probe())
+        probe.add_done_callback(self.around.loop.report)
+        await asyncio.gather(self._trickle(), self._wave())
+        has_drained = await self._wait_for_the_end()
+        probe.cancel()
+        if has_drained:
+            await self._check_recovery()
+        self.checker.judge()
+        self.ended.set()
+
+    # --- submitting ----------------------------------------------------------------------------
+
+    def _left_s(self) -> float:
+        return (self.around.ends_ms - self.around.true_ms()) / 1000
+
+    async def _set_quota(self) -> None:
+        quota = self.rng.choice([0, 0, 0, 5_000, self._table_bytes, 3 * self._table_bytes])
+        while quota and self._left_s() > 0:
+            with contextlib.suppress(*_TEMPORARY):
+                await self._client.update_queue(MAIN, max_bytes=quota)
+                return
+
+    async def _trickle(self) -> None:
+        while (pause_s := self.rng.expovariate(1 / 4)) < self._left_s():
+            await asyncio.sleep(pause_s)
+            await self._submit([programs.mixed_program(self.rng, self._large_bytes)])
+
+    async def _wave(self) -> None:
+        rng = self.rng
+        await asyncio.sleep(rng.uniform(0, max(0.0, self._left_s())))
+        shape = rng.choice([programs.filling_program] * 2 + [programs.aligned_program])
+        count = rng.choice([6, 8] if self._large_bytes > SMALL_BYTES else [8, 12, 20])
+        await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
+
+    async def _submit(self, batch: list[list[Step]]) -> None:
+        calls = [{"program": programs.as_arguments(program)} for program in batch]
+        with contextlib.suppress(*_TEMPORARY):
+            jobs = await programs.main.submit_many(self._client, calls)
+            self._acknowledged += [job.execution_id for job in jobs if job.status != "refused"]
+
+    def _request_message(self, execution_id: str, name: str, delay_ms: int) -> None:
+        if (execution_id, name) not in self._requested:
+            self._requested.add((execution_id, name))
+            self._process.start(self._send(execution_id, name, delay_ms))
+
+    async def _send(self, execution_id: str, name: str, delay_ms: int) -> None:
+        await asyncio.sleep(delay_ms / 1000)
+        value = value_of(name, 100)
+        while not self.ended.is_set() and execution_id not in self.checker.ended:
+            try:
+                await self._client.send_message(execution_id, name, value, message_id=name)
+                return
+            except _TEMPORARY:
+                continue
+            except (NotFound, Conflict) as error:
+                if execution_id not in self.checker.ended:
+                    self.around.violated(f"task_message: {execution_id} refuses it: {error}")
+                return
+
+    # --- waiting -------------------------------------------------------------------------------
+
+    async def _probe(self) -> None:
+        """Whatever the durable tasks do, the plain queue ends the jobs that it accepts."""
+        around, checker = self.around, self.checker
+        while True:
+            await asyncio.sleep(PROBE_S)
+            try:
+                job = await programs.plain.submit(self._client, [])
+            except _TEMPORARY:
+                checker.counts["plain jobs refused"] += 1
+                continue
+            waited_s = 0.0
+            while job.execution_id not in checker.ended:
+                await asyncio.sleep(0.5)
+                waited_s += 0.5 * around.honest
+                if waited_s > PLAIN_S:
+                    around.violated(f"task_other_queue: {job.execution_id} in {PLAIN} does not end")
+                    return
+
+    async def _wait_for_the_end(self) -> bool:
+        """Return whether all durable tasks have ended."""
+        around, checker = self.around, self.checker
+        progress, since_s = -1, 0.0
+        while not around.honest or {MAIN, HELPERS} & {*checker.unfinished.values()}:
+            if not around.honest or checker.progress != progress:
+                progress, since_s = checker.progress, around.loop.time()
+            if around.loop.time() - since_s > STALL_S:
+                memory = checker.state.memory
+                around.violated(
+                    f"task_stuck: {len(checker.unfinished)} executions get no further, with "
+                    f"{memory.used} bytes in a budget of {memory.budget.max_bytes}: "
+                    f"{list(checker.unfinished)[:5]}"
+                )
+                return False
+            await asyncio.sleep(0.5)
+        for execution_id in self._acknowledged:
+            if execution_id not in checker.ended:
+                around.violated(f"task_lost: {execution_id} was acknowledged, and never ended")
+        return True
+
+    async def _check_recovery(self) -> None:
+        """The room of the ended tasks is free again, unless other clients can fill the limits."""
+        limits, loop = self.around.limits, self.around.loop
+        if (
+            0 < limits.max_state_bytes < 100_000
+            or min(limits.max_pending, limits.queue_share_pct) < 30
+        ):
+            return
+        ends_s = loop.time() + STALL_S
+        while True:
+            try:
+                await programs.plain.submit(self._client, [])
+            except _TEMPORARY as error:
+                if loop.time() < ends_s:
+                    continue
+                self.around.violated(f"task_other_queue: {PLAIN} still takes no job: {error}")
+            return
+
+
+class WorkerHost:
+    """Keeps one real worker running, and ends or pauses it at random while the faults last."""
+
+    def __init__(self, workload: TaskWorkload, name: str) -> None:
+        self.name = name
+        self.ended = workload.ended
+        self._workload = workload
+        self._around = workload.around
+        self._rng = rng = random.Random(workload.rng.random())
+        self._life_s = rng.choice([4.0, 15.0, 1_000.0])
+        self._options = {
+            "concurrency": rng.choice([1, 2, 3, 10]),
+            "prefetch": rng.choice([None, None, 0, 4]),
+            "lease_ms": rng.choice([3_000, 10_000]),
+        }
+        self._lives = 0
+        self._process: Process
+        self._worker: Worker
+        self._start()
+
+    def _later(self, delay_s: float, action: Callable[[], None]) -> None:
+        loop = self._around.loop
+        loop.call_at_for(None, loop.time() + delay_s, action)
+
+    def _start(self) -> None:
+        self._lives += 1
+        name = f"{self.name}-{self._lives}"
+        self._process = process = Process(self._around.loop, name)
+        client = real_client(self._around, self._workload.urls, self.name, process, self._rng)
+        self._worker = Worker(client, tasks=programs.app, name=name, **self._options)
+        process.start(self._work(self._worker))
+        self._later(self._rng.expovariate(1 / self._life_s), self._disturb)
+
+    async def _work(self, worker: Worker) -> None:
+        programs.WORLD.set(self._workload.world)
+        worker.start()
+        session = worker._session
+        session._checkpoints._unsettled = InOrder()
+        await session.task
+        self._later(0.0, self._exit)
+
+    def _disturb(self) -> None:
+        if self._around.honest:
+            return
+        rng, process = self._rng, self._process
+        fault = rng.choice(["killed", "stopped", "paused"])
+        self._around.log("worker", fault, process.name)
+        self._workload.checker.counts[f"workers {fault}"] += 1
+        if fault == "killed":
+            self._exit()
+        elif fault == "stopped":
+            process.start(self._worker.stop(rng.choice([0, 500, 5_000])))
+        else:
+            process.stop()
+            pause_s = rng.uniform(0.2, 5.0)
+            self._later(pause_s, process.resume)
+            self._later(pause_s + rng.expovariate(1 / self._life_s), self._disturb)
+
+    def _exit(self) -> None:
+        self._process.kill()
+        self._process.keep(self._worker)
+        self._around.web.client_died(self._process)
+        self._later(self._rng.choice([0.01, 0.5, 2.0]), self._start)
