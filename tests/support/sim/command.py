@@ -80,6 +80,7 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
             checked["workflows"].update(outcome.workflows)
             checked["durable"].update(outcome.durable)
+            checked["real workers"].update(outcome.tasks)
             checked["members"].update(outcome.members, seeds=bool(outcome.members))
             if outcome.violations:
                 failed.append(outcome.plan)

@@ -29,6 +29,7 @@ from support.sim.clients.debounce import Debouncer
 from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.members import MembersOperator
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
+from support.sim.clients.tasks import TaskWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
     Composer,
@@ -86,6 +87,8 @@ class Outcome(msgspec.Struct):
     """How much the checks of workflows saw, by kind."""
     durable: dict[str, int]
     """How much the checks of durable executions saw, by kind."""
+    tasks: dict[str, int]
+    """How much the checks of real workers saw, by kind."""
     members: dict[str, int]
     """The changes of the members and of the leader, by kind."""
 
@@ -134,6 +137,7 @@ class Simulation:
             limits=plan.limits,
         )
         self.durable = DurableWorkload(self._around, plan)
+        self.tasks = TaskWorkload(self._around, plan.seed, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -152,11 +156,12 @@ class Simulation:
         plan = self.plan
         names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
         settings = settings_for(first, plan.limits)
+        entry_bytes = 2**20 if plan.real_worker else 65_536  # a batch of large checkpoints
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,
-            max_entry_bytes=65_536,
-            log_memory_bytes=65_536,
+            max_entry_bytes=entry_bytes,
+            log_memory_bytes=entry_bytes,
             snapshot_entries=plan.snapshot_entries,
             trailing_entries=max(1, plan.snapshot_entries // 10),
             segment_bytes=20_000,
@@ -225,6 +230,8 @@ class Simulation:
         if plan.composers or plan.scheduled_workflow:
             self._start_workflows()
         self._submitters += self.durable.start()
+        if plan.real_worker:
+            self._submitters += self.tasks.start()
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
@@ -272,6 +279,7 @@ class Simulation:
             repeated=sum(one.repeated for one in self._submitters if type(one) is Administrator),
             workflows=dict(self._workflows.counts),
             durable=dict(self.durable.checker.counts),
+            tasks=dict(+self.tasks.checker.counts),
             members=dict(+self.machines.checker.counts),
         )
 
@@ -482,6 +490,7 @@ class _Witness(Observer):
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
         self._run._workflows.applied(index, state.log_time_ms, applied)
+        self._run.tasks.checker.applied(index, state, applied)
         lines = list(find_violations(state, index, applied.touched))
         if digest is not None and not sizes_add_up(state):
             lines.append("sizes: the size of the state differs from a recount")
@@ -557,4 +566,6 @@ def simulate(plan: Plan) -> Outcome:
     work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.limits.small_entries else {}
     forgetful = mock.patch.object(row_receipts, "RELEASED_KEPT", RELEASED_KEPT)
     with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
-        return Simulation(plan).run()
+        run = Simulation(plan)
+        with run.tasks.patches() if plan.real_worker else contextlib.nullcontext():
+            return run.run()

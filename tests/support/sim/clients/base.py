@@ -23,6 +23,7 @@ from support.sim.checks.options import (
     draw_from,
     with_options,
 )
+from support.sim.checks.tasks import QUEUES as TASK_QUEUES
 from support.sim.checks.timetable_events import QUEUE, PayloadDelivered
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.http import Answer, Lost, Refused, Web, render_request
@@ -48,7 +49,7 @@ DEBOUNCED = "debounced"
 RELAYED = "relayed"
 DURABLE = "durable"
 BULK_QUEUES = ("bulk-source", "bulk-target")
-SEPARATE = (ADMINISTERED, *BULK_QUEUES, DEBOUNCED, RELAYED, DURABLE, *STEP_QUEUES)
+SEPARATE = (ADMINISTERED, *BULK_QUEUES, DEBOUNCED, RELAYED, DURABLE, *STEP_QUEUES, *TASK_QUEUES)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
 """From this long after the end, workers use short polls, so none waits at an empty queue."""

@@ -87,7 +87,7 @@ def deterministic_workers(loop: SimLoop) -> Iterator[None]:
     with (
         mock.patch.object(lease, "time", SimpleNamespace(monotonic=loop.time)),
         mock.patch.object(registration, "socket", SimpleNamespace(gethostname=lambda: "simulated")),
-        mock.patch.object(outcomes, "backtrace_of", lambda *_: "a simulated backtrace"),
+        mock.patch.object(outcomes, "backtrace_of", return_value="a simulated backtrace"),
         mock.patch.object(lease.Lease, "__hash__", lambda self: self.delivery.token),
     ):
         yield

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from unittest import mock
 
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, value_of
@@ -17,7 +17,7 @@ from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
 from support.sim.clients.real_client import deterministic_workers, real_client
 from support.sim.loop import Process
-from support.sim.node import InOrder
+from support.sim.node import InOrder, Place
 from timeball.client import Worker
 from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, Overloaded, Unavailable
 from timeball.cluster.state.apply.durable import room
@@ -39,9 +39,9 @@ class TaskWorkload:
 
     name = "tasks"
 
-    def __init__(self, around: Environment, seed: int, urls: Sequence[str]) -> None:
+    def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
         self.around = around
-        self.urls = urls
+        self.urls = urls = [f"http://{one.settings.node(one.name).http}" for one in places]
         self.rng = rng = random.Random(f"{seed}/tasks")
         self.ended = asyncio.Event()
         self._large_bytes = rng.choice([4_000, 8_000, 8_000, 20_000, 60_000])
@@ -69,9 +69,12 @@ class TaskWorkload:
         return [self, *self._hosts]
 
     async def _run(self) -> None:
-        while self.checker.state.level < SUPPORTED_LEVEL and not self.around.honest:
+        while self._left_s() > 0:
             await asyncio.sleep(0.5)
-        await self._set_quota()
+            if self.checker.state.level == SUPPORTED_LEVEL:
+                break
+        if self.around.limits.refuses:
+            await self._set_quota()
         probe = asyncio.create_task(self._probe())
         probe.add_done_callback(self.around.loop.report)
         await asyncio.gather(self._trickle(), self._wave())
@@ -101,7 +104,9 @@ class TaskWorkload:
 
     async def _wave(self) -> None:
         rng = self.rng
-        await asyncio.sleep(rng.uniform(0, max(0.0, self._left_s())))
+        if self._left_s() <= 0:
+            return
+        await asyncio.sleep(rng.uniform(0, self._left_s()))
         shape = rng.choice([programs.filling_program] * 2 + [programs.aligned_program])
         count = rng.choice([6, 8] if self._large_bytes > SMALL_BYTES else [8, 12, 20])
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
