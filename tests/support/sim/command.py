@@ -79,6 +79,7 @@ def _run_all(chosen: list[Plan], asked: argparse.Namespace) -> list[Plan]:
     with multiprocessing.Pool(jobs, _settle) as pool:
         for number, outcome in enumerate(pool.imap_unordered(_one, work), 1):
             checked["workflows"].update(outcome.workflows)
+            checked["history"].update(outcome.history)
             checked["durable"].update(outcome.durable)
             checked["real workers"].update(outcome.tasks)
             checked["members"].update(outcome.members, seeds=bool(outcome.members))

@@ -79,6 +79,8 @@ class FaultyDisk(SimDisk):
         self._loop = loop
         self._rng = rng
         self.sync_s = TYPICAL_SYNC_S
+        self.has_failed = False
+        """Whether the running process may have met an injected fault of this disk."""
         self.emptied = True
         """Whether it is new or wiped, and its node is not yet known to have been admitted."""
         self.rotten = False
@@ -168,11 +170,17 @@ class FaultyDisk(SimDisk):
         super().wipe()
         self.emptied, self.rotten = True, False
 
+    @property
+    def is_faulty(self) -> bool:
+        return bool(self.fail) or self.capacity is not None or self.rotten
+
     def fill(self) -> None:
         """Leave almost no free space."""
+        self.has_failed = True
         self.capacity = self.used + self._rng.choice([0, 0, 700, 9_000])
 
     def break_syncs(self) -> None:
+        self.has_failed = True
         self.fail["sync"] = OSError(errno.EIO, "the simulated disk failed")
 
     def repair(self) -> None:

@@ -41,6 +41,8 @@ WIDE_FAULTS = {
     "repeating": 1,
     "crash_worker": 2,
     "cut_client": 1,
+    "archive_fails": 1,  # on one host or, if `amount` is 1, on all
+    "archive_hangs": 1,
 }
 VICTIM_FAULTS = {"rot": 2, "wipe": 1}
 """Faults that destroy acknowledged data. They hit only one node, so a majority survives."""
@@ -230,6 +232,8 @@ def _fault(rng: random.Random, at_ms: int, kind: str, names: list[str], victim: 
             amount = rng.choice([0.1, 0.4, 1.0])
         case "lossy" | "unordered" | "repeating":
             amount = rng.choice([0.02, 0.1, 0.3])
+        case "archive_fails" | "archive_hangs":
+            amount = rng.choice([0, 1])
         case "partition":
             amount = rng.randint(1, len(names) - 1)
         case "power" | "blackout" | "kill" | "kill_all":

@@ -146,8 +146,21 @@ class Injector:
         members = self._run.machines.checker
         members.counts["disks emptied after a change"] += members.current.index > 0
         self._run.kill(place)
-        place.disk.wipe()
+        place.wipe()
         return place.start
+
+    def _archive_fails(self, fault: Fault, place: Place, how: str = "fails") -> Undo:
+        places = list(self._run.places.values()) if fault.amount else [place]
+
+        def add(step: int) -> None:
+            for one in places:
+                setattr(one.archive, how, getattr(one.archive, how) + step)
+
+        add(1)
+        return lambda: add(-1)
+
+    def _archive_hangs(self, fault: Fault, place: Place) -> Undo:
+        return self._archive_fails(fault, place, "hangs")
 
     def _snapshot(self, fault: Fault, place: Place) -> None:
         self._run.ask_snapshot(place)

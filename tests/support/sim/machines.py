@@ -41,6 +41,8 @@ class Machines:
         """One name for each request for a removal that may still take effect."""
         self.interruptions: list[Fault] = []
         """Faults that wait for a leader to append a change."""
+        self.gave_up_history = False
+        """Whether a removal was allowed to lose history."""
         self._cluster_id = cluster_id(settings.name, self.urls)
 
     def pick(self, fault: Fault, other_than: str = "") -> str:
@@ -82,7 +84,7 @@ class Machines:
         self._run.kill(place)
         place.in_service = False
         if not keep_disk or place.disk.rotten:
-            place.disk.wipe()
+            place.wipe(in_use=self.may_be_member(place.name))
         place.removed = False
         self._write_file(place)
 

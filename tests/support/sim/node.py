@@ -1,8 +1,8 @@
 """A real node in the simulator, with its own disk and clock, across restarts.
 
 All of `timeball.cluster.node.Node` runs, except its sockets, the event loop monitor and the tuning
-of the garbage collector. The network, disk, clocks and randomness are injected, and HTTP uses
-simulated streams.
+of the garbage collector. The network, disk, archive, clocks and randomness are injected, and HTTP
+uses simulated streams.
 
 A supervisor restarts a node that has halted, unless it was removed. If a node refuses to start
 because its files are corrupted, the supervisor wipes its disk, as the runbook says.
@@ -16,18 +16,21 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from support.sim.archive import SimArchive, SimLink
 from support.sim.disk import FaultyDisk
 from support.sim.http import Passing, Web
 from support.sim.limits import Limits
 from support.sim.loop import Process, SimLoop
 from support.sim.net import Endpoint, Network
 from timeball.cluster import group
+from timeball.cluster.archive.links import Location
 from timeball.cluster.config import Address, NodeSettings, Settings
 from timeball.cluster.config import Process as ProcessSettings
 from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
 from timeball.cluster.raft.observer import Observer
+from timeball.cluster.runtime.memory_limits import UNLIMITED
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
@@ -73,7 +76,7 @@ class SimNode(Node):
         self.forwarder._claims, self.forwarder._cleanups = InOrder(), InOrder()
 
     async def start(self) -> None:
-        await self.group.consensus.start()
+        await self.group.start()
 
 
 class Place:
@@ -90,10 +93,14 @@ class Place:
         rng: random.Random,
         witnesses: Callable[[Place], list[Observer]],
         log: Callable[..., None],
+        violated: Callable[[str], None],
     ) -> None:
         self.name = name
         self.web = web
         self.disk = FaultyDisk(loop, random.Random(rng.random()))
+        self.archive = SimArchive()
+        self.archive_buffer_bytes: int | None = None
+        """None if its nodes have no archive."""
         self.process: Process
         self.node: SimNode | None = None
         self.up = False
@@ -119,6 +126,7 @@ class Place:
         self._rng = rng
         self._witnesses = witnesses
         self._log = log
+        self._violated = violated
         self._endpoint: Endpoint
 
     def wall_clock_ms(self) -> int:
@@ -131,12 +139,17 @@ class Place:
             return
         self.up = True
         self.lives += 1
+        self.disk.has_failed = self.disk.is_faulty
         self.removed = False
         self.process = process = Process(self._loop, f"{self.name}/{self.lives}")
         self._endpoint = Endpoint(self._network, self.name, process, self.settings.members())
         process.call_at(self._loop.time(), self._begin, process, self.settings)
 
     def _begin(self, process: Process, settings: Settings) -> None:
+        link, buffer_bytes = (
+            SimLink(self.archive, self.disk, self._violated),
+            self.archive_buffer_bytes,
+        )
         node = SimNode(
             settings,
             self.name,
@@ -147,6 +160,8 @@ class Place:
             network=self._endpoint,
             disk=self.disk,
             raft=self._raft,
+            archive=None if buffer_bytes is None else Location(link),
+            memory=UNLIMITED._replace(archive_feed=buffer_bytes or UNLIMITED.archive_feed),
         )
         for observer in (*self._witnesses(self), _Supervisor(self, process)):
             node.group.consensus.add_observer(observer)
@@ -170,6 +185,8 @@ class Place:
 
     def halted(self, process: Process, reason: str) -> None:
         self._log("halted", self.name, reason)
+        if not (self.node.group.removed or self.disk.has_failed or self.disk.rotten):
+            self._violated(f"halt: {self.name}: {reason}")
         self._loop.call_at_for(None, self._loop.time(), self._end, process)
 
     def _end(self, process: Process) -> None:
@@ -184,7 +201,12 @@ class Place:
         """Wipe the disk of a node that found corruption, and restart it."""
         if process is self.process and process.alive:
             self._end(process)
-            self.disk.wipe()
+            self.wipe()
+
+    def wipe(self, *, in_use: bool = True) -> None:
+        """Erase the disk with the archive. `in_use` says that the host may be a member."""
+        self.disk.wipe()
+        self.archive.wipe(in_use=in_use)
 
     def _start_again(self) -> None:
         if self.wanted:
@@ -202,6 +224,7 @@ class Place:
         self._endpoint.die(vanished=power)
         self.web.die(self.name, vanished=power)
         self.disk.interrupt()
+        self.archive.drop_buffer()
         if power:
             self.disk.crash(self._rng)
 
@@ -220,6 +243,9 @@ class _Supervisor(Observer):
     def __init__(self, place: Place, process: Process) -> None:
         self._place = place
         self._process = process
+
+    def on_applied(self, index: int, *_: object) -> None:
+        self._place.archive.applied(index)
 
     def on_halt(self, reason: str) -> None:
         self._place.halted(self._process, reason)

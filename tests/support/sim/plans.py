@@ -12,7 +12,7 @@ from collections.abc import Collection
 import msgspec
 
 from support.sim.faults import BYTES_PER_S, LEAP, Fault, draw_faults
-from support.sim.limits import DEFAULTS, Limits
+from support.sim.limits import DEFAULTS, Limits, draw_limits
 
 FEATURES = {
     "jobs": 3,
@@ -108,6 +108,9 @@ def plan(
     if leaps and not features:
         on = on - _BROKEN_BY_LEAP | _NEEDED_BY_LEAP
     leaps = leaps and on >= _NEEDED_BY_LEAP and not on & _BROKEN_BY_LEAP
+    limits = draw_limits(seed) if limits is None else limits
+    if limits.max_state_bytes == 1:  # it remembers no request id, which this client relies on
+        on.discard("administrator")
     cost = max(1, sum(FEATURES.get(name, 1) for name in on))
     length_ms = min(rng.choice([20_000, 40_000, 60_000]), _WORK // cost // 1_000 * 1_000)
     nodes, skews_ms, faults = draw_faults(
@@ -123,7 +126,7 @@ def plan(
         snapshot_entries=rng.choice([60, 200, 800]),
         skews_ms=skews_ms,
         faults=faults,
-        limits=DEFAULTS if limits is None else limits,
+        limits=limits,
         bytes_per_s=rng.choice(BYTES_PER_S),
         tasks="tasks" in on,
         queue_limits="queue_limits" in on,

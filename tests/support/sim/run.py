@@ -8,6 +8,7 @@ import gc
 import hashlib
 import logging
 import random
+import traceback
 from collections.abc import Callable, Iterator
 from itertools import permutations
 from typing import Any
@@ -15,7 +16,9 @@ from unittest import mock
 
 import msgspec
 
-from support.sim.checks.queues import LimitsChecker, Operator
+from support.sim.archive import scaled_writes
+from support.sim.checks.history import History
+from support.sim.checks.queues import LimitsChecker, Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
 from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import find_violations
@@ -28,7 +31,9 @@ from support.sim.clients.base import SEPARATE, Client, Environment, Submitter, W
 from support.sim.clients.debounce import Debouncer
 from support.sim.clients.durable_workload import DurableWorkload
 from support.sim.clients.members import MembersOperator
+from support.sim.clients.notifications import Subscriber
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
+from support.sim.clients.reader import Reader
 from support.sim.clients.tasks import TaskWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
@@ -38,7 +43,7 @@ from support.sim.clients.workflows import (
     WorkflowClient,
     check_at_rest,
 )
-from support.sim.faults import CHANGES, CLOCK_JUMP, MAX_SKEW_MS, UPGRADE, node_names
+from support.sim.faults import CHANGES, CLOCK_JUMP, LEAP, LEAP_MS, MAX_SKEW_MS, UPGRADE, node_names
 from support.sim.http import Web
 from support.sim.injector import Injector
 from support.sim.loop import SimLoop, Spinning
@@ -49,7 +54,7 @@ from support.sim.plans import Plan
 from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Halted, SnapshotInProgress
+from timeball.cluster.raft.errors import ConsensusError, Corrupted, Halted, SnapshotInProgress
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.indexes import outbox as row_receipts
 from timeball.cluster.state.schema import workflows as workflow_limits
@@ -89,6 +94,8 @@ class Outcome(msgspec.Struct):
     """How much the checks of durable executions saw, by kind."""
     tasks: dict[str, int]
     """How much the checks of real workers saw, by kind."""
+    history: dict[str, int]
+    """How much the checks of searches, reads, notifications and limits saw, by kind."""
     members: dict[str, int]
     """The changes of the members and of the leader, by kind."""
 
@@ -120,6 +127,13 @@ class Simulation:
         self._skewed = any(plan.skews_ms) or any(f.kind == "clock" for f in plan.faults)
         jumps = any(fault.kind == CLOCK_JUMP for fault in plan.faults)
         self._max_skew_ms = MAX_SKEW_MS if self._skewed else 0
+        ahead_ms = self._max_skew_ms + LEAP_MS * plan.has(LEAP)
+        self.history = History(
+            plan.limits,
+            archives=plan.archive,
+            is_owed=self._is_owed,
+            latest_ms=lambda: self._true_ms() + ahead_ms,
+        )
         self._around = Environment(
             loop=self.loop,
             web=self.web,
@@ -132,6 +146,7 @@ class Simulation:
             broken=self._broken,
             violated=self._consensus_checker.violated,
             ends_ms=EPOCH_MS + plan.length_ms,
+            history=self.history,
             skewed=self._skewed,
             tasks=plan.tasks,
             limits=plan.limits,
@@ -182,7 +197,9 @@ class Simulation:
                 self._new_rng(),
                 lambda place: [_Witness(self, place), MembersWitness(self.machines, place)],
                 self.log,
+                self.violated,
             )
+            place.archive_buffer_bytes = plan.limits.archive_buffer_bytes if plan.archive else None
             place.skew_ms, place.in_service = skew_ms, name in first
             if plan.has(UPGRADE) and name in first:
                 place.level = DURABLE_TASKS - 1
@@ -213,32 +230,36 @@ class Simulation:
             place = plan.timekeepers + 1
             self._submitters.append(EarlyPauser(self._around, f"t{place}", self._new_rng(), place))
         if plan.queue_limits:
-            rng = random.Random(f"{plan.seed}/operator")
-            self._submitters.append(Operator(self._around, "operator", rng))
+            self._submitters.append(Operator(*self._parts("operator")))
         if plan.administrator:
-            rng = random.Random(f"{plan.seed}/administrator")
-            self._submitters.append(Administrator(self._around, "administrator", rng))
+            self._submitters.append(Administrator(*self._parts("administrator")))
         if plan.bulk:
-            rng = random.Random(f"{plan.seed}/bulk")
-            self._submitters.append(BulkAdministrator(self._around, "bulk", rng))
+            self._submitters.append(BulkAdministrator(*self._parts("bulk")))
         if plan.debouncer:
-            rng = random.Random(f"{plan.seed}/debouncer")
-            self._submitters.append(Debouncer(self._around, "debouncer", rng))
+            self._submitters.append(Debouncer(*self._parts("debouncer")))
         if plan.outbox:
-            rng = random.Random(f"{plan.seed}/relays")
-            self._submitters.append(Relays(self._around, "relays", rng))
+            self._submitters.append(Relays(*self._parts("relays")))
         if plan.composers or plan.scheduled_workflow:
             self._start_workflows()
         self._submitters += self.durable.start()
         if plan.real_worker:
             self._submitters += self.tasks.start()
+        if plan.notifications:
+            self._submitters.append(Subscriber(*self._parts("subscriber")))
+        if plan.searches:
+            self._submitters.append(reader := Reader(*self._parts("reader")))
+            reader.process.start(reader.read_until_the_end())
+        quotas = Client(*self._parts("quotas"))
+        quotas.process.start(set_quotas(quotas))
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
-            self.loop.run(lambda: self.done or self.loop.time() > ends_s)
+            with _logged_bugs(self.violated):
+                self.loop.run(lambda: self._is_over() or self.loop.time() > ends_s)
         except Spinning as error:
             self._consensus_checker.violated(f"spinning: {error}")
-        if not self.done and not self.loop.failures:
+        self.history.counts["runs cut short"] += self.history.repeats_a_forgotten_id
+        if not self._is_over() and not self.loop.failures:
             self._consensus_checker.violated("stuck: the cluster gives no final answers")
         for failure in self.loop.failures:
             self._consensus_checker.violated(f"failure: {failure}")
@@ -248,11 +269,18 @@ class Simulation:
         self.loop.end()
         return self._outcome()
 
+    def _is_over(self) -> bool:
+        """No client can predict the cluster once a request has legally taken effect twice."""
+        return self.done or self.history.repeats_a_forgotten_id
+
+    def _parts(self, name: str) -> tuple[Environment, str, random.Random]:
+        return self._around, name, random.Random(f"{self.plan.seed}/{name}")
+
     def _start_workflows(self) -> None:
         plan = self.plan
 
         def parts(name: str) -> tuple[Environment, str, random.Random, WorkflowChecker]:
-            return self._around, name, random.Random(f"{plan.seed}/{name}"), self._workflows
+            return *self._parts(name), self._workflows
 
         for queue in STEP_QUEUES:
             StepWorker(*parts(f"{queue}-worker"), queue)
@@ -280,6 +308,7 @@ class Simulation:
             workflows=dict(self._workflows.counts),
             durable=dict(self.durable.checker.counts),
             tasks=dict(+self.tasks.checker.counts),
+            history=dict(+self.history.counts),
             members=dict(+self.machines.checker.counts),
         )
 
@@ -297,6 +326,10 @@ class Simulation:
         if self.plan.timekeepers or self.plan.early_pauses:
             self._consensus_checker.violations += await Closing(self._auditor).close()
         at_rest = await self._rest()
+        for submitter in self._submitters:
+            if at_rest and isinstance(submitter, Subscriber):
+                await submitter.close()
+                at_rest = await self._rest()
         self.final = final = await self._read_final_state() if at_rest else None
         if final is None:
             self._consensus_checker.violated(f"stuck: {self._standing()}")
@@ -313,8 +346,24 @@ class Simulation:
                 auditor = WorkflowClient(self._around, "auditor", self._new_rng(), self._workflows)
                 auditor.process = self._auditor.process
                 await check_at_rest(auditor)
+            await self._audit_history()
         await self.durable.judge(self._auditor.process, at_rest=final is not None)
         self.done = True
+
+    async def _audit_history(self) -> None:
+        reader = Reader(*self._parts("auditor"))
+        reader.process = self._auditor.process
+        names = self.machines.urls
+        for name in names if self.plan.archive else names[-1:]:  # memory is the same on all
+            await reader.audit(name)
+
+    def _is_owed(self, index: int) -> bool:
+        """Whether the faults so far cannot explain that no archive has an entry."""
+        archives = {name: place.archive for name, place in self.places.items()}
+        if not (self.machines.gave_up_history or any(a.has_suffered for a in archives.values())):
+            return True
+        staying = [name for name in self.machines.urls if name not in self.machines.leaving]
+        return any(index in archives[name].owed for name in staying)
 
     async def _all_ended(self) -> None:
         """Wait until all clients have finished. Each has its own deadline."""
@@ -322,7 +371,7 @@ class Simulation:
             await submitter.ended.wait()
 
     async def _rest(self) -> bool:
-        """Wait until nothing is scheduled or leased, and all nodes agree."""
+        """Wait until nothing is scheduled or leased, all nodes agree, and no gap is left."""
         ends = self.loop.time() + SETTLE_S
         while self.loop.time() < ends:
             await asyncio.sleep(0.5)
@@ -334,6 +383,7 @@ class Simulation:
             if (
                 None not in nodes
                 and len({node.group.consensus.applied_index for node in nodes}) == 1
+                and all(_archive_state(node) in ("complete", "off") for node in nodes)
             ):
                 return True
         return False
@@ -350,6 +400,7 @@ class Simulation:
             lines.append(
                 f"{place.name} {c.role} term {c.term} leader {c.leader} serving {place.leads}"
                 f" last {c.last_index} commit {c.commit_index} applied {c.applied_index} {depth}"
+                f" archive {_archive_state(node)}"
             )
         return "; ".join(lines)
 
@@ -372,6 +423,8 @@ class Simulation:
         executions = await self._all("/v1/executions", messages.ExecutionList)
         if jobs is None or executions is None:
             return None
+        jobs += self.history.forgotten_jobs(jobs)
+        executions += self.history.forgotten_executions(executions)
         return FinalState(
             asked_us=asked_us,
             jobs=[job for job in jobs if job.queue not in SEPARATE],
@@ -476,6 +529,10 @@ class Simulation:
         self._consensus_checker.violated(f"answer: {what}")
 
 
+def _archive_state(node: SimNode) -> str:
+    return node.group.services.archive.status().state
+
+
 class _Witness(Observer):
     """Reports what one node process does to the checkers."""
 
@@ -489,6 +546,7 @@ class _Witness(Observer):
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
         digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
         state, judge = self._place.node.group.state, self._limits
+        self._run.history.applied(index, state, applied)
         self._run._workflows.applied(index, state.log_time_ms, applied)
         self._run.tasks.checker.applied(index, state, applied)
         lines = list(find_violations(state, index, applied.touched))
@@ -547,11 +605,33 @@ class _Witness(Observer):
 
 
 @contextlib.contextmanager
+def _logged_bugs(violated: Callable[[str], None]) -> Iterator[None]:
+    """Report each exception that the cluster catches and logs as an error, except a disk's."""
+
+    def note(record: logging.LogRecord) -> bool:
+        error = record.exc_info and record.exc_info[1]
+        if error and not isinstance(error, OSError | ConsensusError | Corrupted):
+            rule = "derived" if record.name == "timeball.cluster.derived" else "exception"
+            where = traceback.extract_tb(error.__traceback__)[-1].name
+            violated(f"{rule}: {record.getMessage()}: {error!r} in {where}")
+        return False
+
+    handler, logger = logging.NullHandler(), logging.getLogger("timeball.cluster")
+    handler.handle = note
+    root = logging.getLogger("timeball")
+    with (
+        mock.patch.object(logger, "handlers", [handler]),
+        mock.patch.multiple(root, handlers=[logging.NullHandler()], propagate=False),
+    ):
+        yield
+
+
+@contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """Disable logging and automatic garbage collection, which would disturb a run."""
+    """Disable most logging and automatic garbage collection, which would disturb a run."""
     collecting = gc.isenabled()
     gc.disable()
-    logging.disable(logging.CRITICAL)
+    logging.disable(logging.WARNING)
     try:
         yield
     finally:
@@ -567,5 +647,6 @@ def simulate(plan: Plan) -> Outcome:
     forgetful = mock.patch.object(row_receipts, "RELEASED_KEPT", RELEASED_KEPT)
     with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
         run = Simulation(plan)
-        with run.tasks.patches() if plan.real_worker else contextlib.nullcontext():
+        workers = run.tasks.patches() if plan.real_worker else contextlib.nullcontext()
+        with workers, scaled_writes(plan.limits.archive_buffer_bytes):
             return run.run()

@@ -1,4 +1,4 @@
-"""A client that changes queue settings, and a checker of the leases granted under them.
+"""Clients that change queue settings, and a checker of the leases granted under them.
 
 The checker uses the leases in a node's state after each entry, not the node's counters.
 """
@@ -10,7 +10,10 @@ import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
+from msgspec.structs import asdict, replace
+
 from support.sim.clients.base import Client, Environment
+from support.sim.limits import Quota
 from timeball.client import messages
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution
@@ -21,7 +24,7 @@ MEAN_PAUSE_S = 1.2
 
 
 class Operator(Client):
-    """Pauses and limits queues until the end of the run, then lifts all limits."""
+    """Pauses and limits queues until the end of the run, then lifts all but the quotas."""
 
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
@@ -52,6 +55,7 @@ class Operator(Client):
         )
 
     async def _put(self, queue: str, settings: messages.QueueSettings) -> bool:
+        settings = replace(settings, **asdict(self.around.limits.quotas.get(queue, Quota())))
         answer = await self.ask(
             "PUT", f"/v1/queues/{queue}", settings, kind=messages.QueueDetails, patience_s=3.0
         )
@@ -59,6 +63,16 @@ class Operator(Client):
             return False
         self.around.log("configured", queue, settings.state, answer.version)
         return True
+
+
+async def set_quotas(client: Client) -> None:
+    """Give the queues their quotas, which stay. Some work may have been accepted before."""
+    for queue, quota in client.around.limits.quotas.items():
+        await asyncio.sleep(client.rng.choice([0, 0, 2]))
+        update = messages.QueueUpdate(**asdict(quota))
+        answer = await client.insist("PATCH", f"/v1/queues/{queue}", messages.QueueDetails, update)
+        if isinstance(answer, messages.Problem):
+            client.expect_full(answer, f"the quota of {queue}")
 
 
 class LimitsChecker:

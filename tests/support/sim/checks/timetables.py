@@ -153,10 +153,8 @@ def judge_accounting(seen: Timetables) -> Iterator[str]:
                 counts["fired" if line.fate == "planned" else line.fate] += line.count
         # A backfilled run stays one when the timetable comes to its time, and counts as its run.
         planned_ms = instant_ms(timetable.planned_at)
-        adopted = sum(
-            line.fate == "backfilled" and instant_ms(line.first_at) <= planned_ms
-            for line in answer.past
-        )
+        backfilled = seen.of_origin(job_id, "backfill")
+        adopted = sum(instant_ms(view.nominal_at) <= planned_ms for view in backfilled)
         for fate in ("fired", "coalesced", "skipped", "missed"):
             beyond = getattr(timetable, fate) - counts[fate]
             if not 0 <= beyond <= (adopted if fate == "fired" else 0):
@@ -295,8 +293,9 @@ def judge_triggers(seen: Timetables) -> Iterator[str]:
 
 def _trigger_ran(seen: Timetables, first: Responded, made: Iterable[str]) -> Iterator[str]:
     explained = seen.explained.get(first.job_id)
-    if explained is None:
-        yield f"{first.job_id}: triggered, and now unknown"
+    if explained is None:  # retention has removed it, or else it is not among the jobs either
+        if first.job_id not in seen.run.jobs:
+            yield f"{first.job_id}: triggered, and now unknown"
         return
     rules = {schedule.overlap for schedule in seen.schedules(explained)}
     cancelled = seen.run.jobs[first.job_id].state == "cancelled"

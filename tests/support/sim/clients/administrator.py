@@ -27,9 +27,14 @@ class Contradiction(Exception):
     """A response is not what the writes before it imply."""
 
 
+class Abandoned(Exception):
+    """The limits do not let a scenario go on."""
+
+
 class Administrator(Client):
     """Runs one scenario after the other until the run's end."""
 
+    queues: tuple[str, ...] = (ADMINISTERED,)
     dead_queue = ADMINISTERED
 
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
@@ -47,9 +52,37 @@ class Administrator(Client):
         try:
             while self.around.true_ms() < self.around.ends_ms:
                 await self.rng.choice(self._scenarios())()
+        except Abandoned:
+            await self._cancel_all()
         except Contradiction as contradiction:
-            self.around.violated(f"idempotency: {contradiction}")
+            if not self._may_have_lost_dead_letters():
+                self.around.violated(f"idempotency: {contradiction}")
+            await self._cancel_all()
         self.ended.set()
+
+    def _may_have_lost_dead_letters(self) -> bool:
+        history = self.around.history
+        return any(
+            record.facts is not None
+            and (record.facts.queue, record.facts.outcome) == (self.dead_queue, "dead")
+            and history.may_be_gone(name)
+            for name, record in history.records.items()
+        )
+
+    async def _cancel_all(self) -> None:
+        for queue in self.queues:
+            path = f"/v1/jobs?consistency=strong&queue={queue}&limit=1000"
+            page = await self.insist("GET", path, messages.JobList)
+            for job in page.jobs if isinstance(page, messages.JobList) else ():
+                if job.state == "active":
+                    await self.insist(
+                        "POST", f"/v1/jobs/{job.job_id}/cancel", messages.JobCancelled
+                    )
+
+    async def _create(self, batch: messages.NewJobs) -> None:
+        created = await self._send("POST", "/v1/jobs/batch", messages.JobsCreated, batch)
+        if any(self.is_full(result.problem) for result in created.results):
+            raise Abandoned
 
     async def _send(
         self, method: str, path: str, kind: Any, body: Any = None, headers: Any = None
@@ -62,6 +95,10 @@ class Administrator(Client):
             request_id = request_id if in_doubt else self.new_id()
             sent = {"timeball-request-id": request_id, **(headers or {})}
             answer = await self.ask(method, path, body, kind=kind, headers=sent, patience_s=0.0)
+            if self.is_full(answer):
+                if not in_doubt or self.around.is_calm:
+                    raise Abandoned
+                answer = None
             if isinstance(answer, messages.Problem):
                 raise Contradiction(f"{method} {path} ({request_id}) was refused: {answer.detail}")
             if answer is not None:
@@ -107,7 +144,7 @@ class Administrator(Client):
     async def _dead_letters(self) -> None:
         job = messages.NewJob(queue=ADMINISTERED, retry=messages.Retry(max_attempts=1))
         batch = messages.NewJobs([job] * DEAD_LETTERS)
-        await self._send("POST", "/v1/jobs/batch", messages.JobsCreated, batch)
+        await self._create(batch)
         await self._let_die(DEAD_LETTERS)
         left = DEAD_LETTERS
         for verb, status, kind, by_id in (
@@ -136,6 +173,8 @@ class Administrator(Client):
             queue=self.dead_queue, worker=self.name, max_executions=99, lease_ms=500
         )
         while (dead := len(await self._dead())) < count:
+            if self._may_have_lost_dead_letters():
+                raise Abandoned
             await self._send("POST", "/v1/claims", messages.Claimed, claim)
         expect("dead letters", dead, count)
 
@@ -165,6 +204,7 @@ class Administrator(Client):
 class BulkAdministrator(Administrator):
     """Takes batches of jobs through every bulk action. Each action must count each job once."""
 
+    queues = BULK_QUEUES
     dead_queue = BULK_QUEUES[1]
 
     def _scenarios(self) -> list[Any]:
@@ -179,7 +219,7 @@ class BulkAdministrator(Administrator):
             tags=[tag],
         )
         batch, tagged = messages.NewJobs([job] * count), messages.BulkFilter(tag=tag)
-        await self._send("POST", "/v1/jobs/batch", messages.JobsCreated, batch)
+        await self._create(batch)
         await self._act("run_now", tagged, count)
         await self._act("move", tagged, count, self.dead_queue)
         if count < DEAD_LETTERS:

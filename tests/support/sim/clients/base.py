@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from support.sim.checks.history import History
 from support.sim.checks.options import (
     OFFERS,
     TASK_LISTS,
@@ -48,13 +49,26 @@ ADMINISTERED = "administered"
 DEBOUNCED = "debounced"
 RELAYED = "relayed"
 DURABLE = "durable"
+NOTIFIED = "notifications"
 BULK_QUEUES = ("bulk-source", "bulk-target")
-SEPARATE = (ADMINISTERED, *BULK_QUEUES, DEBOUNCED, RELAYED, DURABLE, *STEP_QUEUES, *TASK_QUEUES)
+SEPARATE = (
+    ADMINISTERED,
+    *BULK_QUEUES,
+    DEBOUNCED,
+    RELAYED,
+    DURABLE,
+    NOTIFIED,
+    *STEP_QUEUES,
+    *TASK_QUEUES,
+)
 """The queues whose jobs have checks of their own."""
 HURRY_MS = 30_000
 """From this long after the end, workers use short polls, so none waits at an empty queue."""
-_RETRY_STATUSES = (429, 503, 507)
-"""Statuses after which a request is retried."""
+CALM_MS = 3_000
+"""From this long after the end, no delayed attempt of a request is still on its way."""
+FULL = 429
+_RETRY_STATUSES = (FULL, 503, 507)
+"""Statuses after which a request is retried, unless the cluster may stay full."""
 
 
 class Environment(msgspec.Struct, eq=False):
@@ -75,12 +89,17 @@ class Environment(msgspec.Struct, eq=False):
     violated: Callable[[str], None]
     ends_ms: int
     """When submitters stop, and recurring jobs with them."""
+    history: History
     honest: bool = False
     """Whether workers have stopped misbehaving."""
     skewed: bool = False
     tasks: bool = False
     limits: Limits = DEFAULTS
     demands: OptionsChecker = msgspec.field(default_factory=OptionsChecker)
+
+    @property
+    def is_calm(self) -> bool:
+        return self.true_ms() > self.ends_ms + CALM_MS
 
 
 class Client:
@@ -114,7 +133,8 @@ class Client:
         """Return the decoded response, a final Problem, or None after the deadline.
 
         `timeout_s` limits each attempt. A request with an unknown outcome is retried, which is safe
-        because every request of these clients is idempotent.
+        because every request of these clients is idempotent. Under tight limits a 429 is final,
+        unless an earlier attempt may still take effect.
         """
         around, loop = self.around, self.around.loop
         raw = b"" if body is None else _encode(body)
@@ -122,7 +142,7 @@ class Client:
         if raw:
             sent["content-type"] = TYPE
         request = render_request(method, path, raw, sent)
-        ends = loop.time() + patience_s
+        ends, doubts = loop.time() + patience_s, self.doubts
         while True:
             node = self._node
             try:
@@ -134,11 +154,30 @@ class Client:
                 around.log("answer", self.name, node, path, answer.status)
                 if answer.status not in _RETRY_STATUSES:
                     return self._decoded(path, answer, kind)
+                if answer.status == FULL and around.limits.refuses:
+                    around.history.counts["refusals"] += 1
+                    if self.doubts == doubts or around.is_calm:
+                        return _problem(answer)
+                    await asyncio.sleep(1)
                 self.doubts += _problem(answer).outcome == "unknown"
             self._node = self.rng.choice(around.nodes)
             if loop.time() >= ends:
                 return None
             await asyncio.sleep(self.rng.uniform(0.02, 0.3))
+
+    async def insist(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
+        """Repeat a request, under one request id, until it has a final response."""
+        headers = {} if method == "GET" else {"timeball-request-id": self.new_id()}
+        return await self.ask(method, path, body, kind=kind, headers=headers, patience_s=math.inf)
+
+    def is_full(self, problem: Any) -> bool:
+        """Whether this is a refusal that the run's limits explain."""
+        is_problem = isinstance(problem, messages.Problem)
+        return is_problem and problem.status == FULL and self.around.limits.refuses
+
+    def expect_full(self, problem: Any, what: str) -> None:
+        if not self.is_full(problem):
+            self.around.broken(f"{what} was refused: {problem}")
 
     def _decoded(self, path: str, answer: Answer, kind: Any) -> Any:
         if answer.status < 300:
@@ -178,7 +217,8 @@ class Submitter(Client):
             elif roll < 0.82:
                 await self._create([self._new_job() for _ in range(rng.randint(2, 6))])
             elif roll < 0.87 and self._keyed:
-                await self._create([rng.choice(self._keyed)])
+                kept = 2 if around.limits.max_state_bytes else len(self._keyed)
+                await self._create([rng.choice(self._keyed[-kept:])])
             elif roll < 0.95:
                 await self._cancel(rng.choice(self._jobs))
             elif not around.skewed:
@@ -205,7 +245,7 @@ class Submitter(Client):
                 schedule = messages.Cron("*/2 * * * * *", until=schedule.until)
         job = messages.NewJob(
             queue=rng.choice(["even", "even", "odd"]),
-            payload=rng.randrange(1000),
+            payload={"order": rng.randrange(12)},
             schedule=schedule,
             priority=rng.choice([5, 5, 5, 1, 9]),
             partition_key=rng.choice(["", "", "a", "b"]),
@@ -252,8 +292,9 @@ class Submitter(Client):
             return
         for position, (job, result) in enumerate(zip(jobs, results, strict=True)):
             if not isinstance(result, messages.JobCreated) or result.status == "refused":
-                if not _too_late(result):
-                    around.broken(f"a create was refused: {result}")
+                problem = result.problem if isinstance(result, messages.JobCreated) else result
+                if not _too_late(problem):
+                    self.expect_full(problem, "a create")
                 continue
             self._jobs.append(result.job_id)
             around.demands.created(result.job_id, job)
@@ -292,9 +333,9 @@ class Submitter(Client):
 
     async def _replay(self) -> None:
         around = self.around
-        page = await self.ask("GET", "/v1/executions?state=dead", kind=messages.ExecutionList)
-        listed = page.executions if isinstance(page, messages.ExecutionList) else []
-        dead = [one for one in listed if one.queue not in SEPARATE]
+        path = f"/v1/dead?queue={self.rng.choice(['even', 'odd', QUEUE])}&limit=10"
+        page = await self.ask("GET", path, kind=messages.ExecutionList)
+        dead = page.executions if isinstance(page, messages.ExecutionList) else []
         if not dead:
             return
         execution_id = self.rng.choice(dead).execution_id
@@ -317,11 +358,9 @@ class Submitter(Client):
             )
 
 
-def _too_late(result: Any) -> bool:
+def _too_late(problem: messages.Problem) -> bool:
     """Whether a recurring job had ended before the cluster received it."""
-    problem = result.problem if isinstance(result, messages.JobCreated) else result
-    errors = problem.errors if isinstance(problem, messages.Problem) else []
-    return any(error.field.endswith("schedule.until") for error in errors)
+    return any(error.field.endswith("schedule.until") for error in problem.errors)
 
 
 class Worker(Client):

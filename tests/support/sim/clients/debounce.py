@@ -58,6 +58,8 @@ class Debouncer(Client):
             )
             sent_ms = around.true_ms() + around.earliest_lead_ms
             execution_id = await self._create(job)
+            if execution_id is None:
+                continue
             self._covered[execution_id].append((job, sent_ms))
             if job.idempotency_key:
                 keyed.append((job, execution_id))
@@ -67,17 +69,15 @@ class Debouncer(Client):
                     around.violated(f"debounce_extra: a repeat of {job.payload} got another job")
         self.ended.set()
 
-    async def _create(self, job: messages.NewJob) -> str:
-        """Retry until the outcome is known."""
-        headers = {"timeball-request-id": self.new_id()}
+    async def _create(self, job: messages.NewJob) -> str | None:
+        """Retry until the outcome is known. Return None if there is no room."""
         while True:
-            answer = await self.ask(
-                "POST", "/v1/jobs", job, headers=headers, kind=messages.JobCreated
-            )
+            answer = await self.insist("POST", "/v1/jobs", messages.JobCreated, job)
             if isinstance(answer, messages.JobCreated):
                 return answer.execution_id
-            if answer is not None and "feature level" not in answer.detail:
-                self.around.broken(f"a debounced submit was refused: {answer}")
+            if "feature level" not in answer.detail:
+                self.expect_full(answer, "a debounced submit")
+                return None
             await asyncio.sleep(0.5)
 
     async def _claim(self) -> None:

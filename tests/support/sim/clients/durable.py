@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from datetime import datetime
 from typing import Any
@@ -24,6 +25,10 @@ MAX_STALL_MS = 30_000
 """How long a run may go without a delivery once the faults have ended."""
 
 
+class Gone(Exception):
+    """An execution has ended, and a client can do no more with it."""
+
+
 class DurableClient(Client):
     """Repeats each request until it has a response."""
 
@@ -32,36 +37,48 @@ class DurableClient(Client):
         self.checker = checker
 
     async def send(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
-        headers = {} if method == "GET" else {"timeball-request-id": self.new_id()}
-        while True:
-            answer = await self.ask(method, path, body, kind=kind, headers=headers)
-            if is_below_level(answer):
-                await asyncio.sleep(1)
-            elif answer is not None:
-                return answer
+        while is_below_level(answer := await self.insist(method, path, kind, body)):  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        return answer
 
     async def read(self, path: str, kind: Any, query: str = "") -> Any:
         return await self.send("GET", f"/v1/executions{path}?consistency=strong{query}", kind)
 
+    async def read_one(self, execution_id: str, part: str, kind: Any, query: str = "") -> Any:
+        """Read an execution or a part of it. Raises Gone."""
+        since = self.around.history.index
+        answer = await self.read(f"/{execution_id}{part}", kind, query)
+        if isinstance(answer, messages.Problem):
+            if self.around.history.records[execution_id].index <= since:
+                for violation in self.around.history.judge_missing(execution_id, answer):
+                    self.around.violated(violation)
+            raise Gone
+        return answer
+
     async def read_checkpoints(self, run: Run, ended: messages.ExecutionView) -> list[str]:
         """Show the checker what an execution has stored at its end. Return the names."""
         sent_ms = self.around.true_ms()
-        table = await self.read(f"/{ended.execution_id}/checkpoints", messages.CheckpointList)
+        table = await self.read_one(ended.execution_id, "/checkpoints", messages.CheckpointList)
         self.checker.read(run, ended, table, self.checker.since(sent_ms))
         return [one.name for one in table.checkpoints]
 
     async def audit(self) -> None:
         """Read the children that were interrupted, and check everything. The cluster is at rest."""
         page = await self.read("", messages.ExecutionList, f"&queue={DURABLE}&limit=1000")
+        if isinstance(page, messages.Problem) and page.status == 404:  # the queue has no job
+            page = messages.ExecutionList([], None, 0)
         assert page.cursor is None
         runs = {run.execution_id: run for run in self.checker.runs.values()}
-        for view in sorted(page.executions, key=lambda one: int(one.job_id)):
+        gone = self.around.history.forgotten_executions(page.executions)
+        views = [*page.executions, *(one for one in gone if one.queue == DURABLE)]
+        for view in sorted(views, key=lambda one: int(one.job_id)):
             if view.parent_id in runs:
                 run = runs[view.execution_id] = runs[view.parent_id]
                 if view.state != "succeeded":
                     self.checker.counts[f"{view.state} children"] += 1
-                    await self.read_checkpoints(run, view)
-        self.checker.judge(page.executions)
+                    with contextlib.suppress(Gone):
+                        await self.read_checkpoints(run, view)
+        self.checker.judge(views)
 
 
 class Director(DurableClient):
@@ -82,9 +99,12 @@ class Director(DurableClient):
             if self.around.true_ms() >= self.around.ends_ms:
                 break
             cancel_ms = await self._start()
-            view = await self._follow(cancel_ms)
-            if view is not None:
-                await self._close(view)
+            try:
+                if self._run.execution_id and (view := await self._follow(cancel_ms)):
+                    await self._close(view)
+            except Gone:
+                self.checker.counts["removed"] += 1
+                await self._cancel_orphans()
         self.ended.set()
 
     async def _start(self) -> int | None:
@@ -99,16 +119,26 @@ class Director(DurableClient):
             cancel_ms = self.around.true_ms() + rng.randint(0, 4_000)
         job = job_of(program, idempotency_key=label)
         created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
-        self._run.execution_id = created.execution_id
+        if isinstance(created, messages.Problem):
+            self.expect_full(created, label)
+            del self.checker.runs[label]
+        else:
+            self._run.execution_id = created.execution_id
         return cancel_ms
+
+    async def _cancel_orphans(self) -> None:
+        """The children of a dead execution go on, and one of them may be endless."""
+        page = await self.read("", messages.ExecutionList, "&limit=1000")
+        for view in page.executions:
+            if view.parent_id == self._run.execution_id and view.finished_at is None:
+                await self._cancel(view.job_id)
 
     async def _follow(self, cancel_ms: int | None) -> messages.ExecutionView | None:
         """Return the execution's last view, or None if it is stuck."""
         around, rng, run = self.around, self.rng, self._run
-        path = f"/{run.execution_id}"
         settled: list[str] = []
         while True:
-            view = await self.read(path, messages.ExecutionView)
+            view = await self.read_one(run.execution_id, "", messages.ExecutionView)
             self.checker.check_waits(settled, view)
             settled = []
             if view.state in ("succeeded", "cancelled"):
@@ -125,7 +155,9 @@ class Director(DurableClient):
                 await self._act(view)
             await asyncio.sleep(rng.choice([0.05, 0.3, 1.0]))
             if view.waiting_for and rng.random() < 0.4:
-                table = await self.read(f"{path}/checkpoints", messages.CheckpointList)
+                table = await self.read_one(
+                    run.execution_id, "/checkpoints", messages.CheckpointList
+                )
                 settled = [one.name for one in table.checkpoints if one.status != "pending"]
 
     async def _act(self, view: messages.ExecutionView) -> None:
@@ -140,8 +172,7 @@ class Director(DurableClient):
             if wait.kind == "call":
                 if rng.random() < 0.04:
                     self._run.cancelled_children.add(wait.child_id)
-                    child = await self.read(f"/{wait.child_id}", messages.ExecutionView)
-                    await self._cancel(child.job_id)
+                    await self._cancel(wait.child_id.partition("-")[0])
             elif wait.kind != "receive":
                 if left_ms > 600_000:
                     await self._end_sleep(wait.name or None)
@@ -162,6 +193,9 @@ class Director(DurableClient):
         )
         sent_ms = self.around.true_ms()
         answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
+        if self.is_full(answer):
+            return
+        self._raise_if_gone(answer)
         self._refused = None if isinstance(answer, messages.MessageSent) else message
         if self._refused is None:
             self._stored.append(message)
@@ -174,8 +208,16 @@ class Director(DurableClient):
         message = self.rng.choice(self._stored)
         answer = await self.send("POST", "/v1/messages", messages.MessageSent, message)
         self.checker.counts["retried messages"] += 1
+        self._raise_if_gone(answer)
         if not (isinstance(answer, messages.MessageSent) and answer.duplicate):
             self.around.violated(f"message_twice: a repeat of {message} got {answer}")
+
+    def _raise_if_gone(self, answer: Any) -> None:
+        """Only an execution in memory can tell whether it has a message."""
+        history = self.around.history
+        record = history.records[self._run.execution_id]
+        if isinstance(answer, messages.Problem) and history.may_have_left_memory(record):
+            raise Gone
 
     async def _end_sleep(self, name: str | None) -> None:
         self._run.ended_sleeps.setdefault(name, self.around.true_ms())
@@ -192,6 +234,8 @@ class Director(DurableClient):
         body, sent_ms = messages.Replay([dead.execution_id], start), self.around.true_ms()
         answer = await self.send("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
         if not isinstance(answer, messages.ReplayAnswers) or answer.results[0].status != "replayed":
+            if self.is_full(answer) or self.around.history.may_be_gone(dead.execution_id):
+                raise Gone
             self.around.broken(f"{body} got {answer}")
             return
         self._run.replays.append(self.checker.since(sent_ms))
@@ -206,8 +250,8 @@ class Director(DurableClient):
         if self._stored and self.rng.random() < 0.3:
             await self._repeat_message()
         await self.read_checkpoints(self._run, view)
-        unread = await self.read(
-            f"/{view.execution_id}/messages", messages.MessageList, "&limit=1000"
+        unread = await self.read_one(
+            view.execution_id, "/messages", messages.MessageList, "&limit=1000"
         )
         self._run.unread = unread.messages
 

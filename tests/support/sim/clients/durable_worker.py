@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from support.sim.checks.durable import ACKNOWLEDGED, DurableChecker
-from support.sim.clients.base import DURABLE, Client
+from support.sim.clients.base import DURABLE, FULL, Client
 from timeball.client import messages
 
 LONG_MS = 3_600_000
@@ -207,16 +207,22 @@ class _Attempt:
             elif result.verdict in ACKNOWLEDGED:
                 checker.wrote(item, result, checker.since(sent_ms))
                 self._stored[item.name] = result.checkpoint
-            elif result.verdict in ("refused", "unknown"):
+            elif result.verdict == "refused":
+                self._worker.expect_full(result.problem, str(item))
+            elif result.verdict == "unknown" and not self._may_be_gone():
                 checker.around.broken(f"{item} got {result}")
         return bool(results) and not is_stale and all(r.verdict in ACKNOWLEDGED for r in results)
+
+    def _may_be_gone(self) -> bool:
+        history = self._worker.around.history
+        return history.may_have_left_memory(history.records[self._hold[0]])
 
     async def _suspend(self, **fields: Any) -> None:
         checker, item = self._checker, messages.Suspension(*self._hold, **fields)
         is_stale = checker.is_stale(*self._hold)
         suspending = None if is_stale else checker.suspending(item)
         for result in await self._post("suspend", messages.Suspensions([item]), messages.Reports):
-            if result.refusal:
+            if result.refusal and not (result.status == FULL and checker.around.limits.refuses):
                 checker.around.broken(f"{item} got {result}")
             if suspending is None:
                 checker.stale_answered(item, result.verdict)
@@ -239,5 +245,5 @@ class _Attempt:
         if is_below_level(answer):
             self._checker.counts["writes before the upgrade"] += 1
         elif answer is not None:
-            self._checker.around.broken(f"{action} was refused: {answer}")
+            self._worker.expect_full(answer, action)
         return []

@@ -75,6 +75,7 @@ class MembersOperator(Client):
         machines.leaving.append(name)
         doubts = self.doubts
         path = f"{MEMBERS}/{name}" + self.rng.choice(["", "?lose_history=true"])
+        machines.gave_up_history |= "lose_history" in path
         if await self._request("DELETE", path, None, lambda members: name not in members):
             counts["removed leaders"] += leads
             counts["removed dead nodes"] += not up

@@ -28,6 +28,8 @@ class Relays(Client):
         """Of each row. Its position is its job's payload."""
         self._delivered: dict[int, set[str]] = defaultdict(set)
         """By row: the executions that had its payload."""
+        self._given_up: set[int] = set()
+        """The rows for which the cluster had no room in the end."""
         self.ended = asyncio.Event()
         for work in (self._commit(), self._relay(), self._relay(), self._work()):
             self.process.start(work)
@@ -35,7 +37,8 @@ class Relays(Client):
     def judge(self) -> Iterator[str]:
         """Return the violations, once the cluster is at rest."""
         for row in range(len(self._states)):
-            if len(executions := self._delivered[row]) != 1:
+            executions = self._delivered[row]
+            if len(executions) > 1 or not (executions or row in self._given_up):
                 rule = "outbox_twice" if executions else "outbox_lost"
                 yield f"{rule}: row {row} ran as {sorted(executions)}"
 
@@ -71,6 +74,8 @@ class Relays(Client):
         for row, result in zip(rows, sent.results, strict=True):
             if result.status == "accepted":
                 self._move([row], "pending", "sent")
+            elif self.is_full(result.problem):
+                self._give_up_if_calm(row)
             elif result.status == "refused" and self._states[row] == "pending":
                 self.around.broken(f"outbox row {row} was refused: {result.problem}")
         return sent.applied_index
@@ -79,8 +84,13 @@ class Relays(Client):
         """Return None if there is no response, or if the relay dies before it can act on it."""
         answer = await self.ask("POST", f"/v1/outbox/{route}", body, kind=kind)
         if isinstance(answer, messages.Problem) and "feature level" not in answer.detail:
-            self.around.broken(f"an outbox {route} was refused: {answer}")
+            self.expect_full(answer, f"an outbox {route}")
         return answer if isinstance(answer, kind) and not self._has_bad_luck() else None
+
+    def _give_up_if_calm(self, row: int) -> None:
+        if self.around.is_calm:
+            self._given_up.add(row)
+            self._move([row], "pending", "sent")
 
     def _has_bad_luck(self) -> bool:
         return not self.around.honest and self.rng.random() < 0.2

@@ -286,7 +286,7 @@ class Timekeeper(Client):
 
     def _expect(self, answer: Any, *statuses: int) -> None:
         if isinstance(answer, messages.Problem) and answer.status not in statuses:
-            self.around.broken(f"a timekeeper was refused: {answer}")
+            self.expect_full(answer, "a timekeeper")
 
 
 class EarlyPauser(Timekeeper):

@@ -49,15 +49,8 @@ class WorkflowClient(Client):
         super().__init__(around, name, rng)
         self.judge = judge
 
-    async def send(self, method: str, path: str, kind: Any, body: Any = None) -> Any:
-        headers = {} if method == "GET" else {"timeball-request-id": self.new_id()}
-        while True:
-            answer = await self.ask(method, path, body, kind=kind, headers=headers)
-            if answer is not None:
-                return answer
-
     async def read(self, path: str, kind: Any, query: str = "") -> Any:
-        return await self.send("GET", f"{path}?consistency=strong{query}", kind)
+        return await self.insist("GET", f"{path}?consistency=strong{query}", kind)
 
 
 class Composer(WorkflowClient):
@@ -79,11 +72,12 @@ class Composer(WorkflowClient):
                 steps[max(steps)] = replace(steps[max(steps)], expires_at=around.true_ms() + 500)
             run = self.judge.submit(label, steps)
             body = messages.NewWorkflow(steps, label)
-            created = await self.send("POST", "/v1/workflows", messages.WorkflowCreated, body)
+            created = await self.insist("POST", "/v1/workflows", messages.WorkflowCreated, body)
             if isinstance(created, messages.Problem):
-                around.broken(f"workflow {label} was refused: {created.detail}")
-                break
-            await self._follow(run, f"/v1/workflows/{created.workflow_id}")
+                self.expect_full(created, f"workflow {label}")
+                del self.judge.runs[label]
+            else:
+                await self._follow(run, f"/v1/workflows/{created.workflow_id}")
             await asyncio.sleep(rng.expovariate(1 / 2.0))
         self.ended.set()
 
@@ -104,13 +98,14 @@ class Composer(WorkflowClient):
             if rng.random() < 0.3:
                 await self._purge()
             self.judge.retry(run, view)
-            retried = await self.send("POST", f"{path}/retry", messages.WorkflowChanged)
+            retried = await self.insist("POST", f"{path}/retry", messages.WorkflowChanged)
             if isinstance(retried, messages.Problem):
                 self._require_removable(run, retried)
                 return
 
     def _require_removable(self, run: Run, problem: messages.Problem) -> None:
-        if problem.status != 404 or not self.around.limits.forgets or run.live():
+        is_gone = problem.status in (404, 409) and self.around.limits.forgets
+        if not (is_gone or self.is_full(problem)) or run.live():
             self.around.violated(f"workflow_lost: {run.label}: {problem.detail}")
         run.checked = True
 
@@ -120,16 +115,16 @@ class Composer(WorkflowClient):
         if roll < 0.06:
             run.may_be_cancelled = True
             body = messages.WorkflowCancel(force=self.rng.random() < 0.5)
-            await self.send("POST", f"{path}/cancel", messages.WorkflowChanged, body)
+            await self.insist("POST", f"{path}/cancel", messages.WorkflowChanged, body)
         elif roll < 0.12 and jobs:
             target = f"/v1/jobs/{self.rng.choice(jobs)}/cancel"
-            await self.send("POST", target, messages.JobCancelled)
+            await self.insist("POST", target, messages.JobCancelled)
         elif roll < 0.18:
             await self._purge()
 
     async def _purge(self) -> None:
         body = messages.DeadSelection(queue=self.rng.choice(QUEUES))
-        await self.send("POST", "/v1/dead/purge-matching", messages.DeadMoved, body)
+        await self.insist("POST", "/v1/dead/purge-matching", messages.DeadMoved, body)
 
 
 class Scheduler(WorkflowClient):
@@ -149,7 +144,7 @@ class Scheduler(WorkflowClient):
         self.judge.scheduled_may_be_cancelled = overlap == "cancel_running"
         every = messages.Every(rng.choice([3_000, 10_000]), until=around.ends_ms, overlap=overlap)
         body = messages.JobPut(queue=QUEUES[0], schedule=every, steps=steps)
-        await self.send("PUT", f"/v1/jobs/by-name/{self.name}", messages.JobChanged, body)
+        await self.insist("PUT", f"/v1/jobs/by-name/{self.name}", messages.JobChanged, body)
         await asyncio.sleep(max(0, around.ends_ms - around.true_ms()) / 1_000)
         self.ended.set()
 
@@ -199,7 +194,7 @@ class StepWorker(WorkflowClient):
             if not isinstance(answer, messages.Reports):
                 continue
             (report,) = answer.results
-            if report.refusal:
+            if report.refusal and not self.around.limits.refuses:
                 self.around.broken(f"follow-ups were refused: {report.refusal}")
             if report.verdict in ("stale", "finished") and (success.jobs or success.steps):
                 self.judge.counts["stale follow-ups"] += 1

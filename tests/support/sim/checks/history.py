@@ -1,0 +1,266 @@
+"""Remembers every execution of a run, and decides which of them a node may have forgotten.
+
+The evidence is each entry's records, as the first node applies it. The rules of retention are those
+of docs/guides/archive.md and memory.md. A search is compared with a scan of these records.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import msgspec
+
+from support.sim.limits import DEFAULTS, Limits
+from timeball.client import messages
+from timeball.cluster.api.views.executions import execution_view
+from timeball.cluster.api.views.jobs import job_view
+from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution, Job, JobState, payload_of
+
+_RECORD_BYTES = 1_000
+"""More than retention frees with a record, beyond the sizes that the record gives."""
+
+
+class Facts(NamedTuple):
+    """What a search can ask of an execution."""
+
+    queue: str
+    outcome: str
+    """Its final state; empty while it is unfinished."""
+    payload: bytes
+    errors: str
+
+
+class Search(NamedTuple):
+    """The parts of a search; an empty one matches everything."""
+
+    state: str
+    queue: str = ""
+    argument: tuple[str, str] | None = None
+    error: str = ""
+
+    def matches(self, facts: Facts) -> bool:
+        states = {"any", facts.outcome, "finished" if facts.outcome else "unfinished"}
+        return (
+            self.state in states
+            and self.queue in ("", facts.queue)
+            and (not self.error or self.error in re.findall(r"\w+", facts.errors.lower()))
+            and (self.argument is None or self.argument in arguments_of(facts.payload))
+        )
+
+
+def arguments_of(payload: bytes) -> list[tuple[str, str]]:
+    """Return the names and values of a payload's own numbers and words."""
+    value = msgspec.msgpack.decode(payload) if payload else None
+    named = value.get("args", value) if isinstance(value, dict) else None
+    pairs = named.items() if isinstance(named, dict) else ()
+    return [(name, str(one)) for name, one in pairs if type(one) in (int, str)]
+
+
+@dataclass
+class Record:
+    """The latest that is known of one execution."""
+
+    facts: Facts | None
+    """None once it was purged or withdrawn."""
+    index: int
+    """The entry that last changed the facts."""
+    finished_ms: int = 0
+    view: messages.ExecutionView | None = None
+    """Set while it is finished."""
+
+
+class History:
+    """The executions of one run."""
+
+    def __init__(
+        self,
+        limits: Limits,
+        *,
+        archives: bool,
+        is_owed: Callable[[int], bool],
+        latest_ms: Callable[[], int],
+    ) -> None:
+        """`is_owed` says whether an archive must have an entry, despite the faults so far.
+
+        `latest_ms` returns the highest time by which any node may have expired a record.
+        """
+        self.records: dict[str, Record] = {}
+        self.index = 0
+        self.deaths: list[tuple[int, str]] = []
+        """The entry and the queue of each."""
+        self.counts: Counter[str] = Counter()
+        self.archives = archives
+        self.repeats_a_forgotten_id = False
+        """Whether a request was applied again because the budget had pushed its id out."""
+        self._limits = limits
+        self._is_owed = is_owed
+        self._latest_ms = latest_ms
+        self._jobs: dict[int, Job] = {}
+        self._ends: list[int] = []
+        """The entry of everything that counts toward `keep_finished`."""
+        self._largest = 0
+        self._crowded_index = 0
+        """The latest entry after which the state took about half of its budget, or more."""
+        self._ids: set[Any] = set()
+        self._forgotten_ids: set[Any] = set()
+
+    # --- the log -------------------------------------------------------------------------------
+
+    def applied(self, index: int, state: StateMachine, applied: ApplyResult) -> None:
+        """Process an entry when the first node has applied it."""
+        if index <= self.index:
+            return
+        self.index = index
+        for one in applied.touched:
+            if isinstance(one, Execution):
+                self._note(one, state)
+                continue
+            self._jobs[one.id] = one
+            if one.state is not JobState.ACTIVE:
+                self._ends.append(index)
+            elif one.recurrence is not None:
+                for execution in one.recurrence.live.values():
+                    self._note(execution, state)
+        for kind, _, _, job, nominal_ms, _, _, _, _, why in applied.events:
+            removed = kind == EventKind.WITHDRAWN or (
+                kind == EventKind.PURGED and why != "retention"
+            )
+            if removed and state.execution(job, nominal_ms) is None:
+                self.records[f"{job}-{nominal_ms}"] = Record(None, index)
+        if budget := self._limits.max_state_bytes:
+            self._note_ids(state)
+            if state.memory.used + self._largest + _RECORD_BYTES > budget // 2:
+                self._crowded_index = index
+
+    def _note(self, execution: Execution, state: StateMachine) -> None:
+        job, view = execution.job, None
+        self._jobs[job.id] = job
+        self._largest = max(self._largest, job.size + execution.size)
+        if execution.finished_ms:
+            rendered = execution_view(execution, "msgpack", state.log_time_ms)
+            view = msgspec.msgpack.decode(msgspec.msgpack.encode(rendered), type=type(rendered))
+        errors = [one.error for one in execution.attempts if one.error is not None]
+        words = " ".join(f"{error.error_type} {error.message}" for error in errors)
+        facts = Facts(job.queue, "" if view is None else view.state, payload_of(execution), words)
+        name = f"{job.id}-{execution.nominal_ms}"
+        old = self.records.get(name)
+        if old is None or (old.facts, old.finished_ms) != (facts, execution.finished_ms):
+            self.records[name] = Record(facts, self.index, execution.finished_ms, view)
+            if facts.outcome == "dead":
+                self.deaths.append((self.index, job.queue))
+            elif facts.outcome:
+                self._ends.append(self.index)
+
+    def _note_ids(self, state: StateMachine) -> None:
+        store = state._store
+        ids = {one.key for cache in (store.requests, store.receipts) for one in cache}
+        ids.update(("key", one.name) for one in store.keys)
+        self.repeats_a_forgotten_id |= not ids.isdisjoint(self._forgotten_ids)
+        self._forgotten_ids |= self._ids - ids
+        self._ids = ids
+
+    # --- retention -----------------------------------------------------------------------------
+
+    def may_have_left_memory(self, record: Record) -> bool:
+        limits = self._limits
+        if record.view is None:
+            return False
+        if self._crowded_index >= record.index:
+            return True
+        if record.view.state == "dead":
+            since = len(self.deaths) - bisect_left(self.deaths, (record.index, ""))
+            return since > limits.keep_dead or limits.keep_dead_bytes < DEFAULTS.keep_dead_bytes
+        return (
+            len(self._ends) - bisect_left(self._ends, record.index) > limits.keep_finished
+            or limits.keep_finished_bytes < DEFAULTS.keep_finished_bytes
+            or record.finished_ms + limits.keep_finished_ms <= self._latest_ms()
+        )
+
+    def _has_expired(self, record: Record) -> bool:
+        return record.finished_ms + self._limits.archive_keep_ms <= self._latest_ms()
+
+    def may_be_gone(self, execution_id: str, *, admitted: bool = True) -> bool:
+        """Whether a read may miss an execution. `admitted` says that the node reports a gap."""
+        record = self.records[execution_id]
+        if record.facts is None:
+            return True
+        return self.may_have_left_memory(record) and (
+            not self.archives
+            or self._has_expired(record)
+            or (admitted and not self._is_owed(record.index))
+        )
+
+    def judge_missing(self, execution_id: str, answer: messages.Problem) -> Iterator[str]:
+        """Check a refusal to return an execution."""
+        admitted = "not archived" in answer.detail or "this node's archive" in answer.detail
+        if answer.status != 404 or not self.may_be_gone(execution_id, admitted=admitted):
+            index = self.records[execution_id].index
+            yield f"unreadable: {execution_id}, last changed at {index}: {answer.detail}"
+        self.counts["reads of removed executions"] += 1
+
+    def judge_view(self, found: messages.ExecutionView, since: int) -> Iterator[str]:
+        """Check an execution as it was read, unless an entry after `since` has changed it."""
+        record = self.records[found.execution_id]
+        if record.view is not None and record.index <= since:
+            self.counts["finished executions read"] += 1
+            for name in ("state", "reason", "origin", "result", "max_attempts", "checkpoints"):
+                if getattr(found, name) != getattr(record.view, name):
+                    yield f"unreadable: the {name} is {getattr(found, name)} in place of {record.view}"
+            if [one.token for one in found.attempts] != [a.token for a in record.view.attempts]:
+                yield f"unreadable: the attempts of {record.view} became {found.attempts}"
+
+    # --- searches ------------------------------------------------------------------------------
+
+    def judge_search(
+        self, search: Search, pages: list[messages.SearchPage], since: int
+    ) -> Iterator[str]:
+        """Compare a search with a scan of the records that no entry after `since` has changed."""
+        found = Counter(one.execution_id for page in pages for one in page.executions)
+        states = {page.history.state for page in pages} - {"complete"}
+        self.counts["searches"] += 1
+        self.counts["searches with a gap"] += bool(states - {"off"})
+        for name in sorted(found.keys() - self.records.keys()):
+            yield f"search: {search} finds {name}, which never existed"
+        for name, record in self.records.items():
+            if record.index > since or (states - {"off"} and not _is_unfinished(record)):
+                continue
+            expected = int(record.facts is not None and search.matches(record.facts))
+            self.counts["search results"] += found[name]
+            if found[name] != expected and (found[name] or not self._may_miss(record)):
+                yield f"search: {search} finds {name} {found[name]} times: {record}"
+
+    def _may_miss(self, record: Record) -> bool:
+        if record.view is not None and self.archives:
+            return self._has_expired(record)
+        return self.may_have_left_memory(record)
+
+    # --- what the other checkers need of the records that memory no longer has -----------------
+
+    def forgotten_executions(self, listed: list[Any]) -> list[messages.ExecutionView]:
+        """Return the executions that are not listed, and that retention may have removed."""
+        names = {one.execution_id for one in listed}
+        return [
+            record.view
+            for name, record in self.records.items()
+            if name not in names and self.may_have_left_memory(record)
+        ]
+
+    def forgotten_jobs(self, listed: list[Any]) -> list[messages.JobView]:
+        """Return the ended jobs that are not listed, if retention is short."""
+        names = {int(one.job_id) for one in listed}
+        return [
+            job_view(job, [], None, "msgpack", self._latest_ms())
+            for job in (self._jobs.values() if self._limits.forgets else ())
+            if job.id not in names and job.state is not JobState.ACTIVE
+        ]
+
+
+def _is_unfinished(record: Record) -> bool:
+    return record.facts is not None and record.view is None
