@@ -14,6 +14,7 @@ if __name__ == "__main__":
 
 import asyncio
 import contextlib
+import faulthandler
 import logging
 import random
 import signal
@@ -119,6 +120,7 @@ def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> 
     if check_host and settings.process.allowed_hosts is None:
         settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
     log_to_stderr(log_format, settings.process.log_level, name)
+    faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
     try:

@@ -31,11 +31,13 @@ from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
 from timeball.cluster.derived import DerivedViews
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.group import RaftGroup
+from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.archive_metrics import ArchiveMetrics
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
+from timeball.cluster.monitoring.http_metrics import HttpMetrics
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
 from timeball.cluster.raft.config import RaftSettings
@@ -142,7 +144,10 @@ class Node:
         if (tls := self.tls) is not None:
             tls.members = lambda: group.consensus.members
         self.forwarder = Forwarder(
-            group.leader_url, self.me.http_url, None if tls is None else tls.client_context
+            group.leader_url,
+            self.me.http_url,
+            None if tls is None else tls.client_context,
+            memory.forwarding,
         )
         services = replace(
             group.services,
@@ -150,6 +155,7 @@ class Node:
             forward=partial(self.forwarder.forward, write=True),
         )
         auth = settings.auth
+        responses = BufferPool(memory.responses)
         self.application = ApiApplication(
             [
                 *all_routes(services),
@@ -163,6 +169,7 @@ class Node:
             ),
             origins=_origin_policy(settings, group.roster, self.me),
             before_handler=None if auth is None else Authenticator(auth.keys, group.services).check,
+            responses=responses,
         )
         self.http = HttpServer(
             self.application,
@@ -170,9 +177,12 @@ class Node:
             self.me.http_bind.port,
             wall_clock_ms=self.wall_clock_ms,
             connections_per_peer=settings.process.connections_per_peer,
-            body_bytes=memory.proposals // 2,
+            connection_bytes=memory.connections,
+            requests=BufferPool(memory.requests),
+            responses=responses,
             tls=None if tls is None else ServerTls(tls.http_server_context, tls.accepts_plain),
         )
+        self.metrics.registry.register(HttpMetrics(self.http))
 
     @property
     def open_requests(self) -> int:

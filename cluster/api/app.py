@@ -2,6 +2,9 @@
 
 Handlers raise exceptions, and this is the only place where one becomes a problem document.
 Deferred handlers whose promises settle in one loop iteration are finished together in the next.
+
+A read whose response proves large needs a turn in the pool of responses. If it has to wait, the
+response is discarded and the read is repeated in its turn, so a waiting read holds no memory.
 """
 
 # Compiled with mypyc.
@@ -43,7 +46,14 @@ from timeball.cluster.api.problems import (
 )
 from timeball.cluster.api.router import Route, Router
 from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.http.interface import Application, HttpError, PendingResponse, RequestRules
+from timeball.cluster.http.buffers import LARGE_BYTES, BufferPool
+from timeball.cluster.http.interface import (
+    Application,
+    HttpError,
+    PendingResponse,
+    RequestRules,
+    no_memory_error,
+)
 from timeball.cluster.http.messages import Format, Request, Response
 from timeball.cluster.raft.errors import DiskFull, NotLeader
 from timeball.cluster.runtime.eager_task import EagerTask
@@ -57,6 +67,10 @@ the CPU caches; a larger batch would delay its first response."""
 
 
 BeforeHandler = Callable[[Route, Request], Awaitable[None] | None]
+
+
+class _MustWait(Exception):
+    """Discards a large response to a read that has to wait for its turn."""
 
 
 class GroupAccess:
@@ -110,6 +124,7 @@ class ApiApplication(Application):
         *,
         before_handler: BeforeHandler | None = None,
         origins: OriginPolicy | None = None,
+        responses: BufferPool | None = None,
     ) -> None:
         """`before_handler` runs before a request is handled or forwarded.
 
@@ -122,6 +137,7 @@ class ApiApplication(Application):
         self._checks_host: bool = self._origins.checks_host
         self._before_handler = before_handler
         self._settled: list[RequestTask] = []
+        self.responses: Final = responses or BufferPool()
         self.encoder: Final = ResponseEncoder()
         self.open_requests: Final = OpenRequests()
         self.response_counts: dict[tuple[str, str, int], int] = {}
@@ -217,8 +233,10 @@ class RequestTask(PendingResponse, Watcher):
         "_forwarded",
         "_origin",
         "_rendered",
+        "_reserved",
         "_route",
         "_running",
+        "_wanted_bytes",
         "_watched_for",
     )
 
@@ -234,6 +252,10 @@ class RequestTask(PendingResponse, Watcher):
         self._checked = False
         """Whether the step before the handler has passed, after it had to wait."""
         self._forwarded = False
+        self._reserved = False
+        """Whether this task may be known to the pool of responses."""
+        self._wanted_bytes = 0
+        """The size of a response that was discarded, until the task has its turn."""
         self._watched_for: Principal | None = None
         """Set while this task is in the application's `open_requests`."""
 
@@ -272,7 +294,7 @@ class RequestTask(PendingResponse, Watcher):
         else:
             self.deliver()
         principal = request.principal
-        if principal is not None and not self._done:
+        if principal is not None and not self._done and self._watched_for is None:
             self._watched_for = watched_for = cast(Principal, principal)
             application.open_requests.add(watched_for, self)
 
@@ -281,6 +303,8 @@ class RequestTask(PendingResponse, Watcher):
         if self._watched_for is not None:
             self._application.open_requests.remove(self._watched_for, self)
             self._watched_for = None
+        if self._reserved:
+            self._application.responses.release(self)
         super().set_result(result)
 
     def cancel(self) -> None:
@@ -315,7 +339,10 @@ class RequestTask(PendingResponse, Watcher):
         result.headers[APPLIED_INDEX] = position
         body = self._application.encoder.encode(result.message, self.request.response_format)
         if isinstance(body, bytes):
+            if len(body) > LARGE_BYTES:
+                self._reserve(len(body))
             return self._response(result, body)
+        self._reserve(self._application.encoder.estimated_bytes)
         return self._render_in_slices(result, body)
 
     async def _render_in_slices(self, result: HandlerResult, values: list[StoredValue]) -> Response:
@@ -335,8 +362,30 @@ class RequestTask(PendingResponse, Watcher):
 
         In that case nothing was applied, and a request without a response is forwarded.
         """
-        if not isinstance(error, (NotLeader, NotServing)):
+        if not isinstance(error, (NotLeader, NotServing, _MustWait)):
             self._rendered = self._application.error_response(self.request, error)
+
+    # --- memory for responses ----------------------------------------------------------------
+
+    def _reserve(self, size: int) -> None:
+        """Count the response to a read until it is sent. Raises _MustWait or Overloaded."""
+        if self._route is None or self._route.write:
+            return  # it has taken effect, so its response never waits
+        pool = self._application.responses
+        self._reserved = True
+        if not pool.has_turn(self, size):
+            self._wanted_bytes = size
+            raise _MustWait
+        if not pool.hold(self, size):
+            raise _from_http_error(no_memory_error())
+
+    def _repeat(self) -> None:
+        """Handle a read again in its turn. It has already waited as long as it prefers."""
+        request = self.request
+        request.headers = {name: text for name, text in request.headers.items() if name != "prefer"}
+        self._wanted_bytes = 0
+        self._checked = self._forwarded = False
+        self.begin()
 
     # --- authentication ----------------------------------------------------------------------
 
@@ -430,18 +479,23 @@ class RequestTask(PendingResponse, Watcher):
                 self._rendered = result
             except Exception as error:  # noqa: BLE001 — all are rendered
                 self._render_error(error)
-        if self._rendered is None:
+        if self._rendered is None and not self._wanted_bytes:
             assert self._route is not None, "a request without a route has an error response"
             self._forwarded = True
             try:
                 self._rendered = await self._forward(group, self._route)
+            except _MustWait:
+                pass
             except Exception as error:  # noqa: BLE001 — all are rendered
                 self._rendered = self._application.error_response(self.request, error)
 
     async def _forward(self, group: GroupAccess, route: Route) -> Response:
         """Return the leader's response, or this node's if there is no leader and that will do."""
         try:
-            return await group.forward(route, self.request)
+            response = await group.forward(route, self.request)
+            if len(response.body) > LARGE_BYTES:
+                self._reserve(len(response.body))
+            return response
         except Unavailable:
             if not route.prefers_leader:
                 raise
@@ -455,10 +509,13 @@ class RequestTask(PendingResponse, Watcher):
 
     def _ran(self) -> None:
         self._running = None
-        if self._rendered is None:
-            self.set_result(None)
-        else:
+        if self._rendered is not None:
             self.deliver()
+        elif self._wanted_bytes:
+            self.request.long_poll = False
+            self._application.responses.wait(self, self._wanted_bytes, self._repeat)
+        else:
+            self.set_result(None)
 
 
 def _negotiate(request: Request) -> None:

@@ -2,6 +2,7 @@
 
 Requests are handled one at a time. Pipelined input waits unparsed and is processed one slice per
 loop iteration; reading pauses if more than a slice is waiting. One timer serves all deadlines.
+Whatever a connection holds beyond `SMALL_BYTES` counts in one of the server's buffer pools.
 """
 
 # Compiled with mypyc.
@@ -9,24 +10,28 @@ loop iteration; reading pauses if more than a slice is waiting. One timer serves
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import socket
 from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 from http import HTTPStatus
 from typing import Final, Literal, cast
 
 from mypy_extensions import trait
 
+from timeball.cluster.http.buffers import LARGE_BYTES, BufferPool
 from timeball.cluster.http.interface import (
     Application,
     HttpError,
     PendingResponse,
     bad_request,
+    half_close_error,
+    no_memory_error,
 )
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.http.parser import ParsedRequest, RequestParser
+from timeball.cluster.http.peers import peer_key
 from timeball.cluster.http.writer import CONTINUE, LAST_CHUNK, render_chunk, render_head
 from timeball.cluster.runtime.deadline import Deadline
 from timeball.cluster.runtime.eager_task import EagerTask
@@ -46,10 +51,12 @@ RESET_DELAY_S = 0.1
 """How long to wait for a reset after a client's FIN crossed a response: one round trip."""
 SLICE_BYTES: Final = 16_384
 """Bytes parsed at once. Limits how many pipelined requests one loop iteration handles."""
-COALESCE_BYTES: Final = 65_536
-"""A body up to this size is joined with its head, so that both may fit in one packet."""
-LARGE_BODY_BYTES: Final = 65_536
-"""A larger body counts toward the server's limit on bodies in memory."""
+PART_BYTES: Final = 65_536
+"""A response is written in parts of this size. A client that transfers a part has made progress."""
+SMALL_BYTES: Final = 4_096
+"""The input, and the output, that are part of the fixed cost of a connection."""
+_PARSED_BYTES: Final = 1_024
+"""The objects of one parsed request."""
 
 Stage = Literal["idle", "head", "body", "response"]
 
@@ -60,17 +67,13 @@ class ConnectionOwner:
 
     application: Application
     draining: bool
+    requests: BufferPool
+    responses: BufferPool
 
     def new_parser(self) -> RequestParser:
         raise NotImplementedError
 
     def admit(self, connection: Connection) -> str:
-        raise NotImplementedError
-
-    def hold_body(self, connection: Connection, size: int) -> bool:
-        raise NotImplementedError
-
-    def release_body(self, connection: Connection) -> None:
         raise NotImplementedError
 
     def notify_progress(self) -> None:
@@ -93,7 +96,8 @@ class Connection(Watcher):
         "_drained",
         "_ending",
         "_half_closed",
-        "_holds_body",
+        "_holds_input",
+        "_input_bytes",
         "_keep_alive",
         "_long_poll",
         "_loop",
@@ -106,6 +110,7 @@ class Connection(Watcher):
         "_transport",
         "_undelivered",
         "_unparsed",
+        "_unsent",
         "before_watched_write",
         "peer",
     )
@@ -128,7 +133,11 @@ class Connection(Watcher):
         self._undelivered: Callable[[], None] | None = None
         self._responded_at = 0.0
         self._reading_paused = False
-        self._holds_body = False
+        self._input_bytes = 0
+        """The size of the requests that have no complete response yet."""
+        self._holds_input = False
+        self._unsent = b""
+        """A body of several parts, until the last one is written."""
         self._ending = False
         self._half_closed = False
         """The client has stopped sending. It may still be reading, or have disconnected."""
@@ -148,6 +157,7 @@ class Connection(Watcher):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept the connection, or reject it if a limit is reached."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's does not inherit it
+        self._transport.set_write_buffer_limits(SMALL_BYTES, 0)
         self.peer = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
             self.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
@@ -158,8 +168,10 @@ class Connection(Watcher):
         """Parse the data, or buffer it behind the request in flight."""
         if self._parser.closed or self._ending:
             return  # the connection is closing
+        self._input_bytes += len(data)
         if self._current is not None or self._unparsed:
             self._buffer(self._unparsed + data)
+            self._hold_input(self._drop_input)
         else:
             self._parse(data)
 
@@ -192,13 +204,13 @@ class Connection(Watcher):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request in flight, and report a response that was not delivered."""
-        half_written = self._drained is not None
+        half_written = self._drained is not None or bool(self._unsent)
         if self._undelivered is not None and (half_written or self._was_reset(exc)):
             self._undelivered()
         self._undelivered = None
         self._lost = self._ending = True
         self._deadline.end()
-        self._unparsed = b""
+        self._unparsed = self._unsent = b""
         self._parser = self._server.new_parser()
         if self._current is not None:
             self._current.cancel()
@@ -212,14 +224,6 @@ class Connection(Watcher):
         if self._stage == "idle" and not self._ending:
             self._close()
 
-    def resume_body(self) -> bool:
-        """Continue to read a large body, if that was paused. Returns whether it was."""
-        paused = self._reading_paused and self._parser.in_body and not self._transport.is_closing()
-        if paused:
-            self._reading_paused = False
-            self._transport.resume_reading()
-        return paused
-
     def close_now(self) -> None:
         """Close the connection and cancel the request in flight."""
         self._close()
@@ -228,8 +232,9 @@ class Connection(Watcher):
 
     def abort(self) -> None:
         """Close the connection and discard what has not been sent."""
-        if self._undelivered is not None and self._transport.get_write_buffer_size():
+        if self._unsent or (self._undelivered and self._transport.get_write_buffer_size()):
             self.report_undelivered()
+        self._unsent = b""
         self._transport.abort()
 
     # --- called by the TLS layer -------------------------------------------------------------
@@ -263,18 +268,51 @@ class Connection(Watcher):
             if parser.parsed:
                 if end < len(data):
                     self._buffer(data[end:])
+                if not self._hold_input(None):
+                    parser.parsed[0].error = no_memory_error()
                 self._start_responding()
                 return
         self._continue_reading()
-        if parser.body_bytes > LARGE_BODY_BYTES and not self._transport.is_closing():
-            self._holds_body = True
-            if not self._server.hold_body(self, parser.body_bytes):
-                self._reading_paused = True
-                self._transport.pause_reading()
+        if not self._ending:
+            self._hold_incomplete(len(data))
 
-    def _release_body(self) -> None:
-        self._holds_body = False
-        self._server.release_body(self)
+    def _hold_input(self, drop: Callable[[], None] | None) -> bool:
+        """Count the input, unless it is small. Returns False if there is no room for it."""
+        size = self._input_bytes + _PARSED_BYTES * len(self._parser.parsed)
+        if size <= SMALL_BYTES:
+            return True
+        self._holds_input = True
+        return self._server.requests.hold(self, size, drop)
+
+    def _hold_incomplete(self, received: int) -> None:
+        """Count a request that is arriving. A large one is read only when all of it has room."""
+        pool, size = self._server.requests, self._input_bytes
+        if size <= LARGE_BYTES:
+            self._hold_input(self._drop_input)
+            return
+        whole = max(self._parser.max_body_bytes, size)
+        if not pool.has_turn(self, whole):
+            self._reading_paused = True
+            self._transport.pause_reading()
+            pool.wait(self, whole, self._continue_body)
+            self._hold_input(self._drop_input)
+        elif size % PART_BYTES < received or size - received <= LARGE_BYTES:
+            self._holds_input = True
+            pool.hold(self, whole, self._drop_input)
+
+    def _continue_body(self) -> None:
+        if not self._transport.is_closing():
+            self._continue_reading()
+            self._hold_incomplete(PART_BYTES)
+
+    def _drop_input(self) -> None:
+        if self._current is None and not self._unparsed:
+            self.reject(no_memory_error())
+        else:
+            self._unparsed = b""
+            self._parser.parsed.clear()
+            self._ending = True
+            self.abort()
 
     def _buffer(self, data: bytes) -> None:
         """Buffer pipelined input. Only a large amount pauses reading, as that hides disconnects."""
@@ -310,7 +348,7 @@ class Connection(Watcher):
     def _time_out_body(self) -> None:
         late = bad_request("body", f"did not arrive within {BODY_DEADLINE_S:.0f} s")
         if self._reading_paused:
-            late = HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "too many large requests: retry")
+            late = no_memory_error()
         self.reject(late)
 
     # --- responding --------------------------------------------------------------------------
@@ -346,8 +384,8 @@ class Connection(Watcher):
         pending.watch(self)
         if item.error is None:
             pending.begin()
-            if self._holds_body and item.request.long_poll:
-                self._release_body()  # others must not wait for as long as it does
+            if self._holds_input and (item.request.long_poll or item.request.method == "GET"):
+                self._hold_input(self._drop_input)  # the client decides how long it waits
             if self._half_closed and item.request.long_poll:
                 pending.cancel()
         else:
@@ -360,7 +398,7 @@ class Connection(Watcher):
         response = pending.result()
         if response is None and self._half_closed and pending.request.long_poll:
             self._keep_alive = False
-            response = self._server.application.reject(pending.request, _half_close_error())
+            response = self._server.application.reject(pending.request, half_close_error())
         rest: EagerTask | None = None
         if response is None:
             self._abort_response(asyncio.CancelledError())
@@ -381,30 +419,51 @@ class Connection(Watcher):
         self._long_poll = request.long_poll
         if response.stream is None:
             self._write(request, response, keep_alive=keep_alive)
-        if response.stream is not None or self._drained is not None:
-            return EagerTask(self._send_rest(request, response, keep_alive), self._respond_next)
+        if response.stream is not None or self._drained is not None or self._unsent:
+            streamed = None if response.stream is None else response
+            return EagerTask(self._send_rest(request, streamed, keep_alive), self._respond_next)
         if not keep_alive:
             self._finish()
         return None
 
-    async def _send_rest(self, request: Request, response: Response, keep_alive: bool) -> None:
+    async def _send_rest(
+        self, request: Request, streamed: Response | None, keep_alive: bool
+    ) -> None:
+        """This keeps no reference to a body, so that `abort` frees it at once."""
         try:
-            if response.stream is not None:
+            if streamed is not None and streamed.stream is not None:
                 keep_alive &= request.accepts_chunked
-                await self._stream(request, response, response.stream, keep_alive)
-            if self._drained is not None:
-                self._deadline.set(WRITE_DEADLINE_S, self.abort)
-                await self._drained
-                self._deadline.lift()
-                self._responded_at = self._loop.time()
+                await self._stream(request, streamed, streamed.stream, keep_alive)
+            self._deadline.set(WRITE_DEADLINE_S, self.abort)
+            size = len(self._unsent)
+            for start in range(PART_BYTES, size, PART_BYTES):
+                await self._drain(size, self.abort)
+                if self._transport.is_closing():
+                    raise StreamBroken
+                self._transport.write(self._unsent[start : start + PART_BYTES])
+            self._unsent = b""
+            await self._drain(PART_BYTES, self.abort)
+            self._deadline.lift()
+            self._responded_at = self._loop.time()
             if not keep_alive:
                 self._finish()
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 — handled there
             self._abort_response(error)
+        self._server.responses.release(self)
+
+    async def _drain(self, size: int, drop: Callable[[], None] | None) -> None:
+        """Wait until the client has read what is written. Meanwhile this holds `size` bytes."""
+        drained = self._drained
+        if drained is not None and not self._lost:
+            self._hold_input(self._drop_input)
+            self._server.responses.hold(self, size, drop)
+            await drained
 
     def _abort_response(self, error: BaseException) -> None:
         """Close the connection, because the response will never be complete."""
         self._ending = True
+        if self._unsent:
+            self.abort()
         if isinstance(error, StreamBroken):
             self._close()
         elif isinstance(error, Exception):  # the application never raises, so this is a bug
@@ -423,24 +482,14 @@ class Connection(Watcher):
         if response.undelivered is not None and self.before_watched_write is not None:
             self.before_watched_write()
         self._responded_at = self._loop.time()
-        head = self._head(request, response, keep_alive)
+        head = render_head(request, response, self._server.http_date(), keep_alive)
         if request.method == "HEAD" or not response.body:
             self._transport.write(head)
-        elif len(response.body) <= COALESCE_BYTES:
+        elif len(response.body) <= PART_BYTES:
             self._transport.write(head + response.body)
         else:
-            self._transport.writelines((head, response.body))
-
-    def _head(self, request: Request, response: Response, keep_alive: bool) -> bytes:
-        connection = "" if keep_alive else "close"
-        if keep_alive and request.headers.get("connection", "").lower() == "keep-alive":
-            connection = "keep-alive"  # HTTP/1.0 clients need this
-        return render_head(
-            response,
-            date=self._server.http_date(),
-            connection=connection,
-            chunked=request.accepts_chunked,
-        )
+            self._transport.write(head + response.body[:PART_BYTES])
+            self._unsent = response.body
 
     async def _stream(
         self, request: Request, response: Response, stream: Stream, keep_alive: bool
@@ -448,15 +497,17 @@ class Connection(Watcher):
         """Write a streamed body at the rate at which the client reads it."""
         if self._transport.is_closing():
             return
-        self._transport.write(self._head(request, response, keep_alive))
+        self._transport.write(render_head(request, response, self._server.http_date(), keep_alive))
         if request.method == "HEAD":
             return
+        cut_off = partial(self._abort_stream, stream)
         async with aclosing(stream.parts) as parts:
             async for part in parts:
                 self._transport.write(render_chunk(part) if request.accepts_chunked else part)
                 if self._drained is not None:
-                    self._deadline.set(WRITE_DEADLINE_S, lambda: self._abort_stream(stream))
-                    await self._drained
+                    self._deadline.set(WRITE_DEADLINE_S, cut_off)
+                    await self._drain(2 * len(part), cut_off if request.long_poll else None)
+                    self._server.responses.release(self)
                     self._deadline.lift()
         if request.accepts_chunked:
             self._transport.write(LAST_CHUNK)
@@ -468,8 +519,10 @@ class Connection(Watcher):
     def _after_responses(self) -> None:
         """Decide what comes next, now that no parsed request is left."""
         self._server.notify_progress()
-        if self._holds_body:
-            self._release_body()
+        self._input_bytes = len(self._unparsed)
+        if self._holds_input:
+            self._holds_input = False
+            self._server.requests.release(self)
         if self._lost:
             self._server.forget(self)
         elif self._unparsed and not self._ending:
@@ -542,25 +595,3 @@ class Connection(Watcher):
             return True
         raw = self._transport.get_extra_info("socket")
         return raw is not None and raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) != 0
-
-
-def _half_close_error() -> HttpError:
-    return bad_request(
-        "request",
-        "the client closed its sending side, which cancels a claim or another request that waits;"
-        " keep the connection open until the response has arrived",
-    )
-
-
-def peer_key(name: object) -> str:
-    """Return the key that identifies a peer: its address, or its /64 network for IPv6.
-
-    An IPv6 host usually has a whole /64 to itself.
-    """
-    host = name[0] if isinstance(name, tuple) and name else ""
-    if ":" not in host:
-        return str(host)
-    address = ipaddress.IPv6Address(host.partition("%")[0])
-    if address.ipv4_mapped is not None:
-        return str(address.ipv4_mapped)
-    return str(ipaddress.IPv6Network((address, 64), strict=False))

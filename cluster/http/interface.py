@@ -29,6 +29,21 @@ def bad_request(field: str, detail: str) -> HttpError:
     return HttpError(HTTPStatus.BAD_REQUEST, detail, field)
 
 
+def half_close_error() -> HttpError:
+    """Return the error for a long poll whose client has stopped sending."""
+    return bad_request(
+        "request",
+        "the client closed its sending side, which cancels a claim or another request that waits;"
+        " keep the connection open until the response has arrived",
+    )
+
+
+def no_memory_error() -> HttpError:
+    """Return the error for a request that had no effect, because a buffer pool is full."""
+    detail = "this node has no memory for more requests: retry, or use another node"
+    return HttpError(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+
+
 class RequestRules:
     """What the parser must know about the application's requests. Header names are lower case."""
 

@@ -80,6 +80,7 @@ class RequestParser:
         "closed",
         "in_body",
         "in_head",
+        "max_body_bytes",
         "parsed",
     )
 
@@ -94,6 +95,8 @@ class RequestParser:
         self.in_body = False
         self.awaits_continue = False
         """The client is waiting for "100 Continue" before it sends the body."""
+        self.max_body_bytes = 0
+        """The size that the body which is arriving can reach."""
         self._http = HttpRequestParser(self)
         self._target = b""
         self._fields: list[tuple[bytes, bytes]] = []
@@ -104,11 +107,6 @@ class RequestParser:
         self._made_progress = False
         self._sends_key = False
         """Whether to look for an Authorization header, because the last parsed head had one."""
-
-    @property
-    def body_bytes(self) -> int:
-        """How much of an incomplete body has arrived."""
-        return len(self._body)
 
     def feed(self, data: bytes) -> None:
         """Parse the next bytes. Never raises: invalid input becomes a rejected request."""
@@ -207,6 +205,7 @@ class RequestParser:
         if not length and "transfer-encoding" not in headers:
             return
         self.in_body = True
+        self.max_body_bytes = length or self._rules.max_body_bytes
         if length > self._rules.max_body_bytes:
             self._fail(self._too_large())
         encoding = headers.get("content-encoding")
@@ -240,7 +239,8 @@ class RequestParser:
         assert request is not None, "the headers are parsed before the body"
         request.body = bytes(self._body)
         self._body = b""
-        self._request = None  # or an idle connection would keep the body in memory
+        self._request = None  # or an idle connection would keep the request in memory
+        self._target, self._fields = b"", []
         self.closed = not self._keep_alive
         self.parsed.append(ParsedRequest(request, None, self._keep_alive))
 

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 from collections import Counter
@@ -12,7 +13,8 @@ from collections.abc import Callable
 from email.utils import formatdate
 from typing import cast
 
-from timeball.cluster.http.connection import Connection, ConnectionOwner
+from timeball.cluster.http.buffers import BufferPool
+from timeball.cluster.http.connection import PART_BYTES, Connection, ConnectionOwner
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
@@ -32,10 +34,11 @@ LISTENERS = 16
 """Listeners on the one address. uvloop accepts one connection per listener and loop iteration, so
 with a single one a burst of connections would overflow the backlog of a busy node.
 """
-BODY_BYTES = 32 * 1024 * 1024
-"""The default limit on the large request bodies that are arriving or being handled."""
-_READ_BYTES = 256 * 1024
-"""What the event loop reads from a connection at once."""
+CONNECTION_BYTES = 16 * 1024
+TLS_CONNECTION_BYTES = 40 * 1024
+"""What a connection takes apart from the buffer pools, with a request in flight."""
+MAX_REJECTED = 100
+"""Connections above the limit that wait for their 503. Further ones are closed at once."""
 CLOSE_GRACE_S = 0.1
 """How long closing connections may take to flush their write buffers."""
 
@@ -51,7 +54,9 @@ class HttpServer(ConnectionOwner):
         *,
         wall_clock_ms: Callable[[], int] | None = None,
         connections_per_peer: int = CONNECTIONS_PER_PEER,
-        body_bytes: int = BODY_BYTES,
+        connection_bytes: int = MAX_CONNECTIONS * TLS_CONNECTION_BYTES,
+        requests: BufferPool | None = None,
+        responses: BufferPool | None = None,
         tls: ServerTls | None = None,
     ) -> None:
         """Without a clock, responses have no Date header (RFC 9110, section 6.6.1)."""
@@ -68,12 +73,12 @@ class HttpServer(ConnectionOwner):
         self._listeners: list[asyncio.Server] = []
         self._connections: dict[Connection, None] = {}
         """In order of arrival, so that iterating over them is deterministic."""
-        self._max_connections = MAX_CONNECTIONS
+        each = CONNECTION_BYTES if tls is None else TLS_CONNECTION_BYTES
+        self.max_connections = connection_bytes // each
         self._max_per_peer = connections_per_peer
         self._by_peer: Counter[str] = Counter()
-        self._bodies: dict[Connection, int] = {}
-        """The size of each large body so far, oldest first."""
-        self._free_body_bytes = body_bytes
+        self.requests = requests or BufferPool()
+        self.responses = responses or BufferPool()
         self._progress: asyncio.Event | None = None
         """Exists while a caller waits for connections to finish."""
         self._date = ""
@@ -84,12 +89,22 @@ class HttpServer(ConnectionOwner):
         """The number of requests that are in flight, or whose body is arriving."""
         return sum(connection.busy for connection in self._connections)
 
+    @property
+    def open_connections(self) -> int:
+        """The number of connections, including those that are being rejected."""
+        return len(self._connections)
+
     def bind(self) -> None:
         """Bind the address without accepting connections yet. Raises OSError."""
         # The rest is for the journal, snapshots, peers and forwarded requests.
-        self._max_connections = raise_open_files_limit() * 3 // 4
+        files = raise_open_files_limit() * 3 // 4
+        self.max_connections = min(self.max_connections, files, MAX_CONNECTIONS)
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         self._socket = socket.create_server((self._host, self._port), family=family)
+        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+            # Or the kernel would hold megabytes for each slow reader, which a cgroup counts too.
+            with contextlib.suppress(OSError):
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, PART_BYTES)
 
     async def start(self) -> None:
         """Accept connections on the bound address."""
@@ -145,28 +160,14 @@ class HttpServer(ConnectionOwner):
         """Register a connection. Returns why it must be rejected, or "" if it is accepted."""
         self._connections[connection] = None
         self._by_peer[connection.peer] += 1
-        limit = min(self._max_connections, MAX_CONNECTIONS)
+        limit = min(self.max_connections, MAX_CONNECTIONS)
+        if len(self._connections) > limit + MAX_REJECTED:
+            asyncio.get_running_loop().call_soon(connection.abort)
         if len(self._connections) > limit:
             return f"too many connections: this node accepts at most {limit}"
         if self._by_peer[connection.peer] > self._max_per_peer:
             return f"too many connections from {connection.peer}"
         return ""
-
-    def hold_body(self, connection: Connection, size: int) -> bool:
-        """Count a large body. Returns whether more of it may be read; the oldest always may."""
-        self._free_body_bytes -= size - self._bodies.get(connection, 0)
-        self._bodies[connection] = size
-        return self._free_body_bytes > 0 or next(iter(self._bodies)) is connection
-
-    def release_body(self, connection: Connection) -> None:
-        """Stop counting a connection's body, and read on as many others as there is room for."""
-        self._free_body_bytes += self._bodies.pop(connection, 0)
-        free_bytes = self._free_body_bytes
-        for other in self._bodies:
-            if other.resume_body():
-                free_bytes -= _READ_BYTES
-            if free_bytes <= 0:
-                return
 
     def notify_progress(self) -> None:
         """Wake the callers that wait for connections to finish."""
@@ -178,8 +179,7 @@ class HttpServer(ConnectionOwner):
         """Unregister a closed connection whose last handler has ended."""
         if connection in self._connections:
             del self._connections[connection]
-            if connection in self._bodies:
-                self.release_body(connection)
+            self.requests.release(connection)
             self._by_peer[connection.peer] -= 1
             if not self._by_peer[connection.peer]:
                 del self._by_peer[connection.peer]

@@ -18,7 +18,7 @@ import logging
 import ssl
 import sys
 import termios
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
 from timeball.cluster.http.connection import Connection
@@ -30,6 +30,8 @@ HANDSHAKE_DEADLINE_S = 10.0
 """From the first byte to the end of the handshake. Before that, the idle deadline applies."""
 RECORD_BYTES = 16_384
 """The most plaintext in one TLS record."""
+STEP_BYTES = 4_096
+"""What passes through a memory buffer at once. Such a buffer never shrinks."""
 _HANDSHAKE_RECORD = 0x16
 """The first byte that a TLS client sends. No HTTP method begins with it."""
 
@@ -80,10 +82,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._handshake_timer = loop.call_later(HANDSHAKE_DEADLINE_S, self._socket.abort)
         if self._input_ended:
             return
-        self._incoming.write(data)
         try:
-            if self._established or self._handshake(self._ssl):
-                self._decrypt(self._ssl)
+            self._decrypt(self._ssl, data)
         except ssl.SSLError as error:
             # Not a warning: anyone who can reach the port could fill the log.
             _log.debug("TLS error from %s: %s", self._connection.peer, error)
@@ -117,15 +117,11 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         elif self._ssl is None:
             self._socket.write(data)
         elif not self._socket.is_closing():
-            # In parts, because a memory buffer never shrinks.
-            rest = memoryview(data)
-            while rest:
-                rest = rest[self._ssl.write(rest[: 4 * RECORD_BYTES]) :]
-                self._socket.write(self._outgoing.read())
-
-    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        for data in list_of_data:
-            self.write(data)
+            records = []
+            for start in range(0, len(data), STEP_BYTES):
+                self._ssl.write(data[start : start + STEP_BYTES])
+                records.append(self._outgoing.read())
+            self._socket.write(b"".join(records))
 
     def write_eof(self) -> None:
         if self._established:
@@ -150,6 +146,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def get_write_buffer_size(self) -> int:
         return self._socket.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
 
     def pause_reading(self) -> None:
         self._socket.pause_reading()
@@ -188,16 +187,17 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self._early_output:
             self.write(self._early_output)
 
-    def _decrypt(self, tls: ssl.SSLObject) -> None:
+    def _decrypt(self, tls: ssl.SSLObject, received: bytes) -> None:
         parts: list[bytes] = []
         closed = False
         try:
-            while self._incoming.pending and not closed:
-                part = tls.read(RECORD_BYTES)
-                parts.append(part)
-                closed = not part
-        except ssl.SSLWantReadError:
-            pass  # the rest of the record is still to come
+            for start in range(0, len(received), STEP_BYTES):
+                self._incoming.write(received[start : start + STEP_BYTES])
+                if self._established or self._handshake(tls):
+                    with contextlib.suppress(ssl.SSLWantReadError):  # the record is incomplete
+                        while self._incoming.pending and not closed:
+                            parts.append(tls.read(RECORD_BYTES))
+                            closed = not parts[-1]
         except ssl.SSLZeroReturnError:
             closed = True
         self._flush()

@@ -9,7 +9,7 @@ from typing import Final
 
 from librt.strings import StringWriter
 
-from timeball.cluster.http.messages import Response
+from timeball.cluster.http.messages import Request, Response
 
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
@@ -25,10 +25,10 @@ def render_chunk(part: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(part), part)
 
 
-def render_head(response: Response, *, date: str, connection: str, chunked: bool = True) -> bytes:
-    """Render a response head, omitting `date` and `connection` if they are empty.
+def render_head(request: Request, response: Response, date: str, keep_alive: bool) -> bytes:
+    """Render a response head, omitting `date` if it is empty.
 
-    A stream that is not `chunked` ends with the connection.
+    A stream to a client that does not accept chunks ends with the connection.
     """
     head = StringWriter()
     head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
@@ -37,10 +37,12 @@ def render_head(response: Response, *, date: str, connection: str, chunked: bool
     if response.content_type:
         _write_header(head, "Content-Type", response.content_type)
         head.write(_VARY)
-    if connection:
-        _write_header(head, "Connection", connection)
+    if not keep_alive:
+        _write_header(head, "Connection", "close")
+    elif request.headers.get("connection", "").lower() == "keep-alive":
+        _write_header(head, "Connection", "keep-alive")  # HTTP/1.0 clients need this
     if response.stream is not None:
-        if chunked:
+        if request.accepts_chunked:
             _write_header(head, "Transfer-Encoding", "chunked")
     elif response.status not in _WITHOUT_LENGTH:
         _write_header(head, "Content-Length", str(len(response.body)))

@@ -12,10 +12,11 @@ from typing import Final, NamedTuple, Self
 
 MIB: Final = 1024 * 1024
 _BASE_BYTES: Final = 128 * MIB
-"""The interpreter, the archive's process, connections, and the newest entries of the log."""
+"""The interpreter, the archive's process, caches, buffers to peers and the newest log entries."""
 _MIN_USABLE_BYTES: Final = 48 * MIB
 _STATE_PCT: Final = 40
-"""A node holds two states while it installs a snapshot, and the allocator needs some slack."""
+"""A node holds two states while it installs a snapshot. Clients get what is left."""
+_MAX_BUFFER_BYTES: Final = 128 * MIB
 _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""
 _M_ARENA_MAX: Final = -8
@@ -31,16 +32,30 @@ class MemoryPlan(NamedTuple):
     archive_feed: int
     proposals: int
     events: int
+    forwarding: int
+    """A follower's connections to the leader. It has no proposals, so the two share their bytes."""
+    connections: int
+    requests: int
+    responses: int
 
     @classmethod
     def of(cls, total: int, source: str) -> Self:
         """Divide a node's memory."""
         usable = max(total - _BASE_BYTES, _MIN_USABLE_BYTES)
-        feed = min(usable // 6, 128 * MIB)
-        proposals = min(max(usable // 16, 8 * MIB), 64 * MIB)
+        feed = min(usable // 12, _MAX_BUFFER_BYTES)
+        forwarding = max(usable // 16, 8 * MIB)
+        proposals = min(forwarding, 64 * MIB)
         events = usable // 32
-        state = (usable - feed - proposals - events) * _STATE_PCT // 100
-        return cls(total, source, state // MIB * MIB, feed, proposals, events)
+        buffers = min(usable // 6, _MAX_BUFFER_BYTES) + proposals + events
+        state = (usable - buffers) * _STATE_PCT // 100 // MIB * MIB
+        search_index = state // 16
+        clients = usable - 2 * state - search_index - feed - forwarding - events
+        return cls(
+            *(total, source, state, feed, proposals, events, forwarding),
+            connections=clients * 11 // 20,
+            requests=min(clients // 5, _MAX_BUFFER_BYTES),
+            responses=min(clients // 4, _MAX_BUFFER_BYTES),
+        )
 
 
 UNLIMITED: Final = MemoryPlan.of(2**50, "")._replace(state=0)

@@ -87,6 +87,9 @@ class Line(asyncio.Transport):
         assert then is not None, "an answer without a request"
         then(status, data[data.index(HEAD_END) + len(HEAD_END) :])
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
     def is_closing(self) -> bool:
         return False
 

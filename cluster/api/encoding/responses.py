@@ -9,6 +9,7 @@ converted one value at a time, in time slices that all such responses share.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final
 
 import msgspec
@@ -19,6 +20,8 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.runtime.time_slice import TimeSlice
 
 _AT_ONCE_BYTES: Final = 8 * 1024
+_CONVERSIONS: Final = 2
+"""Responses converted at a time. Each takes twice its size in JSON, which is not known before."""
 
 
 class ResponseEncoder:
@@ -29,6 +32,9 @@ class ResponseEncoder:
         self._json: Final = msgspec.json.Encoder(enc_hook=self._convert_or_skip)
         self._free_bytes = 0
         self._skipped: list[StoredValue] = []
+        self._turns: Final = asyncio.Semaphore(_CONVERSIONS)
+        self.estimated_bytes = 0
+        """The size of the last message for which `encode` returned values."""
 
     def encode(self, message: Any, form: Format) -> bytes | list[StoredValue]:
         """Return the body, or the values that `encode_in_slices` has to convert first."""
@@ -36,15 +42,23 @@ class ResponseEncoder:
             return encode(message, form)
         self._free_bytes, self._skipped = _AT_ONCE_BYTES, []
         body = self._json.encode(message)
-        return self._skipped or body
+        if not self._skipped:
+            return body
+        self.estimated_bytes = len(body) + _AT_ONCE_BYTES - self._free_bytes
+        skipped, self._skipped = self._skipped, []
+        return skipped
 
     async def encode_in_slices(self, message: Any, values: list[StoredValue]) -> bytes:
         """Return the JSON body of a message for which `encode` returned `values`."""
         values.reverse()
-        while values:
-            await self._time_slice.wait_for_turn()
-            values.pop().to_json()
-        return encode(message, "json")
+        await self._turns.acquire()
+        try:
+            while values:
+                await self._time_slice.wait_for_turn()
+                values.pop().to_json()
+            return encode(message, "json")
+        finally:
+            self._turns.release()
 
     def _convert_or_skip(self, value: StoredValue) -> Any:
         self._free_bytes -= len(value.packed)

@@ -18,7 +18,7 @@ import logging
 import ssl
 import uuid
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import aiohttp
@@ -43,6 +43,7 @@ from timeball.cluster.api.handler import (
 )
 from timeball.cluster.api.prefer import APPLIED
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS
+from timeball.cluster.http.buffers import LARGE_BYTES
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.eager_task import shielded
 
@@ -52,6 +53,11 @@ MAX_CLAIMS = 2_000
 """The limit on forwarded claims. Each holds a connection while it waits."""
 MAX_CONNECTIONS = MAX_CLAIMS + 1_000
 """More than claims can use, so that idle workers never delay creates and reports."""
+CONNECTION_BYTES = 32 * 1024
+TLS_CONNECTION_BYTES = 320 * 1024
+"""What one connection takes. The event loop gives each TLS connection a buffer of 256 KiB."""
+LARGE_READS = 2
+"""Large responses that are read from the leader at a time."""
 CONNECT_TIMEOUT_S = 1.0
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
@@ -81,14 +87,19 @@ class Forwarder:
         leader_url: Callable[[], str | None],
         me: str,
         tls_context: Callable[[], ssl.SSLContext] | None = None,
+        memory_bytes: int = MAX_CONNECTIONS * TLS_CONNECTION_BYTES,
     ) -> None:
         """`leader_url` returns the current leader's base URL; `me` is this node's.
 
-        `tls_context` returns the current context that verifies an https:// leader.
+        `tls_context` returns the current context that verifies an https:// leader. The connections
+        take at most `memory_bytes`.
         """
         self._leader_url = leader_url
         self._me = me
         self._tls_context = tls_context
+        each = CONNECTION_BYTES if tls_context is None else TLS_CONNECTION_BYTES
+        self._max_connections = min(memory_bytes // each, MAX_CONNECTIONS)
+        self._large_reads = asyncio.Semaphore(LARGE_READS)
         self._tls_failure = ""
         """The TLS error that was logged last."""
         self._session: aiohttp.ClientSession | None = None
@@ -108,7 +119,7 @@ class Forwarder:
     async def start(self) -> None:
         """Open the connection pool. Must be called in the running loop."""
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=MAX_CONNECTIONS, keepalive_timeout=30),
+            connector=aiohttp.TCPConnector(limit=self._max_connections, keepalive_timeout=30),
             timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S, connect=CONNECT_TIMEOUT_S),
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -187,7 +198,9 @@ class Forwarder:
                     skip_auto_headers=("Content-Type", "User-Agent", "Accept"),
                 ) as reply,
             ):
-                body = await reply.read()
+                is_large = (reply.content_length or 0) > LARGE_BYTES
+                async with self._large_reads if is_large else nullcontext():
+                    body = await reply.read()
         except aiohttp.ClientSSLError as error:
             raise self._tls_error(url, error) from error
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -251,9 +264,10 @@ class Forwarder:
         request.long_poll = True
         if self._closing:
             raise Unavailable("this node is stopping", retry_after_ms=ELECTION_MS)
-        if len(self._claims) >= MAX_CLAIMS:
+        limit = min(self._max_connections * 2 // 3, MAX_CLAIMS)
+        if len(self._claims) >= limit:
             raise Overloaded(
-                f"this node has reached its limit of {MAX_CLAIMS} forwarded claims: send claims"
+                f"this node has reached its limit of {limit} forwarded claims: send claims"
                 f" to the leader, {url}",
                 retry_after_ms=RETRY_MS,
                 leader=url,

@@ -229,8 +229,8 @@ class _Transport(asyncio.Transport):
         if not self._closing:
             self._stream.to_client(bytes(data))
 
-    def writelines(self, parts) -> None:
-        self.write(b"".join(parts))
+    def set_write_buffer_limits(self, high=None, low=None) -> None:
+        return
 
     def write_eof(self) -> None:
         return

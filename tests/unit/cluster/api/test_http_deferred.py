@@ -45,6 +45,9 @@ class FakeTransport(asyncio.Transport):
     def write(self, data: Any) -> None:
         self.trace.append(data.split()[1].decode())
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
     def is_closing(self) -> bool:
         return self.closing
 

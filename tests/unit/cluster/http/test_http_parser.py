@@ -13,7 +13,7 @@ from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.api.handler import REQUEST_RULES
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import HttpError
-from timeball.cluster.http.messages import Response
+from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.parser import (
     MAX_HEAD_BYTES,
     MAX_HEADER_BYTES,
@@ -173,18 +173,18 @@ def test_connect_request_with_a_body_is_rejected() -> None:
 
 def test_response_head_contains_the_status_line_and_given_headers() -> None:
     response = Response(status=201, body=b"12", content_type="text/plain", headers={"A": "é"})
-    assert render_head(response, date="now", connection="close") == (
+    assert render_head(Request("GET", "/"), response, "now", False) == (
         b"HTTP/1.1 201 Created\r\nDate: now\r\nContent-Type: text/plain\r\n"
         b"Vary: Accept, Content-Type, Prefer\r\n"
         b"Connection: close\r\nContent-Length: 2\r\nA: \xc3\xa9\r\n\r\n"
     )
-    bare = render_head(Response(status=204), date="", connection="")
+    bare = render_head(Request("GET", "/"), Response(status=204), "", True)
     assert bare == b"HTTP/1.1 204 No Content\r\n\r\n"
-    assert render_head(Response(status=799), date="", connection="").startswith(
+    assert render_head(Request("GET", "/"), Response(status=799), "", True).startswith(
         b"HTTP/1.1 799 \r\n"
     )
 
 
 def test_response_header_with_a_line_break_is_rejected() -> None:
     with pytest.raises(AssertionError, match="smuggle"):
-        render_head(Response(status=200, headers={"A": "1\r\nB: 2"}), date="", connection="")
+        render_head(Request("GET", "/"), Response(200, headers={"A": "1\r\nB: 2"}), "", True)

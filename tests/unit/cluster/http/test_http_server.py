@@ -21,10 +21,12 @@ from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.router import Route
 from timeball.cluster.dev.local_cluster import LOOPBACK, free_ports
+from timeball.cluster.http import buffers
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import server as server_module
-from timeball.cluster.http.connection import peer_key
+from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.peers import peer_key
 from timeball.cluster.http.server import HttpServer
 
 LIMIT_S = 20.0
@@ -466,6 +468,9 @@ class CountingTransport(asyncio.Transport):
     def is_closing(self) -> bool:
         return False
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
     def pause_reading(self) -> None:
         pass
 
@@ -860,27 +865,28 @@ async def test_unread_stream_is_abandoned_at_the_write_deadline(
 
 
 async def test_large_request_bodies_are_read_in_turn_when_the_memory_budget_is_short(
-    served: Served,
+    served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(buffers, "STALL_S", 10 * LIMIT_S)
     server, size = served.server, 3_000_000
-    server._free_body_bytes = 1_000_000
+    pool = server.requests = BufferPool(6_000_000)
     request = post(b'"' + b"x" * (size - 2) + b'"')
-    (_, first), *others = [await served.connect() for _ in range(6)]
+    (_, first), *others = [await served.connect() for _ in range(5)]
     first.write(request[:-1])
     async with asyncio.timeout(LIMIT_S):
-        while sum(server._bodies.values()) < size - 1:  # noqa: ASYNC110
+        while pool.held < size:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         for _, writer in others:
             writer.write(request)
-        while len(server._bodies) < 6:  # noqa: ASYNC110
+        while pool.delayed < len(others):  # noqa: ASYNC110
             await asyncio.sleep(0.001)
     reader, writer = await served.connect()
     writer.write(post(b'"small"'))
     assert (await read_response(reader))[0] == 200
-    assert sum(server._bodies.values()) < 2 * size
+    assert pool.held < 2 * size
     first.close()
     for reader, _ in others:
         assert await read_response(reader) == (200, b'{"size":3000000}')
     assert await server.wait_idle(LIMIT_S)
-    assert server._free_body_bytes == 1_000_000
+    assert pool.held == 0
     assert not any(one._parser._request for one in server._connections), "no body is kept"

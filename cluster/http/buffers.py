@@ -1,0 +1,144 @@
+"""Bounds the bytes that a server holds for all of its clients together.
+
+A server has one pool for requests and one for responses. Both follow the same rules:
+
+- A small buffer never waits.
+- Large buffers take turns in three quarters of the pool, in order of arrival.
+- While some wait for a turn, a large buffer whose client has stalled is dropped. The more that
+  wait, the shorter the stall that is tolerated, so that the wait grows slowly with their number.
+- Above the limit, buffers are dropped at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+DEFAULT_BYTES: Final = 128 * 1024 * 1024
+LARGE_BYTES: Final = 256 * 1024
+STALL_S: Final = 5.0
+"""The stall that is tolerated while one buffer waits. It is divided by the number that wait."""
+MIN_STALL_S: Final = 0.1
+
+
+class _Waiter(NamedTuple):
+    size: int
+    resume: Callable[[], None]
+
+
+class _Droppable(NamedTuple):
+    progress_s: float
+    drop: Callable[[], None]
+
+
+class BufferPool:
+    """Counts one buffer for each owner."""
+
+    def __init__(self, limit: int = DEFAULT_BYTES) -> None:
+        self.limit: Final = limit
+        self.held = 0
+        self.delayed = self.refused = self.dropped = 0
+        self._large_limit: Final = limit * 3 // 4
+        self._sizes: dict[object, int] = {}
+        self._turns: dict[object, int] = {}
+        """The sizes of the large buffers that do not wait."""
+        self._waiting: dict[object, _Waiter] = {}
+        self._droppable: dict[object, _Droppable] = {}
+        """The buffers that depend on their clients, the longest stalled first."""
+        self._next_check: asyncio.Handle | None = None
+
+    def hold(self, owner: object, size: int, drop: Callable[[], None] | None = None) -> bool:
+        """Set the size of a buffer, whose client has just made progress.
+
+        `drop` frees the buffer, and may be called before this returns. A buffer without it is not
+        counted if there is no room; the result is then False.
+        """
+        size = min(size, self._large_limit)  # or a small pool could never hold it
+        self.held += size - self._sizes.get(owner, 0)
+        self._sizes[owner] = size
+        self._droppable.pop(owner, None)
+        if drop is not None:
+            self._droppable[owner] = _Droppable(asyncio.get_running_loop().time(), drop)
+        if size > LARGE_BYTES and owner not in self._waiting:
+            self._turns[owner] = size
+        else:
+            self._turns.pop(owner, None)
+        while self.held > self.limit:
+            if not self._droppable:
+                self.refused += 1
+                self.release(owner)
+                return False
+            self._drop(self._least_deserving())
+        return True
+
+    def has_turn(self, owner: object, size: int) -> bool:
+        """Return whether `owner` may hold `size` bytes without waiting."""
+        if size <= LARGE_BYTES or owner in self._turns:
+            return True
+        return not self._waiting and self._fits(size)
+
+    def wait(self, owner: object, size: int, resume: Callable[[], None]) -> None:
+        """Hold `size` bytes for `owner` when it has its turn, and then call `resume`."""
+        self.delayed += 1
+        self._waiting[owner] = _Waiter(size, resume)
+        self._check_soon()
+
+    def release(self, owner: object) -> None:
+        """Stop counting a buffer, or waiting for one."""
+        self.held -= self._sizes.pop(owner, 0)
+        self._droppable.pop(owner, None)
+        self._waiting.pop(owner, None)
+        if self._turns.pop(owner, 0) and self._waiting:
+            self._check_soon()
+
+    def _fits(self, size: int) -> bool:
+        return not self._turns or sum(self._turns.values()) + size <= self._large_limit
+
+    def _stalled(self, seconds: float) -> object | None:
+        """Return the owner of a large buffer whose client has made no progress for this long."""
+        since_s = asyncio.get_running_loop().time() - seconds
+        for owner, droppable in self._droppable.items():
+            if droppable.progress_s > since_s:
+                break
+            if owner in self._turns:
+                return owner
+        return None
+
+    def _least_deserving(self) -> object:
+        """Return a stalled large buffer, else the largest that waits, else the longest stalled."""
+        if (stalled := self._stalled(MIN_STALL_S)) is not None:
+            return stalled
+        waiting = [owner for owner in reversed(self._waiting) if owner in self._droppable]
+        if waiting:
+            return max(waiting, key=lambda owner: self._waiting[owner].size)
+        return next(iter(self._droppable))
+
+    def _drop(self, owner: object) -> None:
+        drop = self._droppable[owner].drop
+        self.dropped += 1
+        self.release(owner)
+        drop()
+
+    def _check_soon(self) -> None:
+        if self._next_check is not None:
+            self._next_check.cancel()
+        self._next_check = asyncio.get_running_loop().call_soon(self._give_turns)
+
+    def _give_turns(self) -> None:
+        self._next_check = None
+        while self._waiting:
+            owner, waiter = next(iter(self._waiting.items()))
+            if self._fits(waiter.size):
+                del self._waiting[owner]
+                has_room = self.hold(owner, waiter.size)
+                waiter.resume()
+                if not has_room:
+                    break
+            elif stalled := self._stalled(max(STALL_S / len(self._waiting), MIN_STALL_S)):
+                self._drop(stalled)
+            else:
+                break
+        if self._waiting and self._next_check is None:
+            loop = asyncio.get_running_loop()
+            self._next_check = loop.call_later(MIN_STALL_S / 4, self._give_turns)
