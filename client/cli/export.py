@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from timeball.client.cli.attempts import attempts_begun
 from timeball.client.cli.output import compact
 from timeball.client.logs import printable
 from timeball.client.messages import FoundExecution
@@ -52,7 +53,7 @@ def _generated(execution: FoundExecution) -> list[str | int]:
         execution.nominal_at,
         execution.due_at,
         execution.finished_at or "",
-        execution.attempts_used,
+        attempts_begun(execution),
     ]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from timeball.client.messages import ClusterView, JoinProgress
+from timeball.client.messages import ClusterView, JoinProgress, QueueDetails
 
 EXIT_DEGRADED = 3
 """Distinct from 1 (no node responded) and 2 (invalid usage)."""
@@ -49,3 +49,10 @@ def problems(view: ClusterView) -> list[str]:
             found.append(f"node {node.name} is not a voter yet (it is catching up)")
     found += filter(None, (view.obstacle, view.clock_warning))
     return found
+
+
+def queue_state(queue: QueueDetails) -> str:
+    """Return a queue's state, or "stuck" if nothing will take its due executions."""
+    if queue.wait_reason is None or not queue.wait_reason.stuck:
+        return queue.state
+    return "stuck" if queue.state == "active" else f"{queue.state}, stuck"

@@ -28,7 +28,10 @@ StatisticsGroup = Literal["queue", "task"]
 
 
 class AttemptView(Answer, frozen=True):
-    """One attempt: a lease of an execution to a worker, and its outcome."""
+    """A lease of an execution, and its outcome. It begins an attempt, or resumes a suspended one.
+
+    `number` counts all leases, and `attempt` those that began an attempt.
+    """
 
     number: int
     worker: str
@@ -48,6 +51,10 @@ class AttemptView(Answer, frozen=True):
     """The end of what the attempt printed or logged. Only the latest five outputs are kept."""
     suspended: bool = False
     """Whether it ended with a suspension. Its `outcome` is then "released"."""
+    attempt: int = 0
+    """The attempt that it begins or resumes; 0 from a node of release 0.9 or earlier."""
+    resumption: int = 0
+    """Which resumption of the execution it is; 0 if it begins an attempt."""
 
 
 TYPES_KEY = "$types"
@@ -185,6 +192,8 @@ class SearchPage(Answer, frozen=True, kw_only=True):
     """Input that was accepted but probably does not mean what was intended."""
     progress: SearchProgress | None = None
     """Set if there is a `cursor`."""
+    suggestion: str | None = None
+    """A query to try if `q` finds nothing, such as `order=1042` for `order 1042`."""
 
 
 class Names(Answer, frozen=True, kw_only=True):

@@ -10,6 +10,12 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.cli import durable, output
 from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
+from timeball.client.cli.attempts import (
+    attempt_number,
+    attempts_begun,
+    describe_attempts,
+    lease_name,
+)
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
@@ -54,25 +60,27 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
 
 @execution.command()
 @click.argument("execution_id")
-@click.option("--attempt", type=click.IntRange(1), help="Only the attempt with this number.")
+@click.option("--attempt", type=click.IntRange(1), help="Only this attempt, with its resumptions.")
 @consistency_options
 @with_client
 def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_options: Any) -> None:
     """Show what an execution's attempts printed or logged. Control characters are escaped."""
     view = cli.call(lambda client: client.execution(execution_id, **read_options))
-    attempts = [one for one in view.attempts if attempt in (None, one.number)]
+    attempts = [one for one in view.attempts if attempt in (None, attempt_number(one))]
     if attempt is not None and not attempts:
-        kept = ", ".join(str(one.number) for one in view.attempts) or "none"
+        kept = ", ".join(dict.fromkeys(str(attempt_number(one)) for one in view.attempts)) or "none"
         raise click.ClickException(f"the execution has no attempt {attempt}; it has: {kept}")
     outputs = [
-        {"attempt": one.number, "outcome": one.outcome, "output": one.output} for one in attempts
+        {"attempt": attempt_number(one), "outcome": one.outcome, "output": one.output}
+        | ({"resumption": one.resumption} if one.resumption else {})
+        for one in attempts
     ]
     cli.show(outputs, lambda: "\n".join(map(_format_output, attempts)) or "no attempts yet")
 
 
 def _format_output(attempt: AttemptView) -> str:
     outcome = "suspended" if attempt.suspended else attempt.outcome
-    heading = printable(f"attempt {attempt.number} on {attempt.worker}: {outcome}")
+    heading = printable(f"{lease_name(attempt)} on {attempt.worker}: {outcome}")
     if not attempt.output:
         return f"{heading}, no output" + (" yet" if attempt.outcome == "open" else "")
     lines = attempt.output.replace("\r\n", "\n").removesuffix("\n").split("\n")
@@ -115,7 +123,7 @@ def executions_table(views: list[ExecutionView]) -> str:
                 view.summary,
                 _state(view),
                 _due_at(view),
-                f"{view.attempts_used}/{view.max_attempts}",
+                f"{attempts_begun(view)}/{view.max_attempts}",
                 view.reason
                 or durable.describe_waits(view.waiting_for)
                 or running_progress(view)
@@ -145,17 +153,19 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("due", _due_at(view)),
             ("expires", view.expires_at),
             ("finished", view.finished_at),
-            ("attempts", f"{view.attempts_used} of {view.max_attempts}"),
+            ("attempts", describe_attempts(view)),
             ("result", None if view.result is None else output.compact(view.result)),
         ]
     )
     if not view.attempts:
         return head
+    resumed = any(one.resumption for one in view.attempts)
+    first = "lease" if resumed else "attempt"
     attempts = output.table(
-        ["attempt", "worker", "token", "outcome", "claimed", "finished", "progress", "error"],
+        [first, "worker", "token", "outcome", "claimed", "finished", "progress", "error"],
         [
             (
-                attempt.number,
+                lease_name(attempt) if resumed else attempt_number(attempt),
                 attempt.worker,
                 attempt.token,
                 "suspended" if attempt.suspended else attempt.outcome,
@@ -175,7 +185,7 @@ def _backtrace(view: ExecutionView) -> list[str]:
     """Render the backtrace of the latest attempt that has one."""
     for attempt in reversed(view.attempts):
         if attempt.backtrace:
-            return [output.block(f"backtrace of attempt {attempt.number}", attempt.backtrace)]
+            return [output.block(f"backtrace of {lease_name(attempt)}", attempt.backtrace)]
     return []
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -14,6 +15,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
+from timeball.client.cli.attempts import attempts_begun
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.durable import describe_waits
 from timeball.client.cli.hints import warn_of_short_tasks
@@ -21,6 +23,7 @@ from timeball.client.cli.options import execution_filters
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.groups import combined
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
+from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
     ExecutionView,
@@ -115,6 +118,8 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
     cli.show(found, lambda: _found_table(found))
     if not found:
         warn_of_short_tasks(cli, [filters["task"]])
+        if last.suggestion:
+            click.echo(f"Did you mean: {printable(shlex.quote(last.suggestion))}", err=True)
     if last.cursor is not None and (len(found) < limit or not cli.as_json):
         so_far = f": it {last.progress.detail}" if last.progress else ""
         click.echo(
@@ -143,7 +148,7 @@ def _found_table(found: Sequence[FoundExecution]) -> str:
                 one.summary,
                 "suspended" if one.waiting_for else one.state,
                 one.finished_at,
-                f"{one.attempts_used}/{one.max_attempts}",
+                f"{attempts_begun(one)}/{one.max_attempts}",
                 one.attempts[-1].worker if one.attempts else None,
                 describe_waits(one.waiting_for) or last_error(one) or one.reason,
             )

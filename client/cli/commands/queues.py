@@ -12,6 +12,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.health import queue_state
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.task_worker import Size
 from timeball.client.messages import QueueDetails, RateLimit
@@ -220,7 +221,8 @@ def _format_details(view: QueueDetails) -> str:
     return output.key_values(
         [
             ("queue", view.name),
-            ("state", view.state),
+            ("state", queue_state(view)),
+            ("why jobs wait", view.wait_reason and view.wait_reason.text),
             ("max concurrency", view.max_concurrency),
             ("max concurrency per key", view.max_concurrency_per_key),
             ("rate limit", _rate(view.rate_limit)),
@@ -250,7 +252,7 @@ def _table(queues: list[QueueDetails]) -> str:
         [
             (
                 view.name,
-                view.state,
+                queue_state(view),
                 view.scheduled - view.suspended,
                 view.ready,
                 view.leased,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import Any, TypeVar, get_args
 
@@ -165,11 +166,22 @@ def _table(summaries: Sequence[WorkflowSummary]) -> str:
     return output.table(
         ["workflow", "name", "state", "created", "finished", "steps"],
         [
-            (one.workflow_id, one.name, one.state, one.created_at, one.finished_at, one.step_counts)
+            (one.workflow_id, one.name, one.state, one.created_at, one.finished_at, _counts(one))
             for one in summaries
         ],
         optional=("finished", "created"),
     )
+
+
+def _counts(workflow: WorkflowSummary, steps: Iterable[StepView] = ()) -> dict[str, int]:
+    """The API counts suspended steps as scheduled. Only the `steps` tell them apart."""
+    counts = Counter(workflow.step_counts)
+    shown = Counter(_state(step) for step in steps if step.state == "scheduled")
+    scheduled = counts.pop("scheduled", 0)
+    counts += (
+        shown if shown.total() == scheduled else Counter({"scheduled or suspended": scheduled})
+    )
+    return dict(counts)
 
 
 def _details(view: WorkflowView, *, timeline: bool = False) -> str:
@@ -184,7 +196,7 @@ def _details(view: WorkflowView, *, timeline: bool = False) -> str:
             ("retries", view.retries or None),
             ("started by", view.started_by),
             ("queues", view.queues),
-            ("steps", view.step_counts),
+            ("steps", _counts(view, view.steps.values())),
         ]
     )
     if not view.steps:
@@ -243,7 +255,7 @@ def _timeline(view: WorkflowView, spans: dict[str, _Span]) -> str:
     return output.table(
         ["step", "state", "duration", "timeline"],
         [
-            (name, view.steps[name].state, _took(span), bar(span))
+            (name, _state(view.steps[name]), _took(span), bar(span))
             for name, span in sorted(spans.items(), key=lambda item: item[1])
         ],
     )

@@ -215,6 +215,7 @@ async def _respond(call: Call, parts: list[_Part]) -> HandlerResult:
             applied_index=services.applied_index,
             warnings=query_warnings(call.query),
             progress=_progress(call, end),
+            suggestion=None if views else search_text.suggest(call.query.get("q", "")),
         )
     )
 

@@ -10,11 +10,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from msgspec.structs import replace
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages import SearchState
 from timeball.cluster.api.archive.filters import parse_text, text_filter
 from timeball.cluster.api.encoding.ids import decode_execution_id, decode_job_id
 from timeball.cluster.search.terms import Place, Query, Term, text_of, words_of
@@ -55,6 +56,13 @@ _TOKEN: Final = re.compile(
     rf"(?P<value>{_QUOTED}(?=,?(?:\s|$))|(?(name)\S*|\S+)),?",
     re.DOTALL,
 )
+_PAIR: Final = re.compile(
+    rf"{_QUOTED}|(?<!\S)(?P<name>[^\W\d][\w.-]*+)"
+    r"(?:(?P<sign>\s*+[:=]++\s*+)|\s++(?=\S*[\d@]|\"|\S+$))"
+    rf"#?(?P<value>{_QUOTED}|[\w-][^\s:=]*+)(?!\S)",
+    re.DOTALL,
+)
+"""A name and its value. After only a space, the value is quoted, last, or has a digit or `@`."""
 _DECIMAL: Final = re.compile(r"-?[0-9]{1,18}\.[0-9]{1,18}")
 
 
@@ -103,6 +111,21 @@ def parse_search(query: dict[str, str]) -> Parsed:
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")
     return Parsed(parameters, _alternatives(terms, loose))
+
+
+def suggest(text: str) -> str | None:
+    """Rewrite what looks like names and values in the syntax of `q`; None if nothing does."""
+    rewritten = _PAIR.sub(_as_term, text.strip())
+    return None if rewritten == text.strip() else rewritten
+
+
+def _as_term(pair: re.Match[str]) -> str:
+    name, value = pair["name"], pair["value"]
+    if name is None or (pair["sign"] == ":" and name in _FIELDS.split("|")):
+        return pair[0]
+    is_state = name == "state" and value in get_args(SearchState)
+    is_filter = is_state or name in _FILTERS - {"state", "job", "workflow"}
+    return f"{name}{':' if is_filter else '='}{value}"
 
 
 def _alternatives(terms: list[Term], loose: list[str]) -> Query:

@@ -30,6 +30,7 @@ from timeball.cluster.state.model.records import (
 from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
 
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
     state.name.lower(): state for state in ExecutionState
@@ -82,8 +83,22 @@ def has_state(execution: Execution, name: str) -> bool:
     return execution.suspended if name == "suspended" else execution_state(execution) == name
 
 
-def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
-    """Render one attempt."""
+def attempt_views(attempts: tuple[Attempt, ...], form: Format) -> list[messages.AttemptView]:
+    """Render the kept leases. The missing ones were suspensions, unless none was left to drop."""
+    views: list[messages.AttemptView] = []
+    number = suspensions = 0
+    if len([one for one in attempts if one.outcome is not Outcome.SUSPENDED]) >= ATTEMPTS_KEPT - 1:
+        number = attempts[0].number - 1
+    for attempt in attempts:
+        ended = attempt.number - number - 1 + int(bool(views) and views[-1].suspended)
+        number, suspensions = attempt.number, suspensions + ended
+        views.append(_attempt_view(attempt, form, suspensions, ended > 0))
+    return views
+
+
+def _attempt_view(
+    attempt: Attempt, form: Format, suspensions: int, resumes: bool
+) -> messages.AttemptView:
     error = attempt.error or _NO_ERROR
     return messages.AttemptView(
         number=attempt.number,
@@ -99,6 +114,8 @@ def attempt_view(attempt: Attempt, form: Format) -> messages.AttemptView:
         progress=render_value(attempt.progress, form),
         output=attempt.output.decode("utf-8", "replace"),
         suspended=attempt.outcome is Outcome.SUSPENDED,
+        attempt=attempt.number - suspensions,
+        resumption=suspensions if resumes else 0,
     )
 
 
@@ -129,7 +146,7 @@ def execution_view(
         cancel_requested=execution.cancel_requested,
         result=result,
         result_types=result_types,
-        attempts=[attempt_view(attempt, form) for attempt in execution.attempts],
+        attempts=attempt_views(execution.attempts, form),
         expires_at=render_expiry(expires_ms(execution)),
         workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
         step=None if step is None else step[0].name_of(step[1]),

@@ -2,7 +2,9 @@
 
 import json
 import re
+import time
 
+import pytest
 from click.testing import CliRunner
 
 from timeball.client import Failure, SyncClient
@@ -10,14 +12,22 @@ from timeball.client.cli import main
 from timeball.client.messages import CheckpointWrite, Suspension
 
 
-def test_cli_inspects_and_drives_a_durable_execution(shared_cluster):
-    urls = ",".join(shared_cluster.urls)
+@pytest.fixture
+def urls(shared_cluster):
+    return ",".join(shared_cluster.urls)
 
+
+@pytest.fixture
+def cli(urls):
     def cli(*words, exit_code=0):
         result = CliRunner().invoke(main, words, env={"TIMEBALL_URLS": urls})
         assert result.exit_code == exit_code, result.output
         return result.output
 
+    return cli
+
+
+def test_cli_inspects_and_drives_a_durable_execution(urls, cli):
     with SyncClient(urls) as client:
 
         def claim():
@@ -54,3 +64,36 @@ def test_cli_inspects_and_drives_a_durable_execution(shared_cluster):
         cli("dead", "replay", "--all", "--from-checkpoint", "pause", exit_code=2)
         cli("dead", "replay", run, "--from-checkpoint", "pause")
         assert not re.search(r"(?m)^pause ", cli(*get))
+
+
+def test_cli_does_not_call_resumptions_attempts(urls, cli):
+    with SyncClient(urls) as client:
+        run = client.create(queue="cli-resumed").execution_id
+        for delay_ms in (1, 1, 86_400_000):
+            [held] = client.claim(worker="w", queue="cli-resumed", wait_ms=20_000).executions
+            client.suspend([Suspension(run, held.token, delay_ms=delay_ms)])
+    strong = ("--consistency", "strong")
+    logs = cli("execution", "logs", run, "--attempt", "1", *strong)
+    assert re.findall(r"(?m)^(.*) on w", logs) == ["attempt 1", "resumption 1", "resumption 2"]
+    shown = cli("execution", "get", run, *strong)
+    assert re.search(r"(?m)^attempts +1 of 5, 2 resumptions$", shown)
+    assert re.findall(r"(?m)^(\S.*?) +w ", shown) == ["attempt 1", "resumption 1", "resumption 2"]
+    for command in ("list", "search"):
+        listed = cli(
+            "execution", command, "--queue", "cli-resumed", "--state", "suspended", *strong
+        )
+        assert " 1/5 " in listed
+    cancel = ("job", "cancel", "--queue", "cli-resumed", "--state", "suspended", "--yes")
+    assert "1 matched, 1 cancelled" in cli(*cancel)
+
+
+def test_cli_suggests_a_search_and_calls_a_queue_without_workers_stuck(urls, cli):
+    with SyncClient(urls) as client:
+        client.create(queue="cli-stuck", payload={"parcel": 1042})
+    assert "Did you mean: parcel=1042" in cli("execution", "search", "parcel", "1042")
+    ends_s = time.monotonic() + 60
+    while "No worker is claiming" not in (shown := cli("queue", "show", "cli-stuck")):
+        assert time.monotonic() < ends_s, shown
+        time.sleep(0.2)
+    assert re.search(r"(?m)^state +stuck$", shown)
+    assert re.search(r"(?m)^cli-stuck +stuck ", cli("queue", "list"))

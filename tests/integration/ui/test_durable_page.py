@@ -1,5 +1,7 @@
 """The page of a durable execution: its waits, checkpoints and messages, and who may act on them."""
 
+import re
+
 import pytest
 import pytest_asyncio
 from playwright.async_api import expect
@@ -16,7 +18,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster(tmp_path_factory):
     """One node, so that no read lags behind a write."""
-    options = {"names": ("a",), "secure": True}
+    options = {"names": ("a",), "secure": True, "process": {"memory_mib": 512}}
     async with LocalCluster.in_directory(tmp_path_factory.mktemp("durable"), **options) as cluster:
         yield cluster
 
@@ -94,3 +96,38 @@ async def test_a_workflow_shows_its_suspended_step(open_tab, cluster, client):
     await expect(tab.page.get_by_role("link", name="1 suspended")).to_be_visible()
     await tab.go("queues/steps")
     await tab.shows("waiting, 1 suspended")
+
+
+async def test_resumptions_are_not_called_attempts_and_can_be_cancelled_in_bulk(admin, client):
+    run = (await client.create(queue="polls")).execution_id
+    for delay_ms in (1, 1, 86_400_000):
+        [held] = (await client.claim(worker="w", queue="polls", wait_ms=20_000)).executions
+        await client.suspend([Suspension(run, held.token, delay_ms=delay_ms)])
+    await admin.go(f"executions/{run}")
+    await expect(admin.page.locator(".attempt summary strong")).to_have_text(
+        ["Resumption 2", "Resumption 1", "Attempt 1"]
+    )
+    await admin.shows("1 of 5, 2 resumptions")
+    await admin.go("executions?queue=polls&state=suspended")
+    await admin.shows("1 of 5")
+    await admin.click("Cancel…")
+    await admin.click("Cancel 1 execution")
+    await admin.shows("1 cancelled")
+
+
+async def test_a_queue_without_a_worker_is_shown_as_stuck(admin, client):
+    await client.create(queue="abandoned")
+    for route, place in {"": "row", "queues": "row", "queues/abandoned": "main"}.items():
+        await admin.go(route)
+        badge = admin.page.get_by_role(place).filter(has_text="abandoned").locator(".badge").first
+        await expect(badge).to_have_text("stuck", ignore_case=True)
+        await expect(badge).to_have_class("badge bad")
+    await client.update_queue("abandoned", max_pending=1)
+    await admin.shows("near quota")
+
+
+async def test_the_cluster_page_shows_the_memory_budget_and_its_use(admin):
+    await admin.go("cluster")
+    memory = admin.page.locator(".facts > div").filter(has_text="Memory budget")
+    await expect(memory).to_contain_text(re.compile(r"\d \w*B of [\d.]+ MiB\s*0%"))
+    assert await admin.serious_findings() == []

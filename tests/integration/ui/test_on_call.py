@@ -82,6 +82,15 @@ async def test_the_failed_job_of_an_order_is_one_search_and_one_click_from_the_o
     )
 
 
+async def test_a_search_without_the_equals_sign_suggests_it(admin, orders):
+    await search(admin, f'note "{MARKUP}"')
+    await admin.shows(f'Did you mean note="{MARKUP}"?')
+    await search(admin, "order 1042")
+    await admin.page.get_by_role("link", name="order=1042").click()
+    await expect(rows(admin)).to_contain_text([orders[1042]])
+    await expect(search_box(admin)).to_have_value("order=1042")
+
+
 async def test_the_box_finds_any_state_from_any_page_and_the_address_repeats_it(
     admin, cluster, client, orders
 ):

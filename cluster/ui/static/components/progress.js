@@ -1,6 +1,6 @@
-/** The progress that a running attempt has reported. */
+/** Bars: the progress that a running attempt has reported, and the use of memory. */
 
-import { count } from "../lib/format.js";
+import { bytes, count } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { toJson } from "../lib/json.js";
 
@@ -41,4 +41,21 @@ export function reportedProgress(value) {
     </div>
     ${label}${rest}
   </div>`;
+}
+
+/**
+ * @param {number | null | undefined} used
+ * @param {number | null | undefined} limit
+ * @param {boolean} [low] Whether little is left.
+ */
+export function memoryUse(used, limit, low = false) {
+  if (used == null) return null;
+  if (!limit) return bytes(used);
+  const percent = Math.floor((100 * used) / limit);
+  const tone = percent >= 100 ? "bad" : low ? "warning" : "busy";
+  return html`${bytes(used)} of ${bytes(limit)}
+    <div class="progress">
+      <div aria-hidden="true"><i class=${tone} style=${{ width: `${Math.min(percent, 100)}%` }}></i></div>
+      ${percent}%
+    </div>`;
 }

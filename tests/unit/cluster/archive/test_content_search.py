@@ -238,3 +238,20 @@ async def test_invalid_query_is_explained(history_nodes):
             await client.search_page(query, **filters)
     for query in ('"', 'a="b', "=", ",", "error: x", "\0", "a=\\", "9" * 30, '""', ""):
         assert await found(client, query) == [], query
+
+
+@virtual
+async def test_search_that_finds_nothing_suggests_the_syntax_that_was_meant(history_nodes):
+    client = await history_nodes().ready()
+    job = await client.create(queue="mail", payload=call(**ORDER), schedule=LATER)
+    for typed, meant in {
+        **dict.fromkeys(("order 1042", "order: 1042", "order = 1042", "order #1042"), "order=1042"),
+        "charge order 1042 queue:mail": "charge order=1042 queue:mail",
+        'customer.name "Jane Doe"': 'customer.name="Jane Doe"',
+        "queue=mail state scheduled": "queue:mail state:scheduled",
+    }.items():
+        page = await client.search_page(typed)
+        assert (page.executions, page.suggestion) == ([], meant)
+        assert await found(client, meant) == [job.execution_id]
+    for typed in ("Jane Doe", "order=7", '"order 7"', "7 8", "id:7", "task:other"):
+        assert (await client.search_page(typed)).suggestion is None

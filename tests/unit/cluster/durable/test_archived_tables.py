@@ -92,3 +92,33 @@ def test_restore_keeps_tables_and_waits_and_voids_the_old_tokens(driver):
     (written,) = driver.apply(op.WriteCheckpoints([CheckpointWrite(*old, "b")]))
     assert written.status is WriteStatus.STALE
     assert driver.write(runner, "a").checkpoint.value == b"\x01"
+
+
+@virtual
+async def test_resumptions_are_numbered_apart_from_attempts_after_leases_are_dropped(history_nodes):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    run = await Run.start(client)
+    for lease in range(1, 40):
+        await (run.fail(retry_after_ms=0) if lease in (3, 37) else run.suspend(delay_ms=1))
+        run = await Run.claim(client)
+    await run.complete()
+    assert not nodes.in_memory(run.id)
+    view = await client.execution(run.id)
+    numbers = [(one.attempt, one.resumption) for one in view.attempts]
+    assert numbers[:2] == [(1, 2), (2, 15)]
+    assert numbers[-4:] == [(2, 35), (3, 0), (3, 36), (3, 37)]
+    assert view.attempts_used == run.delivery.attempt == 3
+
+
+@virtual
+async def test_dropped_failures_are_not_taken_for_resumptions(history_nodes):
+    client = await history_nodes().ready()
+    run = await Run.start(client, retry=Retry(50))
+    for _ in range(30):
+        await run.fail(retry_after_ms=0)
+        run = await Run.claim(client)
+    view = await client.execution(run.id)
+    assert [(one.attempt, one.resumption) for one in view.attempts] == [
+        (number, 0) for number in range(7, 32)
+    ]

@@ -2,6 +2,7 @@
 
 import { Attention } from "../../components/attention.js";
 import { Card, facts, loaded, PageHeader } from "../../components/layout.js";
+import { memoryUse } from "../../components/progress.js";
 import { table } from "../../components/table.js";
 import { badge } from "../../components/values.js";
 import { get } from "../../lib/api.js";
@@ -32,6 +33,10 @@ function summary(view) {
         `${view.nodes.filter(({ votes }) => votes !== false).length} of ${view.nodes.length}`,
       ],
       ["Leader", view.leader ?? "None"],
+      [
+        view.state_budget_bytes ? "Memory budget" : "Memory (no budget)",
+        memoryUse(view.state_bytes, view.state_budget_bytes, !!view.memory_warning),
+      ],
       ["Term", count(view.term)],
       ["Commit index", count(view.commit_index)],
       ["Feature level", view.feature_level],

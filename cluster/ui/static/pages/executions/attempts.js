@@ -3,11 +3,32 @@
 import { facts } from "../../components/layout.js";
 import { reportedProgress } from "../../components/progress.js";
 import { badge, codeBlock, timestamp, toneOf } from "../../components/values.js";
-import { duration } from "../../lib/format.js";
+import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { href } from "../../lib/router.js";
 import { dateTime, now, toMs } from "../../lib/time.js";
-import { attemptMs, errorText } from "./results.js";
+import { attemptMs, attemptsBegun, errorText } from "./results.js";
+
+/** @param {Api.AttemptView} lease */
+function nameOf({ number, attempt, resumption }) {
+  return resumption ? `Resumption ${resumption}` : `Attempt ${attempt || number}`;
+}
+
+/**
+ * Says how many attempts count, and accounts for the other leases.
+ * @param {Api.ExecutionView} execution
+ */
+export function attemptSummary(execution) {
+  const begun = attemptsBegun(execution);
+  const { number = 0, attempt = number } = execution.attempts.at(-1) ?? {};
+  return [
+    `${begun} of ${execution.max_attempts}`,
+    attempt > begun && `${count(attempt - begun)} more not counted`,
+    number > attempt && plural(number - attempt, "resumption"),
+  ]
+    .filter(Boolean)
+    .join(", ");
+}
 
 /** @param {Api.ExecutionView} execution It has at least one attempt. */
 export function attemptTimeline({ attempts, nominal_at }) {
@@ -21,7 +42,7 @@ export function attemptTimeline({ attempts, nominal_at }) {
   };
   const rows = attempts.map((attempt, place) => {
     const claimedMs = toMs(attempt.claimed_at);
-    return html`<span class="name">Attempt ${attempt.number}</span>
+    return html`<span class="name">${nameOf(attempt)}</span>
       <div class="track">
         ${bar("neutral faint", place ? endOf(attempts[place - 1]) : startMs, claimedMs)}
         ${bar(toneOf(attempt.outcome), claimedMs, endOf(attempt))}
@@ -44,13 +65,14 @@ export function attemptTimeline({ attempts, nominal_at }) {
  * @param {boolean} open
  */
 export function attemptDetails(attempt, open) {
-  const { number, worker, outcome, backtrace, output, progress } = attempt;
+  const { worker, outcome, backtrace, output, progress } = attempt;
   /** @type {(title: string, text: string | undefined) => unknown} */
   const section = (title, text) =>
-    text && html`<h3>${title}</h3>${codeBlock(`${title} of attempt ${number}`, text)}`;
+    text &&
+    html`<h3>${title}</h3>${codeBlock(`${title} of ${nameOf(attempt).toLowerCase()}`, text)}`;
   return html`<details class="attempt" key=${attempt.token} open=${open}>
     <summary>
-      <strong>Attempt ${number}</strong>
+      <strong>${nameOf(attempt)}</strong>
       ${badge(attempt.suspended ? "suspended" : outcome === "open" ? "running" : outcome)}
       <span class="muted">${duration(attemptMs(attempt))} on ${worker}</span>
     </summary>

@@ -13,7 +13,7 @@ import { dateTime, relative } from "../../lib/time.js";
 import { useEffect } from "../../vendor/preact-hooks.js";
 import { getQueue } from "../queues/waiting.js";
 import { payloadDetails } from "../tasks/arguments.js";
-import { attemptDetails, attemptTimeline } from "./attempts.js";
+import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
 import { shownState, waitList } from "./waits.js";
@@ -60,7 +60,7 @@ function details(execution, job) {
     <div class="card body">${summary(execution, job.data)}</div>
     ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
     ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
-    <${Card} title="Attempts">
+    <${Card} title=${attempts.some((one) => one.resumption) ? "Attempts and resumptions" : "Attempts"}>
       ${attempts.length ? html`<div class="body">${attemptTimeline(execution)}</div>` : empty("No attempt has started")}
       ${attempts.toReversed().map((attempt, place) => attemptDetails(attempt, place === 0))}
     <//>
@@ -93,7 +93,7 @@ function summary(execution, job) {
     ["Called by", execution.parent_id && link("executions", execution.parent_id)],
     ["Started by", origin !== "timetable" && origin],
     ["Reason", words(execution.reason)],
-    ["Attempts", `${execution.attempts_used} of ${execution.max_attempts}`],
+    ["Attempts", attemptSummary(execution)],
     [job?.debounce ? "First submitted" : "Scheduled for", timestamp(execution.nominal_at)],
     ["Debounce", job?.debounce?.delay_ms && duration(job.debounce.delay_ms)],
     ["Debounce key", job?.debounce?.key],

@@ -6,6 +6,7 @@ import { plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { toJson } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
+import { hrefWith } from "../../lib/router.js";
 import { dateTime } from "../../lib/time.js";
 import { useLayoutEffect, useRef, useState } from "../../vendor/preact-hooks.js";
 import { executionTable } from "./results.js";
@@ -95,6 +96,11 @@ function reach({ progress }) {
   return `It has ${at ? detail.replace(at, dateTime(at)) : detail}.`;
 }
 
+/** @param {Api.SearchPage} page */
+function suggestion({ suggestion: q }) {
+  return q && html`Did you mean <a href=${hrefWith({ q })}><code>${q}</code></a>?${" "}`;
+}
+
 /**
  * Saves one line of JSON for each execution. The node has masked the sensitive arguments.
  * @param {Api.FoundExecution[]} executions
@@ -135,8 +141,8 @@ export function Matches({ title, query, help, controls }) {
         rows.length > 0
           ? executionTable("Executions", rows)
           : page.cursor
-            ? empty("No match so far")
-            : empty("No executions match", help),
+            ? empty("No match so far", suggestion(page))
+            : empty("No executions match", [suggestion(page), help]),
         page.cursor && unfinished(page),
       ])}
     <//>

@@ -18,6 +18,14 @@ export function attemptMs(attempt) {
   return Math.max(endMs - toMs(attempt.started_at ?? attempt.claimed_at), 0);
 }
 
+/**
+ * Counts the attempts against the limit, with the one that is suspended.
+ * @param {Api.ExecutionView} execution
+ */
+export function attemptsBegun({ attempts, attempts_used: used }) {
+  return used + (attempts.at(-1)?.suspended ? 1 : 0);
+}
+
 /** @param {{error_type: string, message: string}} attempt */
 export function errorText({ error_type, message }) {
   return [error_type, message].filter(Boolean).join(": ");
@@ -63,8 +71,8 @@ export function executionTable(label, executions) {
     {
       title: "Attempts",
       kind: "number optional",
-      cell: ({ attempts, attempts_used: used, max_attempts: allowed }) =>
-        html`${used} of ${allowed}${attempts.length > 0 && html`<small title="Duration of the last attempt">${duration(attemptMs(attempts.at(-1)))}</small>`}`,
+      cell: (one) =>
+        html`${attemptsBegun(one)} of ${one.max_attempts}${one.attempts.length > 0 && html`<small title="How long it last ran">${duration(attemptMs(one.attempts.at(-1)))}</small>`}`,
     },
     { title: time, kind: "when", cell: (one) => ago(one.finished_at ?? dueAt(one)) },
   ]);

@@ -1,6 +1,7 @@
 /** The list of queues, and the page of one queue. */
 
 import { empty, facts, loaded, notice, PageHeader } from "../../components/layout.js";
+import { memoryUse } from "../../components/progress.js";
 import { rangePicker, StatisticsCharts } from "../../components/statistics.js";
 import { pager, table } from "../../components/table.js";
 import { badge, link, tally } from "../../components/values.js";
@@ -17,6 +18,8 @@ import { getQueue, getQueues, rateText } from "./waiting.js";
 
 /** @import {Route} from "../../lib/router.js" */
 /** @import {Queue} from "./waiting.js" */
+
+const NEAR_QUOTA = 0.9;
 
 /** @param {Route} route */
 export function QueuesPage({ query: { cursor } }) {
@@ -59,7 +62,7 @@ export function queueTable(queues, full) {
   if (!queues.length) return empty("No queues", "A queue appears with its first job.");
   return table("Queues", queues, (queue) => queue.name, [
     { title: "Queue", kind: full ? "" : "fill", cell: (queue) => link("queues", queue.name) },
-    { title: "State", cell: (queue) => badge(queue.state) },
+    { title: "State", cell: stateBadges },
     { title: "Waiting", kind: "number", cell: (queue) => tallies(queue).waiting },
     queues.some((queue) => queue.suspended) && {
       title: "Suspended",
@@ -80,6 +83,31 @@ export function queueTable(queues, full) {
   ]);
 }
 
+/**
+ * A queue is green only if it is known to deliver its due executions, and has room for more.
+ * @param {Queue} queue
+ */
+function stateBadges(queue) {
+  const { state, ready, wait_reason: reason } = queue;
+  const badges = [
+    state !== "active" && badge(state),
+    reason?.stuck && badge("stuck", "bad"),
+    reason && !reason.stuck && state !== "paused" && badge("held back", "warning"),
+    isNearQuota(queue) && badge("near quota", "warning"),
+  ].filter(Boolean);
+  if (!badges.length) return badge(state, ready === null ? "neutral" : "good");
+  return badges.map((one) => [one, " "]);
+}
+
+/** @param {Queue} queue */
+function isNearQuota({ scheduled, leased, used_bytes: used, max_pending, max_bytes }) {
+  const shares = [
+    (scheduled + leased) / (max_pending || Infinity),
+    (used ?? 0) / (max_bytes || Infinity),
+  ];
+  return Math.max(...shares) >= NEAR_QUOTA;
+}
+
 /** @param {Queue} queue */
 function heldBack(queue) {
   const reason = queue.wait_reason;
@@ -93,7 +121,7 @@ export function QueuePage({ id }) {
   const polled = usePoll(() => getQueue(id), [id]);
   const { data } = polled;
   return html`
-    <${PageHeader} title=${id} parent=${["queues", "Queues"]} status=${data && badge(data.state)}>
+    <${PageHeader} title=${id} parent=${["queues", "Queues"]} status=${data && stateBadges(data)}>
       ${data && [queueControls(data), emptyQueueButton(id)]}${rangePicker()}
     <//>
     <${RunningActions} />
@@ -105,7 +133,7 @@ function queueDetails(queue) {
   const reason = queue.wait_reason;
   const { waiting, suspended, due, running, dead } = tallies(queue);
   return html`
-    ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>Held back.</strong> ${reason.text}.`)}
+    ${reason && notice(reason.stuck ? "bad" : "warning", html`<strong>${reason.stuck ? "Stuck" : "Held back"}.</strong> ${reason.text}.`)}
     <div class="card body">
       ${facts([
         ["Waiting", waiting],
@@ -114,6 +142,7 @@ function queueDetails(queue) {
         ["Oldest due", duration(queue.waitedMs)],
         ["Running", running],
         ["Dead letters", dead],
+        ["Memory", memoryUse(queue.used_bytes, queue.max_bytes, isNearQuota(queue))],
         ["Limits", limitsText(queue) || "None"],
         ["History kept for", queue.archive_keep_ms && duration(queue.archive_keep_ms)],
       ])}
