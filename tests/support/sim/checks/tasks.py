@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 from zlib import crc32
@@ -91,7 +91,7 @@ class TasksChecker:
         self._violated = violated
         self._overdraft_bytes = overdraft_bytes
         self._index = 0
-        self._runs: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+        self._runs: Counter[tuple[str, str]] = Counter()
         self._stored: dict[tuple[str, str], int] = {}
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
@@ -105,11 +105,17 @@ class TasksChecker:
             self.progress += 1
 
     def ran(self, execution_id: str, name: str, token: int) -> int:
-        """A checkpoint's function runs under this token. Return how often it has run."""
+        """A checkpoint's function runs under this token. Return how often it has run.
+
+        Only a worker that has lost its lease may run a function whose value is stored.
+        """
+        held = self.state.leased.get(token)
+        if held is not None and held.table is not None and name in held.table.checkpoints:
+            self._violated(f"task_checkpoint: {name!r} of {execution_id} is stored, and runs again")
+        self._runs[execution_id, name] += 1
         runs = self._runs[execution_id, name]
-        runs.append(token)
-        self.counts["checkpoints run again" if len(runs) > 1 else "checkpoints"] += 1
-        return len(runs)
+        self.counts["checkpoints run again" if runs > 1 else "checkpoints"] += 1
+        return runs
 
     def returned(self, execution_id: str, name: str, token: int) -> None:
         """A checkpoint has returned the value that its function computed under this token."""
@@ -171,13 +177,3 @@ class TasksChecker:
             if counts.size > quota + self._overdraft_bytes and queue not in self._over_quota:
                 self._over_quota.add(queue)
                 self._violated(f"task_quota: {queue} has {counts.size} of {quota} bytes at {index}")
-
-    def judge(self) -> None:
-        """A stale worker may still run a function whose value is stored, but no later lease may."""
-        for (execution_id, name), token in self._stored.items():
-            runs = self._runs[execution_id, name]
-            if [one for one in runs if one >= token] != [token]:
-                self._violated(
-                    f"task_checkpoint: {name!r} of {execution_id} was stored under {token}, "
-                    f"and ran under {runs}"
-                )

@@ -82,7 +82,6 @@ class TaskWorkload:
         probe.cancel()
         if has_drained:
             await self._check_recovery()
-        self.checker.judge()
         self.ended.set()
 
     # --- submitting ----------------------------------------------------------------------------
