@@ -20,7 +20,7 @@ from support.sim.faults import (
 )
 from support.sim.injector import Injector
 from support.sim.loop import Process, SimLoop, Spinning
-from support.sim.net import Endpoint, Network
+from support.sim.net import BACKLOG_S, Endpoint, Network
 from support.sim.plans import plan
 from timeball.cluster.raft.transport.messages import AppendReply
 
@@ -354,3 +354,22 @@ def test_checker_clock_is_the_highest_time_that_any_leader_has_used():
     assert clock.read_us() == 15
     times["b"] = 16
     assert clock.read_us() == 16
+
+
+def test_data_queued_on_a_throttled_link_arrives_in_order_soon_after_the_throttle(world: World):
+    network = Network(world.loop, random.Random(0))
+    link = network.between("a", "b")
+    arrived: list[int] = []
+
+    def send(number: int) -> None:
+        network.deliver(link, None, network.arrival("a", "b", 1_000), arrived.append, number)
+
+    network.set_bandwidth(link, 1_000)
+    for number in range(100):
+        send(number)
+    world.run_to(2.5)
+    assert arrived == [0, 1]
+    network.set_bandwidth(link, 1_000_000)
+    send(100)
+    world.run_to(2.5 + BACKLOG_S + 0.2)
+    assert arrived == list(range(101))

@@ -124,7 +124,8 @@ class Stream:
         network = self.web.network
         if network.passes(self._place, self.target):
             when = network.arrival(self._place, self.target, size)
-            self.web.loop.call_at_for(None, when, self._reach, callback, *args)
+            link = network.between(self._place, self.target)
+            network.deliver(link, None, when, self._reach, callback, *args)
 
     def _reach(self, callback: Any, *args: Any) -> None:
         if not self.web.network.passes(self._place, self.target):
@@ -173,7 +174,8 @@ class Stream:
             self._to_node(self._on_eof)
         elif network.passes(self.target, self._place):
             when = network.arrival(self.target, self._place, len(data))
-            self._process.call_at(when, self._take, data)
+            link = network.between(self.target, self._place)
+            network.deliver(link, self._process, when, self._take, data)
 
     def _take(self, data: bytes) -> None:
         if not self._client_open or not self._process.alive:
@@ -189,7 +191,9 @@ class Stream:
         network = self.web.network
         if network.passes(self.target, self._place):
             when = network.arrival(self.target, self._place)
-            self._process.call_at(when, self._fail, error or Lost("the connection was reset"))
+            link = network.between(self.target, self._place)
+            error = error or Lost("the connection was reset")
+            network.deliver(link, self._process, when, self._fail, error)
 
     def _fail(self, error: Exception) -> None:
         if self._client_open:

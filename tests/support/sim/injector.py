@@ -256,7 +256,7 @@ class Injector:
 
         def set_rate(bytes_per_s: float) -> None:
             for link in links:
-                link.bytes_per_s = bytes_per_s
+                run.network.set_bandwidth(link, bytes_per_s)
 
         set_rate(fault.amount)
         return lambda: set_rate(run.plan.bytes_per_s)

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from typing import Any
 from zlib import crc32
@@ -26,7 +27,7 @@ from zlib import crc32
 import msgspec
 
 from support.sim.checks.transfers import TransferChecker
-from support.sim.loop import Process, SimLoop
+from support.sim.loop import Process, SimHandle, SimLoop
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.transport.messages import Append, Message
 
@@ -37,6 +38,8 @@ REDIAL_S = (0.02, 0.4)
 FRAME_BYTES = 20
 PART_S = 0.05
 """How often the receiver of a long message sees that more of it has arrived."""
+BACKLOG_S = 1.5
+"""Data that arrives later than this is still queued, so more bandwidth would speed it up."""
 _decoder = msgspec.msgpack.Decoder(Message)
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -55,6 +58,8 @@ class Conditions(msgspec.Struct):
     """The time at which all queued data has been sent."""
     clear_at: float = 0.0
     """The latest in-order arrival time. No later in-order message arrives before it."""
+    backlog: list[SimHandle] = []
+    """The arrivals that were more than `BACKLOG_S` away when they were sent."""
 
 
 def _fail(violation: str) -> None:
@@ -114,6 +119,26 @@ class Network:
             when += 0.2  # a stream retransmits
         conditions.clear_at = max(when, conditions.clear_at)
         return conditions.clear_at
+
+    def deliver(self, link: Conditions, owner: Process | None, when: float, *call: Any) -> None:
+        """Schedule the arrival of something that was sent over a link."""
+        handle = self.loop.call_at_for(owner, when, *call)
+        if when > self.loop.time() + BACKLOG_S:
+            link.backlog.append(handle)
+
+    def set_bandwidth(self, link: Conditions, bytes_per_s: float) -> None:
+        """Change a link's bandwidth. If it rises, the queued data arrives sooner, in order."""
+        factor, link.bytes_per_s = min(1.0, link.bytes_per_s / bytes_per_s), bytes_per_s
+        from_s = self.loop.time() + BACKLOG_S
+
+        def sooner(when: float) -> float:
+            return min(when, from_s + (when - from_s) * factor)
+
+        link.busy_until, link.clear_at = sooner(link.busy_until), sooner(link.clear_at)
+        queued, link.backlog = [one for one in link.backlog if one.when_s > from_s], []
+        for one in queued:
+            one.cancel()
+            self.deliver(link, one.owner, sooner(one.when_s), one.callback, *one.args)
 
     # --- consensus: connections ----------------------------------------------------------------
 
@@ -218,11 +243,10 @@ class Network:
                 when += rng.choice((0.002, 0.02, 0.2, 1.5)) * rng.random()
             endpoint = self._endpoints.get(target)
             if endpoint is not None and not conditions.cuts:
+                deliver = partial(self.deliver, conditions, endpoint.process)
                 for part in range(parts, 0, -1):
-                    endpoint.process.call_at(
-                        when - part * PART_S, self._part, source.name, endpoint
-                    )
-                endpoint.process.call_at(when, self._arrive, source.name, endpoint, raw)
+                    deliver(when - part * PART_S, self._part, source.name, endpoint)
+                deliver(when, self._arrive, source.name, endpoint, raw)
 
     def _reaches(self, source: str, endpoint: Endpoint) -> bool:
         return endpoint.alive and source in endpoint.knows and self.passes(source, endpoint.name)
