@@ -36,6 +36,7 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.node_health.sources import storage_problems, view_problems
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.core.clock_monitor import Clocks
@@ -149,7 +150,7 @@ class RaftGroup(Observer):
         self.completion_waiters = CompletionWaiters()
         observe(derived.WAITERS, self.completion_waiters)
         self.archive = self._build_archive(archive, clock, guarded_clock.now_ms)
-        self._check_level = level_check(self.state)
+        self._check_level = level_check(self.state, self.consensus)
         self.commit = GroupCommit(
             self.consensus,
             operations.encode_entry,
@@ -224,6 +225,10 @@ class RaftGroup(Observer):
             views=views,
         )
         """What request handlers use of this group."""
+        self.roster.health.sources += [
+            partial(storage_problems, self.consensus, self.services.archive),
+            partial(view_problems, views),
+        ]
         self._bulk = BulkRunner(self.services, self.archive)
         self._notifier = Notifier(self.services)
 
@@ -295,9 +300,11 @@ class RaftGroup(Observer):
         return self.consensus.room == "plenty"
 
     def leader_url(self) -> str | None:
-        """Return the leader's base URL, or None if no leader is known."""
+        """Return the leader's base URL, or None if none is known that leads to the leader."""
         leader = None if self.stopping else self.consensus.leader
-        return None if leader is None else self.roster.url(leader)
+        if leader is None or self.roster.health.is_foreign(leader):
+            return None
+        return self.roster.url(leader)
 
     def end_waits(self) -> None:
         """End the event streams and the requests that wait for a completion."""
@@ -371,11 +378,7 @@ class RaftGroup(Observer):
             return
         if result.result() is not None:
             _log.error("the [limits] of node %s were rejected: %s", self._name, result.result())
-        raising = self.upgrader.start()
-        if raising is None:
-            self._serve(term)
-        else:  # so that the first request to a new cluster finds every feature available
-            raising.add_done_callback(lambda _: self._serve(term))
+        self.upgrader.start(partial(self._serve, term))
 
     def _serve(self, term: int) -> None:
         if self.consensus.leading_term != term or self.serving:

@@ -143,6 +143,7 @@ class Node:
             self.metrics.registry.register(ArchiveMetrics(group.archive))
         if (tls := self.tls) is not None:
             tls.members = lambda: group.consensus.members
+            group.roster.health.sources.append(tls.problems)
         self.forwarder = Forwarder(
             group.leader_url,
             self.me.http_url,
@@ -236,7 +237,11 @@ class Node:
 
     async def run(self) -> int:
         """Serve until the node is stopped or halts. Returns the exit code."""
-        await self._stop_requested.wait()
+        checking = asyncio.create_task(self.check_health())
+        try:
+            await self._stop_requested.wait()
+        finally:
+            checking.cancel()
         if self.group.halt_reason is None or self.group.removed:
             await self._leave()
         else:
@@ -250,6 +255,10 @@ class Node:
             return EXIT_HALTED
         _log.info("node %s has stopped", self.me.name)
         return 0
+
+    async def check_health(self) -> None:
+        """Probe the peers' addresses, and exchange problems with them, until cancelled."""
+        await self.group.roster.health.run(self.forwarder.ask, self.views)
 
     def request_stop(self) -> None:
         """Begin a graceful shutdown, after which `run` returns."""

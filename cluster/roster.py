@@ -1,4 +1,4 @@
-"""The cluster's nodes as the rest of a node sees them: their URLs, progress and warnings.
+"""The cluster's nodes as the rest of a node sees them: their URLs, progress, health and warnings.
 
 Consensus stores the members. The configuration file only says who they were at first, and where
 this node listens.
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from timeball.client.messages import JoinProgress
 from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings, load_settings
 from timeball.cluster.config.address import parse_address
+from timeball.cluster.node_health.monitor import Found, HealthMonitor
 from timeball.cluster.raft.interface import PeerStatus, Replica
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
@@ -34,13 +35,16 @@ class Roster(Observer):
         self._replica = replica
         self._reread = reread
         self._in_file = settings.nodes
-        self._file_version: tuple[int, int] | None = None
+        self._file_version: tuple[int, int, int] | None = None
+        self._file_is_valid = True
         self.nodes = settings.nodes
         """Every member. This node is among them even while it replays changes that precede it."""
         self._urls = {node.name: node.http_url for node in settings.nodes}
         self.on_change: list[Callable[[Iterable[NodeSettings]], None]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._logged: str | None = None
+        self.health = HealthMonitor(name, replica, self.url)
+        self.health.sources.append(self._file_problems)
 
     def url(self, name: str) -> str | None:
         """Return the base URL at which a member, or a former one, was last known."""
@@ -106,12 +110,20 @@ class Roster(Observer):
         if self._reread:
             try:
                 status = self._settings.path.stat()
-                if (version := (status.st_ino, status.st_mtime_ns)) != self._file_version:
+                version = (status.st_ino, status.st_ctime_ns, status.st_size)
+                if version != self._file_version:
+                    self._file_version, self._file_is_valid = version, True
                     self._in_file = load_settings(self._settings.path).nodes
-                    self._file_version = version
             except (OSError, ConfigError) as error:
                 _log.debug("comparing the members with the file as it was last read: %s", error)
+                self._file_is_valid = False
         return self._in_file
+
+    def _file_problems(self) -> Iterator[Found]:
+        self._nodes_in_file()
+        if not self._file_is_valid:
+            text = "it could not restart with its configuration file: run `timeball config check`"
+            yield "configuration", "warning", text
 
     def _log_stale_file(self) -> None:
         warning = self.config_warning()
@@ -136,6 +148,9 @@ class Roster(Observer):
             return None
         if peer.waiting_for == "connection" or not peer.connected:
             return JoinProgress(stage="connecting")
+        obstacle = self.health.promotion_obstacle(peer.name)
+        if obstacle and (peer.waiting_for is None or self.health.address_failure(peer.name)):
+            return JoinProgress(stage="connecting", obstacle=obstacle)
         if peer.snapshot_share is not None:
             return JoinProgress(stage="snapshot", percent=int(100 * peer.snapshot_share))
         if peer.waiting_for == "history" or peer.waiting_for == "upgrade":

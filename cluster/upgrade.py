@@ -2,6 +2,8 @@
 
 The level never goes down. So the leader waits until every member is connected and reports support
 for a higher level; an absent member blocks the raise. Until then any node can be downgraded.
+
+A new cluster is at the first level, so its leader waits for that raise before it serves requests.
 """
 
 from __future__ import annotations
@@ -13,13 +15,15 @@ from collections.abc import Callable
 from timeball.cluster.raft.errors import LevelTooLow
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import Operation, RaiseLevel
 
 _log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.1
 """How often a leader checks the members' levels while the cluster is below its own."""
+NEW_CLUSTER_WAIT_S = 10.0
+"""How long a new cluster's leader waits for a silent member, before it serves without a raise."""
 
 
 def common_level(own_level: int, replica: Replica) -> int | None:
@@ -30,6 +34,21 @@ def common_level(own_level: int, replica: Replica) -> int | None:
     levels = [peer.level for peer in replica.peers()]
     reported = [level for level in levels if level is not None]
     return min([own_level, *reported]) if len(reported) == len(levels) else None
+
+
+def level_error(state: StateMachine, replica: Replica, needed: int, feature: str) -> LevelTooLow:
+    """Return the error for a feature above the cluster's level."""
+    return LevelTooLow(feature, needed, state.level, _awaited(state, replica, needed))
+
+
+def _awaited(state: StateMachine, replica: Replica, needed: int) -> str:
+    """Say what a raise to `needed` waits for; "" if a member is known to support less."""
+    levels = {peer.name: peer.level for peer in replica.peers()}
+    if any((level or needed) < needed for level in (state.supported_level, *levels.values())):
+        return ""
+    if silent := [name for name, level in levels.items() if level is None]:
+        return f"node {', '.join(silent)} is connected and runs a release that supports more"
+    return "it has committed the raise"
 
 
 class FeatureLevelUpgrader:
@@ -46,32 +65,47 @@ class FeatureLevelUpgrader:
         self._propose = propose
         self._timer: asyncio.TimerHandle | None = None
         self._proposed: asyncio.Future[object] | None = None
+        self._serve: Callable[[], None] | None = None
+        self._wait_until_s = 0.0
 
-    def start(self) -> asyncio.Future[object] | None:
+    def start(self, serve: Callable[[], None] | None = None) -> None:
         """Start checking the members' levels, until `stop`.
 
-        Returns the result of the raise if it could be proposed at once.
+        Calls `serve` once, when no raise is about to happen.
         """
         self.stop()
+        self._serve = serve
+        self._wait_until_s = asyncio.get_running_loop().time() + NEW_CLUSTER_WAIT_S
         self._check()
-        return self._proposed
 
     def stop(self) -> None:
         """Stop checking, because this node is no longer the leader."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._proposed = None
+        self._proposed = self._serve = None
 
     def _check(self) -> None:
         level = self._state.level
         if level == self._state.supported_level:
+            self._serve_unless_raising()
             return
         self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._check)
         common = common_level(self._state.supported_level, self._replica)
         if common is not None and common > level and self._proposed is None:
             self._proposed = self._propose(RaiseLevel(level, common))
             self._proposed.add_done_callback(self._done)
+        self._serve_unless_raising()
+
+    def _serve_unless_raising(self) -> None:
+        state, serve = self._state, self._serve
+        if serve is None or self._proposed is not None:
+            return
+        is_new = state.level == FIRST_LEVEL and not state.counters.created
+        may_wait = is_new and asyncio.get_running_loop().time() < self._wait_until_s
+        if not (may_wait and _awaited(state, self._replica, FIRST_LEVEL + 1)):
+            self._serve = None
+            serve()
 
     def _done(self, result: asyncio.Future[object]) -> None:
         error = result.exception()
@@ -81,9 +115,10 @@ class FeatureLevelUpgrader:
             _log.info("the cluster is now at feature level %d", self._state.level)
         if self._proposed is result:
             self._proposed = None
+            self._serve_unless_raising()
 
 
-def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None]:
+def level_check(state: StateMachine, replica: Replica) -> Callable[[Operation], LevelTooLow | None]:
     """Return a function that gives the error for an operation above the current level, or None."""
 
     def check(operation: Operation) -> LevelTooLow | None:
@@ -91,6 +126,6 @@ def level_check(state: StateMachine) -> Callable[[Operation], LevelTooLow | None
         needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
         if needed <= level:
             return None
-        return LevelTooLow(type(operation).__name__, needed, level)
+        return level_error(state, replica, needed, type(operation).__name__)
 
     return check

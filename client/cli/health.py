@@ -19,6 +19,8 @@ def progress_text(progress: JoinProgress | None) -> str | None:
     """Describe how far a node without a vote has caught up."""
     if progress is None:
         return None
+    if progress.obstacle:
+        return f"held back: {progress.obstacle}"
     stage = _STAGES.get(progress.stage, progress.stage)
     return stage if progress.percent is None else f"{stage}: {progress.percent} %"
 
@@ -47,6 +49,12 @@ def problems(view: ClusterView) -> list[str]:
             found.append(f"node {node.name} is not a voter yet (status: {node.standing})")
         elif not node.votes:
             found.append(f"node {node.name} is not a voter yet (it is catching up)")
+    moved = {(node.name, "http_address") for node in view.nodes if node.uses_old_addresses}
+    found += [
+        f"node {problem.node}: {problem.text}"
+        for problem in view.problems
+        if problem.severity == "critical" and (problem.node, problem.kind) not in moved
+    ]
     found += filter(None, (view.obstacle, view.clock_warning))
     return found
 

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from timeball.client.messages.attention import Severity
 from timeball.client.messages.base import QUEUE_NAME, Answer, Request
 
 Standing = Literal["blank", "joining", "voter"]
@@ -43,6 +44,8 @@ class JoinProgress(Answer, frozen=True, kw_only=True):
     """What it waits for: contact, the state, recent entries, the archive, or a newer release."""
     percent: int | None = None
     """The progress of that stage, if it can be measured."""
+    obstacle: str | None = None
+    """Why other nodes cannot reach it although the leader replicates to it."""
 
 
 class MemberView(Answer, frozen=True, kw_only=True):
@@ -145,6 +148,16 @@ class ArchiveView(Answer, frozen=True, kw_only=True):
     """Some executions that finished before this time are missing for good."""
 
 
+class NodeProblem(Answer, frozen=True):
+    """A condition of one node that needs an operator."""
+
+    node: str
+    kind: str
+    """Such as `certificate` or `http_address`. Later releases may add kinds."""
+    severity: Severity
+    text: str
+
+
 class ClusterView(Answer, frozen=True, kw_only=True):
     """The state of the cluster, as seen by the responding node."""
 
@@ -194,6 +207,8 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """What is unwise about the members, such as an even number."""
     config_warning: str | None = None
     """Says how the responding node's configuration file differs from the stored members."""
+    problems: tuple[NodeProblem, ...] = ()
+    """The problems of all nodes; for a node that is down, those that it reported last."""
 
 
 class NodeStatus(Answer, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from timeball.client.errors import NotFound, OutcomeUnknown
+from timeball.client.errors import Conflict, NotFound, OutcomeUnknown
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.declarations.holds import Holds
@@ -33,6 +33,7 @@ from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema.operations import AnyOperation
+from timeball.cluster.upgrade import level_error
 
 Propose = Callable[[AnyOperation], Promise[Any]]
 MAX_TURN_WAIT_S: Final = 1.0
@@ -122,6 +123,15 @@ class Services:
     async def confirm_current(self) -> None:
         """Wait until the state includes every acknowledged write; raises like a strong read."""
         await self.replica.read(0, strong=True)
+
+    def require_level(self, needed: int, feature: str) -> None:
+        """Raise Conflict if a member's release lacks a feature.
+
+        While the level may still rise, raise LevelTooLow, which makes the client retry.
+        """
+        if self.state.level < needed:
+            error = level_error(self.state, self.replica, needed, feature)
+            raise error if error.awaited else Conflict(str(error))
 
     def require_capacity(self) -> None:
         """Raise Overloaded while the node is congested. Call it before any work on new jobs.

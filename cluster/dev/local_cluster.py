@@ -247,7 +247,7 @@ class LocalCluster:
             raise
 
     async def _wait_for_feature_level(self) -> None:
-        """A new cluster is ready a moment before it has raised its level and has every feature.
+        """A follower is ready a moment before it has applied the raise of the feature level.
 
         One that cannot commit, such as one whose log time needs a repair, still has to start.
         """

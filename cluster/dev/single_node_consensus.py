@@ -41,6 +41,7 @@ class SingleNodeConsensus:
         self.leading_term: int | None = None
         self.applied_index = 0
         self.last_index = 0
+        self.may_promote: Callable[[ClusterMember], bool] = lambda _: False
         self.stats = Stats()
         self.observe_fsync: list[Callable[[float], None]] = []
         self._machine = machine
@@ -58,6 +59,9 @@ class SingleNodeConsensus:
 
     def peers(self) -> list[PeerStatus]:
         return []
+
+    def announce(self, report: bytes) -> None:
+        """Do nothing, as there are no peers."""
 
     def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:  # noqa: ARG002
         return self._refuse_change()

@@ -13,7 +13,7 @@ from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import DiskState, MemberStatus, PeerStatus, Role, StateMachine
-from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
+from timeball.cluster.raft.members import MEMBERS_PREFIX, ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
@@ -119,6 +119,8 @@ class Consensus:
         """Awaited before a snapshot is published: a restart does not apply its entries again."""
         self.may_apply: Callable[[], bool] = lambda: True
         """Asked before each entry is applied. While it says no, the entries wait in the log."""
+        self.may_promote: Callable[[ClusterMember], bool] = lambda _: True
+        self._report = b""
         self.stats = Stats()
 
     def add_observer(self, observer: Observer) -> None:
@@ -170,7 +172,8 @@ class Consensus:
         self._engine.level, self._engine.state_capacity = self._level, self._state_capacity
         self._engine.may_apply = self.may_apply
         self._engine.history_caught_up = self._history_caught_up
-        self._engine.cluster_level = self._cluster_level
+        self._engine.cluster_level, self._engine.may_promote = self._cluster_level, self.may_promote
+        self._engine.membership.announce(self._report)
         try:
             self._engine.roster.refresh()
             await self._network.start(self._engine.receiver)
@@ -279,6 +282,12 @@ class Consensus:
 
     def transfer_leadership(self, name: str) -> asyncio.Future[Members]:
         return self._running.changes.transfer(name)
+
+    def announce(self, report: bytes) -> None:
+        self._report = report
+        if self._started and self.halted is None:
+            with self._running.guard():
+                self._running.membership.announce(report)
 
     def aside_peers(self) -> dict[str, bool | None]:
         """Return whether each peer accepts `send_aside`; None for one that is not connected."""
@@ -395,7 +404,7 @@ class Consensus:
                 engine.membership.state_capacity(peer),
                 engine.membership.in_file(peer),
             )
-            reported = (level, skew, capacity, waiting_for, in_file)
+            reported = (level, skew, capacity, waiting_for, in_file, engine.membership.report(peer))
             statuses.append(
                 PeerStatus(
                     peer, connected, match_index, age, standing, incarnation, share, *reported

@@ -38,13 +38,17 @@ class NotLeader(ConsensusError):
 
 
 class LevelTooLow(ConsensusError):
-    """An operation needs a higher feature level than the cluster's; nothing was proposed."""
+    """A feature needs a higher feature level than the cluster's; nothing was proposed.
 
-    def __init__(self, operation: str, needed: int, level: int) -> None:
+    `awaited` is what a raise waits for, unless a member is known to support too little.
+    """
+
+    def __init__(self, feature: str, needed: int, level: int, awaited: str = "") -> None:
+        remedy = f" until {awaited}: retry" if awaited else ": upgrade every node"
         super().__init__(
-            f"{operation} needs feature level {needed}; the cluster is at level {level} until"
-            " every node runs a release that supports more"
+            f"{feature} needs feature level {needed}; the cluster is at level {level}{remedy}"
         )
+        self.awaited = awaited
         self.needed = needed
         self.level = level
 

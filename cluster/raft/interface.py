@@ -113,10 +113,15 @@ class PeerStatus(msgspec.Struct, frozen=True):
     """Why the leader has not promoted this non-voter yet. Only the leader knows it."""
     in_file: ClusterMember | None = None
     """Its addresses in the file that it was started with; None if it has not reported them."""
+    report: bytes = b""
+    """What it has announced on its current connection; see `Replica.announce`."""
 
 
 class Replica(Protocol):
     """One Raft member, as the other layers of its node see it."""
+
+    may_promote: Callable[[ClusterMember], bool]
+    """Whether the voters can reach a new member. The leader does not promote it before."""
 
     @property
     def role(self) -> Role: ...
@@ -155,6 +160,9 @@ class Replica(Protocol):
 
     def peers(self) -> list[PeerStatus]:
         """Return the status of every other member, voting or not."""
+
+    def announce(self, report: bytes) -> None:
+        """Send a few KiB to the peers, now and whenever one connects. They may be lost."""
 
     @property
     def cluster_id(self) -> str:

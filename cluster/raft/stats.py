@@ -18,6 +18,8 @@ class Stats(msgspec.Struct):
     snapshots_taken: int = 0
     snapshots_installed: int = 0
     snapshot_failures: int = 0
+    snapshot_error: str = ""
+    """Why the latest snapshot failed; empty if it did not."""
     last_snapshot_bytes: int = 0
     last_snapshot_s: float = 0.0
     """From its start until it was durable."""

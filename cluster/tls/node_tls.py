@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
 
 from timeball.cluster.config import ConfigError, Settings
+from timeball.cluster.node_health.monitor import Found
 from timeball.cluster.raft.members import Members
 from timeball.cluster.tls.authority import issued_at
 from timeball.cluster.tls.credentials import load_credentials
@@ -25,6 +27,9 @@ from timeball.cluster.tls.pem import CertificateError
 _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
+WARNING_BEFORE = timedelta(days=14)
+CRITICAL_BEFORE = timedelta(days=3)
+"""How long before a certificate expires it is a problem of each severity."""
 
 
 class NodeTls:
@@ -81,6 +86,21 @@ class NodeTls:
         """When the "node" certificate in use and its "ca" expire, in seconds since the epoch."""
         credentials = self._credentials
         return {"node": credentials.expiry.timestamp(), "ca": credentials.ca_expiry.timestamp()}
+
+    def problems(self) -> Iterator[Found]:
+        """Report certificates in use that expire soon, and files that could not be loaded."""
+        credentials, now = self._credentials, datetime.now(UTC)
+        for kind, what, expiry, remedy in (
+            ("certificate", "its", credentials.expiry, "renew it with `timeball cert issue`"),
+            ("ca_certificate", "its CA's", credentials.ca_expiry, "change to a new CA"),
+        ):
+            if expiry - now < WARNING_BEFORE:
+                when = f"{'expired' if expiry < now else 'expires'} on {expiry:%Y-%m-%d %H:%M} UTC"
+                text = f"{what} certificate {when}: {remedy}"
+                yield kind, "critical" if expiry - now < CRITICAL_BEFORE else "warning", text
+        if error := self.reload_error:
+            text = f"it keeps its previous TLS files, and could not restart: {error}"
+            yield "tls_files", "critical", text
 
     def start(self) -> None:
         """Start watching the files."""

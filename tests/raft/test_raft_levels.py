@@ -90,7 +90,7 @@ class Fleet(Cluster):
             CommitSettings(),
             last_log_time=lambda: state.log_time_ms,
             clock=self.loop.time,
-            objection=level_check(state),
+            objection=level_check(state, replica),
         )
         self.commits[member.name] = commit
         keeper = FeatureLevelUpgrader(state, replica, commit.propose)

@@ -35,8 +35,9 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the status of the cluster's nodes and queues, as seen by the responding node.
 
     Exits with 3 if the cluster is degraded, and prints the reasons on standard error: there is no
-    leader or quorum, a node is unreachable, not a voter or not yet restarted after a move, or a
-    clock is wrong. Exits with 1 if no node responds.
+    leader or quorum, a node is unreachable, not a voter or not yet restarted after a move, a
+    clock is wrong, or a node has a critical problem, such as a certificate that is about to expire.
+    Exits with 1 if no node responds.
     """
     context = click.get_current_context()
     if context.invoked_subcommand is not None:
@@ -164,6 +165,7 @@ def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
             ("warning", view.security_warning),
             *(("members", warning) for warning in view.membership_warnings),
             ("configuration", view.config_warning),
+            *((f"node {problem.node}", problem.text) for problem in view.problems),
         ]
     )
     nodes = output.table(

@@ -90,9 +90,10 @@ def add(
 ) -> None:
     """Add node NAME to the running cluster, and prepare its configuration and certificate.
 
-    The command prints what to run on the new machine. The node has no vote until it has caught up,
-    so the cluster does not depend on it meanwhile. `timeball cluster remove` undoes the addition.
-    For a node that was already added, --raft and --http are optional.
+    The command prints what to run on the new machine. The node has no vote until it has caught up
+    and the other nodes have reached it at both addresses, so the cluster does not depend on it
+    meanwhile. `timeball cluster remove` undoes the addition. For a node that was already added,
+    --raft and --http are optional.
     """
     before = cli.call(Client.members)
     known = _find(before, name)
@@ -359,9 +360,10 @@ def _join_status(members: Membership, name: str) -> str:
     member = _require(members, name)
     if member.votes:
         return _VOTES
-    if member.progress is None or member.progress.stage == "connecting":
+    progress = member.progress
+    if progress is None or (progress.stage == "connecting" and not progress.obstacle):
         return f"is not connected; start it, and check its log and the route to {member.raft}"
-    return f"is {health.progress_text(member.progress)}"
+    return f"is {health.progress_text(progress)}"
 
 
 def _replacement_status(view: Replacement, before: Replacement) -> str:

@@ -14,6 +14,18 @@ LONG_WAIT_MS = 30_000
 """A shorter wait is ordinary queueing."""
 LAGGING_ENTRIES = 5_000
 """A follower is always slightly behind, so a smaller lag means nothing."""
+_PROBLEM_TITLES = {
+    "archive": "The archive of node {} is degraded",
+    "ca_certificate": "The CA certificate of node {} needs renewal",
+    "certificate": "The certificate of node {} needs renewal",
+    "configuration": "The configuration file of node {} is invalid",
+    "derived_view": "A derived view of node {} has failed",
+    "disk_full": "The disk of node {} is full",
+    "disk_low": "Node {} is low on disk space",
+    "http_address": "The HTTP address of node {} does not work",
+    "snapshot": "Node {} cannot write a snapshot",
+    "tls_files": "Node {} cannot load its TLS files",
+}
 
 
 def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
@@ -40,11 +52,18 @@ def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
     # Several nodes may give the same warning about the whole cluster.
     new = {node.name for node in best.nodes if not node.votes}
     checked = [view for name, view in views.items() if name not in new]
-    yield from {each.title: each for view in checked for each in _check_node(view)}.values()
+    found = [_of_problem(problem) for view in views.values() for problem in view.problems]
+    found += [each for view in checked for each in _check_node(view)]
+    yield from {each.title: each for each in found}.values()
     for warning in best.membership_warnings:
         yield _of_cluster("warning", "Check the cluster's members", warning)
     if len(versions := sorted({view.version for view in views.values()})) > 1:
         yield _of_cluster("info", "The nodes run different versions", ", ".join(versions))
+
+
+def _of_problem(problem: messages.NodeProblem) -> Finding:
+    title = _PROBLEM_TITLES.get(problem.kind, f"Node {{}} has a problem ({problem.kind})")
+    return _of_cluster(problem.severity, title.replace("{}", problem.node), problem.text)
 
 
 def _not_promoted(node: messages.NodeView, own_view: ClusterView | None) -> Finding:
@@ -52,6 +71,8 @@ def _not_promoted(node: messages.NodeView, own_view: ClusterView | None) -> Find
     detail = "It gets its vote once it has caught up with the state and the history."
     if not node.connected:
         detail = "It is not connected. Start it, or undo its addition by removing it."
+    elif node.progress is not None and node.progress.obstacle:
+        detail = node.progress.obstacle
     elif stage == "upgrade":
         detail = "Its release is too old for this cluster. Upgrade it."
     elif own_view is not None and own_view.disk_state in ("low", "full"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, PermissionDenied
+from timeball.client.errors import InvalidRequest, PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.declarations.code import CodeReconciler, Step
@@ -86,11 +86,7 @@ async def declare_schedules(call: Call) -> HandlerResult:
         raise PermissionDenied(
             "`force`, `prune` and `submit` need an API key with the role `submit`"
         )
-    if services.state.level < feature_levels.DECLARATIONS:
-        raise Conflict(
-            f"declaring jobs in code needs feature level {feature_levels.DECLARATIONS}, and the"
-            f" cluster is at level {services.state.level}: upgrade every node"
-        )
+    services.require_level(feature_levels.DECLARATIONS, "declaring jobs in code")
     await services.confirm_current()
     services.declaration_holds.enter(services.replica.term)
     reconciler = CodeReconciler(call, body)

@@ -101,7 +101,7 @@ async def _propose(
 ) -> list[Any]:
     """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
     services, time_slice = call.services, call.services.time_slice
-    require_level(services.state)
+    require_level(services)
     errors: dict[int, TimeballError] = {}
     parts: list[list[Any]] = []
     free_bytes = 0

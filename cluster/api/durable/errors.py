@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from timeball.client.errors import Conflict, InvalidRequest, TimeballError, TooLarge
 from timeball.cluster.api.job_errors import BEYOND_LIMITS, conflict_at
+from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.durable import KIND_NAMES
 from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.state.machine import StateMachine
@@ -13,13 +14,9 @@ from timeball.cluster.state.schema.results import Written
 from timeball.cluster.state.schema.workflows import WorkflowResult
 
 
-def require_level(state: StateMachine) -> None:
-    """Raise Conflict while a node runs a release without durable tasks."""
-    if state.level < feature_levels.DURABLE_TASKS:
-        raise Conflict(
-            f"durable tasks need feature level {feature_levels.DURABLE_TASKS}, and the cluster is"
-            f" at level {state.level}: upgrade every node"
-        )
+def require_level(services: Services) -> None:
+    """Raise while the cluster's feature level has no durable tasks."""
+    services.require_level(feature_levels.DURABLE_TASKS, "a durable task")
 
 
 def write_error(state: StateMachine, written: Written, queue: str) -> TimeballError:

@@ -58,7 +58,7 @@ MAX_EARLIER_BYTES: Final = 16 * 1024 * 1024
 async def send_message(call: Call) -> HandlerResult:
     services = call.services
     body: messages.NewMessage = call.body()
-    require_level(services.state)
+    require_level(services)
     value, message_id = pack_value(body.value, "value"), body.message_id or uuid.uuid4().hex
     receipt_id = _receipt_id(call, body)
     if (first := _first_recipient(call, receipt_id)) is not None:
@@ -247,7 +247,7 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
 async def end_sleep(call: Call) -> HandlerResult:
     services, text = call.services, call.request.parameters["execution_id"]
     name: str = call.body().name or ""
-    require_level(services.state)
+    require_level(services)
     write = Write(call, ChangeStatus)
 
     async def attempt() -> ChangeStatus:

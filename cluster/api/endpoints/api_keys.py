@@ -144,11 +144,7 @@ async def revoke_api_key(call: Call) -> HandlerResult:
 
 
 def _require_level(services: Services) -> None:
-    if services.state.level < feature_levels.API_KEYS:
-        raise Conflict(
-            f"managing API keys needs feature level {feature_levels.API_KEYS}, and the cluster"
-            f" is at level {services.state.level}: upgrade every node, then try again"
-        )
+    services.require_level(feature_levels.API_KEYS, "managing API keys")
 
 
 def _static_keys(services: Services) -> list[ApiKey]:

@@ -26,6 +26,7 @@ from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoint
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
+from timeball.cluster.node_health.monitor import IN_TOUCH_S
 from timeball.cluster.raft.interface import PeerStatus, Replica
 from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
 from timeball.cluster.state.machine import StateMachine
@@ -33,8 +34,6 @@ from timeball.cluster.state.snapshot.writer import new_digest
 
 endpoints = Endpoints("cluster")
 
-IN_TOUCH_S = 1.5
-"""A member that has not responded to the leader for this long counts as unreachable."""
 MAX_QUEUES_SHOWN = 1_000
 """The status shows this many queues, by name; the state's own limit is higher."""
 
@@ -118,6 +117,7 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         members_index=replica.members.index,
         membership_warnings=services.roster.warnings(),
         config_warning=services.roster.config_warning(),
+        problems=tuple(services.roster.health.problems()) if whole else (),
     )
 
 
@@ -240,9 +240,13 @@ async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
     if node.name == services.me.name:
         return status(view=_cluster_view(call, with_queues=False))
     connected = any(peer.name == node.name and peer.connected for peer in services.replica.peers())
-    if not connected and not services.roster.votes(node.name):
-        # Its address may be a mistake, and must not get the caller's key.
-        return status(view=None, problem=f"node {node.name} is new, and is not connected")
+    health = services.roster.health
+    # An address that may be a mistake must not get the caller's key.
+    if health.is_foreign(node.name):
+        return status(view=None, problem=health.address_failure(node.name))
+    if not services.roster.votes(node.name) and not health.reaches(node.name):
+        why = "has not been reached at its HTTP address" if connected else "is not connected"
+        return status(view=None, problem=f"node {node.name} is new, and {why}")
     assert ask_node is not None, "a node of a cluster can reach its peers"
     headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}
     try:

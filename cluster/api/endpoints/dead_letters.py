@@ -75,7 +75,7 @@ async def list_dead(call: Call) -> HandlerResult:
 async def replay_dead(call: Call) -> HandlerResult:
     body: messages.Replay = call.body()
     if checkpoint := body.from_checkpoint or "":
-        require_level(call.services.state)
+        require_level(call.services)
     results = await _act_on_ids(call, Replay, body.execution_ids, _render_replayed, checkpoint)
     return HandlerResult(messages.ReplayAnswers(results, list(call.warnings)))
 

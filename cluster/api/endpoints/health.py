@@ -10,6 +10,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import UNAVAILABLE, Endpoints, Reply
 from timeball.cluster.http.messages import Response
+from timeball.cluster.node_health.probes import INSTANCE_PATH, instance_text
 
 endpoints = Endpoints("cluster")
 
@@ -38,13 +39,14 @@ async def get_health(_call: Call) -> Response:
     summary="Readiness probe",
     permission=permissions.PUBLIC,
     kind="local",
-    replies={200: Reply(None, "The node has caught up and reaches a majority.", media_type=_TEXT)},
+    replies={200: Reply(None, "The node has caught up and reaches the leader.", media_type=_TEXT)},
     problems=(UNAVAILABLE,),
 )
 async def get_readiness(call: Call) -> Response:
     services = call.services
-    if not services.ready():
-        reason = services.replica.obstacle or services.log_time.problem
+    cannot_forward = services.roster.health.forwarding_obstacle()
+    if cannot_forward or not services.ready():
+        reason = services.replica.obstacle or services.log_time.problem or cannot_forward
         if not services.roster.votes(services.me.name):
             reason = reason or "this node has no vote until it has caught up with state and history"
         raise Unavailable(
@@ -52,6 +54,19 @@ async def get_readiness(call: Call) -> Response:
             retry_after_ms=RETRY_MS,
         )
     return Response(200, b"ready\n", _UTF8_TEXT)
+
+
+@endpoints.declare(
+    "GET",
+    INSTANCE_PATH,
+    id="getInstance",
+    summary="Get the random id by which other nodes recognise this node at its address",
+    permission=permissions.PUBLIC,
+    kind="plain",
+    replies={200: Reply(None, "The id of the node's data directory.", media_type=_TEXT)},
+)
+async def get_instance(call: Call) -> Response:
+    return Response(200, instance_text(call.services.replica.incarnation), _UTF8_TEXT)
 
 
 @endpoints.declare(

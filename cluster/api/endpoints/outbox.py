@@ -178,8 +178,4 @@ async def release_rows(call: Call) -> HandlerResult:
 
 
 def _require_level(services: Services) -> None:
-    if (level := services.state.level) < feature_levels.OUTBOX:
-        raise Conflict(
-            f"the outbox needs feature level {feature_levels.OUTBOX}, and the cluster is at level"
-            f" {level}: upgrade every node"
-        )
+    services.require_level(feature_levels.OUTBOX, "the outbox")

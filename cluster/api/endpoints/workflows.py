@@ -102,7 +102,7 @@ async def create_workflow(call: Call) -> HandlerResult:
 async def _create(
     call: Call, write: Write[WorkflowResult], body: messages.NewWorkflow
 ) -> WorkflowResult:
-    require_level(call.services.state)
+    require_level(call.services)
     key = parse_idempotency_key(call.request, body.idempotency_key)
     require_unique_names(call)
     parsed = await parse_workflow(call, body, key or body.idempotency_key or "")

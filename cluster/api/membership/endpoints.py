@@ -152,6 +152,9 @@ async def transfer_leadership(call: Call) -> HandlerResult | Response:
     async with _changing(services):
         _require_member(services, transfer.name)
         if transfer.name != services.me.name:
+            if (health := services.roster.health).is_isolated(transfer.name):
+                why = health.address_failure(transfer.name)
+                raise Conflict(f"node {transfer.name!r} cannot lead: {why}")
             await services.replica.transfer_leadership(transfer.name)
     done = transfer.name == services.me.name
     return await (_changed(call, transfer.name) if done else _ask_new_leader(call))
@@ -160,12 +163,7 @@ async def transfer_leadership(call: Call) -> HandlerResult | Response:
 @asynccontextmanager
 async def _changing(services: Services) -> AsyncIterator[None]:
     """Make one change at a time, so that its checks hold until it is made."""
-    level, needed = services.state.level, feature_levels.MEMBERSHIP_CHANGES
-    if level < needed:
-        raise Conflict(
-            f"changes of members or of the leader need feature level {needed}, and the cluster is "
-            f"at level {level}: upgrade every node, and run them all at once so that it can rise"
-        )
+    services.require_level(feature_levels.MEMBERSHIP_CHANGES, "changing members or the leader")
     async with services.membership_lock:
         if not services.serving():
             raise NotLeader(None)
@@ -181,6 +179,7 @@ async def _changed(call: Call, name: str, warnings: tuple[str, ...] = ()) -> Han
 def _successor(services: Services) -> str:
     """Return the reachable voter that has most of the log; empty if there is none."""
     voters = [peer for peer in services.replica.peers() if is_live_voter(services, peer)]
+    voters = [peer for peer in voters if not services.roster.health.is_isolated(peer.name)]
     return max(voters, key=lambda peer: peer.match_index or 0).name if voters else ""
 
 

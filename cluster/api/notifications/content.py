@@ -36,14 +36,14 @@ _WORDS = {
     notifications.WORKFLOW_FAILED: ("workflow failed", "workflows failed"),
     notifications.SCHEDULE_OVERDUE: ("schedule is overdue", "schedules are overdue"),
     notifications.QUEUE_STUCK: ("queue is stuck", "queues are stuck"),
-    notifications.CLUSTER_NEAR_LIMIT: ("limit is near", "limits are near"),
+    notifications.CLUSTER_NEAR_LIMIT: ("cluster warning", "cluster warnings"),
 }
 _ALL_CLEAR = {
     notifications.JOB_DIED: "no job has died for {quiet}, after {total:,} in all",
     notifications.WORKFLOW_FAILED: "no workflow has failed for {quiet}, after {total:,} in all",
     notifications.SCHEDULE_OVERDUE: "no schedule is overdue any more",
     notifications.QUEUE_STUCK: "no queue is stuck any more",
-    notifications.CLUSTER_NEAR_LIMIT: "the cluster is no longer near a limit",
+    notifications.CLUSTER_NEAR_LIMIT: "no limit is near, and no node has a problem any more",
 }
 _SECTIONS = {
     notifications.JOB_DIED: "dead",

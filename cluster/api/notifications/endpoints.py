@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -153,14 +153,10 @@ def _scope_of(call: Call) -> tuple[str, ...]:
 
 def _parse_name(call: Call) -> str:
     """Return the name in the path of a write, which needs the feature level."""
-    name, level = call.request.parameters["name"], call.services.state.level
+    name = call.request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None:
         raise InvalidRequest.at("name", f"expected {messages.NAME_RULE}")
-    if level < feature_levels.NOTIFICATIONS:
-        raise Conflict(
-            f"notification rules need feature level {feature_levels.NOTIFICATIONS}, and the cluster"
-            f" is at level {level}: upgrade every node, then try again"
-        )
+    call.services.require_level(feature_levels.NOTIFICATIONS, "a notification rule")
     return name
 
 

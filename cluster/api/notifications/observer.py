@@ -1,4 +1,4 @@
-"""Finds what the conditions that only a leader can judge apply to: schedules, queues and limits."""
+"""Finds what the conditions that only a leader can judge apply to: schedules, queues and nodes."""
 
 from __future__ import annotations
 
@@ -203,6 +203,7 @@ class Observer:
             ("memory", used_pct - WARNING_PCT, text),
             _usage("max_pending", state.backlog, state.settings.max_pending),
             *self._disk(),
+            *self._node_problems(),
         ]
         for name, configured in list(state.configured.items()):
             used, quota = memory.of_queue(name, state.queues.get(name)), configured.settings
@@ -228,6 +229,12 @@ class Observer:
             name, free_mib = services.me.name, services.replica.free_bytes >> 20
             text = f"node {name} has {free_mib:,} MiB free; below {min_mib:,} it stops leading"
             yield "the leader's disk", 100 - free_mib * 100 // (DISK_MARGIN * min_mib), text
+
+    def _node_problems(self) -> Iterator[tuple[str, int, str]]:
+        """A problem that becomes critical gets another name, so that it notifies again."""
+        for problem in self._services.roster.health.problems():
+            name = f"{problem.kind.replace('_', ' ')} of node {problem.node} ({problem.severity})"
+            yield name, 0, f"node {problem.node}: {problem.text}"
 
 
 def _usage(name: str, used: int, limit: int) -> tuple[str, int, str]:

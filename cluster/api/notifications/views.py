@@ -27,7 +27,7 @@ _CONDITIONS = {
     notifications.WORKFLOW_FAILED: "A workflow fails",
     notifications.SCHEDULE_OVERDUE: "A schedule has had no success for {}",
     notifications.QUEUE_STUCK: "A queue is stuck for {}",
-    notifications.CLUSTER_NEAR_LIMIT: "The cluster is near a limit",
+    notifications.CLUSTER_NEAR_LIMIT: "The cluster is near a limit, or a node has a problem",
 }
 
 

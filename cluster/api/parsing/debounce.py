@@ -5,20 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest
+from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.encoding.codec import fingerprint
-from timeball.cluster.state.schema import definitions, feature_levels
+from timeball.cluster.state.schema import definitions
 
 NO_EXPIRY = "not allowed for a debounced job, because it would drop the submits that the job covers"
 
 
 def parse_debounce(
-    spec: messages.NewJob, payload: Any, called: str, prefix: str, level: int
+    spec: messages.NewJob, payload: Any, called: str, prefix: str
 ) -> definitions.Debounce:
     """Convert the setting of a job that has one. `called` is the task that the payload calls.
 
-    Raises InvalidRequest, with `prefix` before the field name, or Conflict if the cluster's
-    feature `level` is too low.
+    Raises InvalidRequest, with `prefix` before the field name.
     """
     debounce, task, field = spec.debounce, called or spec.task, f"{prefix}debounce"
     assert debounce is not None
@@ -32,11 +31,6 @@ def parse_debounce(
     paths = debounce.paths
     if not (debounce.key or paths or task):
         raise InvalidRequest.at(f"{field}.key", "required for a job that has no task")
-    if level < feature_levels.DEBOUNCE:  # checked here, so that a follow-up fails only its attempt
-        raise Conflict(
-            f"debounced jobs need feature level {feature_levels.DEBOUNCE}, and the cluster is at"
-            f" level {level}: upgrade every node"
-        )
     arguments = payload.get("args", {}) if called else payload
     values = {path: _value_at(arguments, path, bool(called), f"{field}.per") for path in paths}
     digest = fingerprint(task, debounce.key, values)

@@ -207,7 +207,9 @@ class JobParser:
         check_task(spec.task, called, prefix)
         options = parse_options(spec, plan, prefix)
         if spec.debounce is not None:
-            debounce = parse_debounce(spec, value, called, prefix, self._services.state.level)
+            debounce = parse_debounce(spec, value, called, prefix)
+            # Checked here, so that a follow-up fails only its attempt.
+            self._services.require_level(feature_levels.DEBOUNCE, "a debounced job")
             options = replace(options, debounce=debounce)
         if spec.task and not called:
             self._tasks().require_room(spec.queue, spec.task, prefix)

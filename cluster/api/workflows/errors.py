@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from timeball.client.errors import (
-    Conflict,
     InvalidRequest,
     KeyReused,
     NotFound,
@@ -22,6 +21,7 @@ from timeball.cluster.api.job_errors import (
     too_many_requirements,
 )
 from timeball.cluster.api.problems import RETRY_MS, cluster_full
+from timeball.cluster.api.services import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels, workflows
 from timeball.cluster.state.schema.limits import max_queues
@@ -29,13 +29,9 @@ from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
 
 
-def require_level(state: StateMachine) -> None:
-    """Raise Conflict while a node runs a release without workflows."""
-    if state.level < feature_levels.WORKFLOWS:
-        raise Conflict(
-            f"workflows and follow-ups need feature level {feature_levels.WORKFLOWS}, and the"
-            f" cluster is at level {state.level}: upgrade every node"
-        )
+def require_level(services: Services) -> None:
+    """Raise while the cluster's feature level has no workflows."""
+    services.require_level(feature_levels.WORKFLOWS, "a workflow or a follow-up")
 
 
 def no_such_workflow(text: str) -> NotFound:

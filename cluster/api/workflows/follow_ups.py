@@ -73,7 +73,7 @@ async def complete_with_follow_ups(
 async def _operation(
     call: Call, success: operations.Success, item: Completion
 ) -> operations.SucceedWithFollowUps:
-    require_level(call.services.state)
+    require_level(call.services)
     if call.principal is not None:
         call.principal.require(permissions.SUBMIT)
     jobs = await _parse_jobs(call, item.jobs or [])

@@ -40,7 +40,7 @@ async def parse_steps(call: Call, body: messages.JobPut) -> StoredWorkflow | Non
     """Check and convert a put's steps, if it has any. This may yield to the event loop."""
     if body.steps is None:
         return None
-    require_level(call.services.state)
+    require_level(call.services)
     for field in _OF_STEPS:
         if getattr(body, field) != getattr(_DEFAULTS, field):
             raise InvalidRequest.at(field, _NOT_WITH_STEPS)

@@ -72,6 +72,7 @@ class Membership:
         """The latest introduction from each connected peer."""
         self._contacted_at = engine.clock()
         """When a peer last connected, or else when this node started."""
+        self._report = b""
         self._sent_founders: dict[str, int] = {}
         self._introduced_at = float("-inf")
         self._obstacle: str | None = None
@@ -137,6 +138,11 @@ class Membership:
         """Return a connected peer as its own file describes it; None if unknown."""
         seen = self._seen.get(peer)
         return None if seen is None else seen.in_file
+
+    def report(self, peer: str) -> bytes:
+        """Return what a connected peer has announced last; empty if nothing."""
+        seen = self._seen.get(peer)
+        return b"" if seen is None else seen.report
 
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""
@@ -236,9 +242,8 @@ class Membership:
         accepts = (engine.answers_clock_probes, engine.on_aside is not None, engine.state_capacity)
         committed = engine.roster.committed
         known = (own.added_index, committed if committed.index else None, engine.roster.in_file)
-        word = Introduction(
-            engine.term, own.incarnation, own.standing, self._founders(), *accepts, *known
-        )
+        status = (own.incarnation, own.standing, self._founders())
+        word = Introduction(engine.term, *status, *accepts, *known, self._report)
         for peer in peers:
             if engine.connected(peer):
                 engine.send(peer, word)
@@ -246,6 +251,11 @@ class Membership:
     def _introduce_to_all(self) -> None:
         self._sent_founders, self._introduced_at = self._founders(), self._engine.clock()
         self._introduce(*dict.fromkeys([*self._engine.others, *self._seen]))
+
+    def announce(self, report: bytes) -> None:
+        """Send a report to the peers, now and with each later introduction."""
+        self._report = report
+        self._introduce(*self._seen)
 
     def connected(self, peer: str) -> None:
         self._contacted_at = self._engine.clock()  # a bootstrap waits for the peer's introduction

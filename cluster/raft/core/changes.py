@@ -53,6 +53,7 @@ class Host(Networked, Protocol):
     handing_over: bool
     clocks: ClockMonitor
     cluster_level: Callable[[], int]
+    may_promote: Callable[[ClusterMember], bool]
 
 
 class _Request(msgspec.Struct):
@@ -299,7 +300,8 @@ class Changes:
         if self._requests or not self._may_change(leadership):
             return
         for member in members.nodes:
-            if not member.votes and self.promotion_obstacle(leadership, member) is None:
+            is_candidate = not member.votes and engine.may_promote(member)
+            if is_candidate and self.promotion_obstacle(leadership, member) is None:
                 voter = msgspec.structs.replace(member, votes=True)
                 _logger.info("node %s: promoting node %s to a voter", engine.name, member.name)
                 leadership.change_members(members.with_member(voter, engine.last_index + 1))

@@ -30,7 +30,7 @@ from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
 from timeball.cluster.raft.interface import StateMachine
-from timeball.cluster.raft.members import MEMBERS_PREFIX, Members
+from timeball.cluster.raft.members import MEMBERS_PREFIX, ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
 from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
@@ -121,7 +121,8 @@ class Engine(PySyncObjAdapter):
         self.may_apply: Callable[[], bool] = lambda: True
         self.history_caught_up: Callable[[], bool] = lambda: True
         self.cluster_level: Callable[[], int] = lambda: 1
-        """See `Consensus`, for these five."""
+        self.may_promote: Callable[[ClusterMember], bool] = lambda _: True
+        """See `Consensus`, for these six."""
         self.answers_clock_probes = clocks is not None
         self._network = network
         self._loop = loop

@@ -159,6 +159,7 @@ class Snapshotter:
             segments = engine.storage.adopt(position, retained)
             self.grown_bytes -= bytes_before
             stats.snapshots_taken += 1
+            stats.snapshot_error = ""
             stats.last_snapshot_bytes = size
             stats.last_snapshot_s = engine.clock() - began
             stats.last_snapshot_index = position.index
@@ -168,6 +169,7 @@ class Snapshotter:
         except (OSError, DiskFull) as error:
             self._failed = True
             stats.snapshot_failures += 1
+            stats.snapshot_error = str(error)
             wait = max(1, engine.settings.snapshot_entries // 10)
             self._not_before = engine.applied_index + wait
             _logger.error(

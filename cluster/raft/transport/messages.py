@@ -151,6 +151,8 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """The newest members that the sender knows to be committed, if they have ever changed."""
     in_file: ClusterMember | None = None
     """The sender in the file that it was started with, and so the addresses that it uses."""
+    report: bytes = b""
+    """See `Replica.announce`. Raft does not read it."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, tag=13):

@@ -5,16 +5,57 @@ from mutants.mutant import Mutant
 ENDPOINTS = "cluster/api/membership/endpoints.py"
 FORWARDER = "cluster/api/forwarding/forwarder.py::Forwarder"
 HISTORY = "cluster/api/membership/history.py"
+MONITOR = "cluster/node_health/monitor.py::HealthMonitor"
 
 WITHDRAWAL = "test_stopping_node_withdraws_a_claim_at_its_leader_before_the_client_can_retry"
 
 RULES = (
     Mutant(
+        "members-promoted-at-a-wrong-address",
+        "A new node gets its vote only once every live voter has reached its HTTP address.",
+        "cluster/raft/core/changes.py::Changes.tick",
+        " and engine.may_promote(member)",
+        "",
+        ["test_new_node_has_no_vote_while_one_follower_cannot_reach_it"],
+    ),
+    Mutant(
+        "members-any-response-is-the-node",
+        "An address counts only if the node itself responds there.",
+        "cluster/node_health/probes.py::Probe._is_target",
+        "response.body == expected",
+        "True",
+        ["test_new_node_has_no_vote_while_its_http_address_is_wrong"],
+    ),
+    Mutant(
+        "members-forwarded-to-another-program",
+        "No request or key is forwarded to an address at which something else responds.",
+        "cluster/group.py::RaftGroup.leader_url",
+        " or self.roster.health.is_foreign(leader)",
+        "",
+        ["test_follower_is_ready_only_while_it_can_forward"],
+    ),
+    Mutant(
+        "members-unreachable-leader-keeps-leading",
+        "A leader to which no node can forward hands over.",
+        f"{MONITOR}._hand_over",
+        "if failures and best",
+        "if False and best",
+        ["test_leader_whose_address_stops_working_hands_over_and_may_not_lead_again"],
+    ),
+    Mutant(
+        "members-new-cluster-serves-at-the-first-level",
+        "A new cluster raises its feature level before it serves.",
+        "cluster/upgrade.py::FeatureLevelUpgrader._serve_unless_raising",
+        "may_wait and _awaited",
+        "False and _awaited",
+        ["test_new_cluster_has_every_feature_once_its_leader_is_ready"],
+    ),
+    Mutant(
         "members-change-below-their-level",
         "Members change only once every node can read the change.",
         f"{ENDPOINTS}::_changing",
-        "if level < needed:",
-        "if False:",
+        "feature_levels.MEMBERSHIP_CHANGES",
+        "feature_levels.FIRST_LEVEL",
         ["test_members_do_not_change_before_every_node_is_upgraded"],
     ),
     Mutant(

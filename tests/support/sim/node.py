@@ -10,6 +10,7 @@ because its files are corrupted, the supervisor wipes its disk, as the runbook s
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -77,6 +78,7 @@ class SimNode(Node):
 
     async def start(self) -> None:
         await self.group.start()
+        self._checking = asyncio.create_task(self.check_health())
 
 
 class Place:

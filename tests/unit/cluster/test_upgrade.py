@@ -156,7 +156,8 @@ def test_snapshot_without_a_feature_level_loads_as_level_1():
 @pytest.mark.usefixtures("next_release")
 def test_leader_rejects_an_operation_above_the_feature_level_and_names_it():
     machine = StateMachine(2)
-    check = level_check(machine)
+    replica: Any = SimpleNamespace(peers=lambda: [PeerStatus("old", True, 1, 0.0, level=1)])
+    check = level_check(machine, replica)
     assert check(CreateJobs("", [])) is None
     error = check(Tally(1))
     assert isinstance(error, LevelTooLow)

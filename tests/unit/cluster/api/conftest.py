@@ -18,6 +18,7 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
+from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.schema.operations import AdvanceTimetables
 from timeball.cluster.upgrade import level_check
@@ -45,6 +46,10 @@ class Replica:
 
     async def read(self, index: int, *, strong: bool) -> None:
         self.strong_reads += strong
+
+    def peers(self) -> list[PeerStatus]:
+        """A member of the first release, which keeps the feature level from rising."""
+        return [PeerStatus("old", True, 7, 0.0, level=1)]
 
 
 class Dispatch(Dispatcher):
@@ -122,7 +127,7 @@ class ApiHarness:
         except Exception as error:  # noqa: BLE001 — the log's, as the test has it
             verdict.set_exception(error)
             return verdict
-        if too_low := level_check(self.log.machine)(operation):
+        if too_low := level_check(self.log.machine, self.replica)(operation):
             verdict.set_exception(too_low)
             return verdict
         self.proposed.append(operation)

@@ -1,6 +1,7 @@
 """Whole nodes that are added and removed, in virtual time, and forward requests to each other."""
 
 import asyncio
+import copy
 import random
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -26,10 +27,26 @@ class Web:
 
     def __init__(self, nodes):
         self._nodes = nodes
+        self._source = None
+        self.routes = {}
+        """The node that responds in place of an address's own; None if nothing does."""
+        self.cut = set()
+        """Pairs of nodes of which the first cannot connect to the second."""
+        self.given_a_key = set()
+        """The hosts in `routes` to which a node has sent an API key."""
+
+    def of(self, name):
+        """Return the same network, as a node's forwarder uses it."""
+        own = copy.copy(self)
+        own._source = name
+        return own
 
     def _node_at(self, url):
         running = [node for node in self._nodes.nodes.values() if not node.http.draining]
-        return next((node for node in running if f"//{node.me.http}" in str(url)), None)
+        address = str(url).split("/")[2]
+        own = next((node.me.name for node in running if str(node.me.http) == address), None)
+        name = None if (self._source, own) in self.cut else self.routes.get(address, own)
+        return next((node for node in running if node.me.name == name), None)
 
     async def send(self, send):
         if (node := self._node_at(send.url)) is None:
@@ -44,6 +61,8 @@ class Web:
 
     @asynccontextmanager
     async def request(self, method, url, *, headers, data=None, **_):
+        if "authorization" in headers and url.raw_authority in self.routes:
+            self.given_a_key.add(url.host)
         if (node := self._node_at(url)) is None:
             raise aiohttp.ConnectionTimeoutError
         sent = {"host": url.host, **{name.lower(): value for name, value in headers.items()}}
@@ -52,6 +71,7 @@ class Web:
         response = await node.application.handle(request)
         yield SimpleNamespace(
             status=response.status,
+            content_length=len(response.body),
             headers={**response.headers, "Content-Type": response.content_type},
             read=lambda: asyncio.sleep(0, response.body),
         )
@@ -69,7 +89,7 @@ class GrowingNodes(HistoryNodes):
             "[process]\n", "[process]\nallowed_hosts = []\n"
         )
         self._files = dict.fromkeys(names, self._file(names))
-        self._web = Web(self)
+        self.web = Web(self)
         self.exits = {}
         """The task that gives each node's exit code."""
 
@@ -93,9 +113,13 @@ class GrowingNodes(HistoryNodes):
         for name in names or self.members:
             self._config = self._files[name]
             await super().start(name)
-            self.nodes[name].forwarder._session = self._web
+            self.nodes[name].forwarder._session = self.web.of(name)
             self.exits[name] = asyncio.create_task(self._run(name))
         return self
+
+    def kill(self, name, power_lost=False):
+        self.exits[name].cancel()
+        super().kill(name, power_lost)
 
     async def _run(self, name):
         code = await self.nodes[name].run()
@@ -107,7 +131,7 @@ class GrowingNodes(HistoryNodes):
         """A client with default options, and the URLs of these nodes."""
         urls = [f"https://{self.addresses(name)['http']}" for name in names]
         rng = random.Random(self.rng.random())
-        return Client(urls, api_key=key, transport=DirectTransport(self._web), rng=rng)
+        return Client(urls, api_key=key, transport=DirectTransport(self.web), rng=rng)
 
     async def admit(self, name, archive=""):
         """Add a node without starting it."""

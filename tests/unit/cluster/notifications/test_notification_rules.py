@@ -371,7 +371,7 @@ async def test_full_cluster_still_notifies(history_nodes):
     with pytest.raises(Overloaded):
         await client.create(queue="notifications")
     (firing,) = await receive(client)
-    assert firing.title == "1 limit is near: max_pending"
+    assert firing.title == "1 cluster warning: max_pending"
     for one in created[:6]:
         await client.cancel(one.job_id)
     assert await receive(client) == [], "70 % is not far enough below the threshold"

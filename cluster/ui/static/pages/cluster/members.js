@@ -51,11 +51,11 @@ export function membersCard(view, list) {
 function vote(node, own, leader) {
   if (node.votes !== false && (node.standing ?? "voter") === "voter") return "Yes";
   if (!node.progress) return "Not yet";
-  const { stage, percent } = node.progress;
+  const { stage, percent, obstacle } = node.progress;
   const total = leader.archive?.executions;
   const copied = total && own?.archive && Math.min(own.archive.executions ?? 0, total);
   const done = stage === "history" && total ? { done: copied, total } : percent;
-  return html`Not yet<small>${STAGES[stage]}</small>${own && reportedProgress(done)}`;
+  return html`Not yet<small>${obstacle ?? STAGES[stage]}</small>${own && reportedProgress(done)}`;
 }
 
 /**

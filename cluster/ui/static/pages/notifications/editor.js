@@ -38,7 +38,7 @@ const CONDITIONS = {
     wait: ["Without a success for", 3_600_000],
   },
   queue_stuck: { text: "A queue is stuck", filters: ["queues"], wait: ["Stuck for", 300_000] },
-  cluster_near_limit: { text: "The cluster is near a limit", filters: [] },
+  cluster_near_limit: { text: "The cluster is near a limit, or a node has a problem", filters: [] },
 };
 const CHANNELS = { mail: "Mail", slack: "Slack", task: "Your own task or runner" };
 

@@ -14,7 +14,7 @@ from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
 
 ROLES = ("submit", "work", "read", "admin")
-PUBLIC = {"getHealth", "getReadiness"}
+PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"

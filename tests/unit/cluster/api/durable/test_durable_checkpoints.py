@@ -156,4 +156,4 @@ async def test_durable_requests_name_the_feature_level_that_they_need():
     }.items():
         reply = await nodes.ask(key, "POST", f"/v1/{path}", body)
         assert reply.status == 409
-        assert "durable tasks need feature level 7" in reply.body["detail"]
+        assert "a durable task needs feature level 7" in reply.body["detail"]
