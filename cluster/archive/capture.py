@@ -26,6 +26,8 @@ from timeball.cluster.state.model.records import (
     JobState,
     Outcome,
     RecurrenceRecord,
+    RunDetails,
+    run_details,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.workflows import Workflow
@@ -67,6 +69,8 @@ class Capture:
         self._keys = keys
         self._steps_by_job = workflows.steps_by_job
         self._has_steps = bool(workflows.steps_by_job)
+        self.deleted_runs: dict[Execution, RunDetails] = {}
+        """The details of executions that their recurring jobs may no longer have."""
         self._events: EventBatch | None = None
         self._ended_steps: dict[int, tuple[int, str]] | None = None
 
@@ -154,7 +158,8 @@ class Capture:
             labels += _labels_of(job)
         fields, size = job_fields(job, self._keys), kept_bytes(execution)
         if job.recurrence is not None:
-            fields = _for_one_run(fields, execution.nominal_ms)
+            details = self.deleted_runs.get(execution) or run_details(execution)
+            fields = _for_one_run(fields, execution.nominal_ms, details)
             if job.options.workflow is not None:
                 size += len(job.options.workflow.steps)
         body = (fields, None if job.executions is execution else execution.stored())
@@ -239,11 +244,11 @@ def _labels_of(job: Job) -> tuple[str, ...]:
     return tuple(labels)
 
 
-def _for_one_run(fields: tuple[Any, ...], nominal_ms: int) -> tuple[Any, ...]:
+def _for_one_run(fields: tuple[Any, ...], nominal_ms: int, details: RunDetails) -> tuple[Any, ...]:
     """Remove from a recurring job's fields what concerns its other runs."""
     recurrence = list(fields[_RECURRENCE])
     recurrence[_HISTORY] = ()
-    for place in (_ASKED, _BEGUN):
-        by_time = recurrence[place]
-        recurrence[place] = {nominal_ms: by_time[nominal_ms]} if nominal_ms in by_time else {}
+    origin, definition = details
+    recurrence[_ASKED] = {} if origin is None else {nominal_ms: origin}
+    recurrence[_BEGUN] = {} if definition is None else {nominal_ms: definition}
     return (*fields[:_RECURRENCE], recurrence, *fields[_RECURRENCE + 1 :])

@@ -20,7 +20,7 @@ from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, RunDetails, run_details
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class Feed(Observer):
         """The state's count of replays and purges; -1 if it is unknown."""
         self._queues: QueueLimits = {}
         self.queues_changed = True
-        self._in_memory: list[Execution] = []
+        self._in_memory: dict[Execution, RunDetails] = {}
         """The finished executions that memory held when the latest gap began."""
 
     def on_applied(
@@ -109,6 +109,8 @@ class Feed(Observer):
         removed = counters.replayed + counters.purged
         if index > self.stored_index:
             capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
+            if applied.deleted_runs:
+                capture.deleted_runs = applied.deleted_runs
             if time_ms < self._time_ms:
                 capture.rewound()
             if removed != self._removed:
@@ -160,7 +162,7 @@ class Feed(Observer):
         self._chunks.append(_Chunk(index, state.log_time_ms, 0, None))
         for queue in {*self._queues, *state.configured}:
             self._read_limits(queue)
-        self._in_memory = []
+        self._in_memory = {}
         self.hold_memory()
         self._due()
 
@@ -216,18 +218,22 @@ class Feed(Observer):
 
     def hold_memory(self) -> None:
         """Keep the finished executions that are in memory now, unless older ones are kept."""
-        self._in_memory = self._in_memory or self._state.oldest_finished(MAX_SALVAGED)
+        if not self._in_memory:
+            oldest = self._state.oldest_finished(MAX_SALVAGED)
+            self._in_memory = {one: run_details(one) for one in oldest}
 
     def release_memory(self) -> None:
         """Undo `hold_memory`, because no gap is left."""
-        self._in_memory = []
+        self._in_memory = {}
 
     def salvage(self, gap: Gap) -> Iterator[bytes]:
         """Yield the encoded rows of the kept executions that may have finished within a gap."""
-        kept = sorted(self._in_memory, key=attrgetter("finished_ms"))
+        details = self._in_memory
+        kept = sorted(details, key=attrgetter("finished_ms"))
         start = 0
         while start < len(kept):
             capture = Capture(0, 0, self._state.keys, self._state.workflows)
+            capture.deleted_runs = details
             for execution in kept[start : start + _SALVAGE_STEP]:
                 if len(capture.parts) > 1:
                     break

@@ -51,7 +51,13 @@ from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    RunDetails,
+)
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema import limits, operations
@@ -90,6 +96,8 @@ class ApplyResult:
     workers: Sequence[str] = ()
     workflows: Sequence[Workflow] = ()
     """The workflows that ended. They are intact until the next entry is applied."""
+    deleted_runs: dict[Execution, RunDetails] | None = None
+    """The executions of recurring jobs that retention removed, with what their jobs knew."""
 
 
 def _lead(store: Store, operation: operations.Lead) -> str | None:
@@ -239,6 +247,7 @@ class StateMachine:
             previous,
             store.instructed,
             store.ended_workflows,
+            store.deleted_runs,
         )
 
     @property

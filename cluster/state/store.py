@@ -33,7 +33,7 @@ from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import EventBatch
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
@@ -164,6 +164,7 @@ class Store:
         self.instructed: list[str] = []
         """Workers whose instruction changed."""
         self.ended_workflows: list[Workflow] = []
+        self.deleted_runs: dict[Execution, RunDetails] = {}
         self.events = EventBatch()
         self._next_job = 0
         self._next_token = 0
@@ -177,6 +178,7 @@ class Store:
         self.reconfigured = []
         self.instructed = []
         self.ended_workflows = []
+        self.deleted_runs = {}
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job

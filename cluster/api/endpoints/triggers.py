@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Literal
 
+from msgspec.structs import replace
+
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, Overloaded
+from timeball.client.errors import Conflict, InvalidRequest, Overloaded, Unavailable
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.archive.lookups import find_execution, required
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -94,6 +98,9 @@ async def trigger_job(call: Call) -> HandlerResult:
     if status is None:
         raise _trigger_error(triggered.status, request, call.job(job_id))
     execution = services.state.execution(job_id, triggered.nominal_ms)
+    if status == "duplicate":
+        with suppress(Unavailable):
+            execution = await find_execution(call, job_id, triggered.nominal_ms)
     if execution is not None and execution.reason == _SKIPPED_BY_OVERLAP:
         status = "skipped"  # also for a retry, whose caller may have missed the first response
     execution_id = encode_execution_id(str(job_id), triggered.nominal_ms)
@@ -165,11 +172,24 @@ async def _backfill(
     for _ in range(BACKFILL_TRIES):
         job = await call.find_job()
         nominals = _nominal_times(job, start_ms, until_ms, call.request)
-        filled = await write.propose(operations.BackfillJob(job.id, job.version, nominals))
+        version, archived = job.version, await _only_archived(call, job.id, nominals)
+        rest = [nominal_ms for nominal_ms in nominals if nominal_ms not in archived]
+        filled = await write.propose(operations.BackfillJob(job.id, version, rest))
         if filled.status is not ChangeStatus.OTHER_VERSION:
-            return filled
+            return replace(filled, existing=sorted([*filled.existing, *archived]))
     detail = f"job {job.id} was changed during each of {BACKFILL_TRIES} attempts: retry later"
     raise Overloaded(detail, retry_after_ms=RETRY_MS)
+
+
+async def _only_archived(call: Call, job_id: int, nominals: list[int]) -> set[int]:
+    """Return the times whose executions have left memory, so that the state would repeat them."""
+    services, found = call.services, set[int]()
+    named = [(job_id, nominal_ms) for nominal_ms in nominals]
+    while named:
+        page = await required(services.archive.executions(named))
+        found.update(one.execution.nominal_ms for one in page if one is not None)
+        named = named[len(page) :]
+    return {one for one in found if services.state.execution(job_id, one) is None}
 
 
 def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:

@@ -14,7 +14,14 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState, Origin
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+    Origin,
+    run_details,
+)
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET
@@ -179,6 +186,7 @@ def _drop_execution(store: Store, execution: Execution) -> None:
     else:
         assert isinstance(executions, dict)
         del executions[execution.nominal_ms]
+        store.deleted_runs[execution] = run_details(execution)
         recurrence.begun.pop(execution.nominal_ms, None)
         if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
             record_outcome(recurrence, outcome_of(execution))

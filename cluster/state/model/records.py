@@ -476,6 +476,18 @@ class Job:
         return recurrence is not None and recurrence.moves
 
 
+RunDetails = tuple[Origin | None, Definition | None]
+"""What `Recurrence.asked` and `Recurrence.begun` hold for one execution."""
+
+
+def run_details(execution: Execution) -> RunDetails:
+    """Return what a recurring job forgets about an execution when that is deleted."""
+    recurrence = execution.job.recurrence
+    if recurrence is None:
+        return None, None
+    return recurrence.asked.get(execution.nominal_ms), recurrence.begun.get(execution.nominal_ms)
+
+
 def definition_of(execution: Execution) -> Job | Definition:
     """Return an execution's definition: the job's current one, or the one it started with."""
     job = execution.job

@@ -179,6 +179,22 @@ RULES = (
         ["test_a_restarted_node_serves_no_reads_until_it_has_caught_up"],
     ),
     Mutant(
+        "deleted-run-loses-its-origin",
+        "A run that is deleted as it ends is archived with its own origin and definition.",
+        "cluster/state/apply/retention.py::_drop_execution",
+        "store.deleted_runs[execution] = run_details(execution)",
+        "pass",
+        ["test_run_that_is_removed_as_it_ends_keeps_its_origin_and_payload"],
+    ),
+    Mutant(
+        "backfill-repeats-archived-runs",
+        "A backfill leaves out the times whose executions only the archive has.",
+        "cluster/api/endpoints/triggers.py::_backfill",
+        "if nominal_ms not in archived",
+        "if True",
+        ["test_backfill_does_not_repeat_runs_that_only_the_archive_has"],
+    ),
+    Mutant(
         "wrong-clock-erases-the-archive",
         "Records age at a bounded rate when the clock jumps ahead.",
         f"{SERVICE}._expiry_time",
