@@ -131,6 +131,10 @@ WORKFLOWS = Scenario(20, composers=3)
 SHORT_RETENTION = Scenario(
     20, composers=2, limits=Limits(keep_finished=4, keep_dead=3, small_entries=True)
 )
+SEARCHES = Scenario(6, workers=1, submitters=3, searches=True, limits=Limits(keep_finished=0))
+SMALL_BUFFER = Scenario(
+    4, workers=1, submitters=3, archive=True, limits=Limits(keep_finished=0, archive_buffer_bytes=1)
+)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
@@ -202,6 +206,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "deadlines-are-rounded": (STEPS, {"sleep_early"}),
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
     "call-creates-two-children": (CALLS, {"child_once"}),
+    "index-reads-a-deleted-job": (SEARCHES, {"derived"}),
+    "full-buffer-is-dropped": (SMALL_BUFFER, {"unreadable"}),
     "truncated-change-stays": (TRUNCATION, {"members"}),
     "removed-node-is-not-notified": (REMOVAL, {"removed"}),
 }

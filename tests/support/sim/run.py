@@ -337,7 +337,7 @@ class Simulation:
             self._consensus_checker.violations += judge(self.events, final)
             self._consensus_checker.violations += self._around.demands.judge(final)
             self._consensus_checker.violations += judge_timetables(
-                self.events, final, skewed=self._skewed
+                self.events, final, skewed=self._skewed, forgets=self.plan.limits.forgets
             )
             for submitter in self._submitters:
                 if isinstance(submitter, Debouncer | Relays):

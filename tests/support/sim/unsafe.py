@@ -19,6 +19,7 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
+from timeball.cluster.archive.feed import Feed
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
@@ -28,8 +29,11 @@ from timeball.cluster.raft.storage import storage
 from timeball.cluster.raft.storage.journal import Batch, Journal
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import AppendReply
+from timeball.cluster.search import pending
+from timeball.cluster.state import store
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.model import overlap
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.results import ItemResult
 
@@ -170,6 +174,28 @@ def _limits_forgotten() -> list[Patch]:
     ]
 
 
+def _index_reads_a_deleted_job() -> list[Patch]:
+    """The search index cannot handle a job that retention deletes in the entry that ends it."""
+
+    def is_idle(job: Job) -> bool:
+        assert job.recurrence is not None or type(job.executions) is Execution
+        return store.is_idle(job)
+
+    return [(pending, "is_idle", is_idle)]
+
+
+def _full_buffer_is_dropped() -> list[Patch]:
+    """The archive's buffer is dropped when it exceeds its size, although the archive works."""
+    on_applied = Feed.on_applied
+
+    def dropping(self: Feed, *entry: Any) -> None:
+        on_applied(self, *entry)
+        if self.bytes > self.max_bytes:
+            self.drop()
+
+    return [(Feed, "on_applied", dropping)]
+
+
 UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "acks-before-sync": _acks_before_sync,
     "start-without-sync": _start_without_sync,
@@ -184,6 +210,8 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "followers-differ": _followers_differ,
     "none-waits": _none_waits,
     "limits-forgotten": _limits_forgotten,
+    "index-reads-a-deleted-job": _index_reads_a_deleted_job,
+    "full-buffer-is-dropped": _full_buffer_is_dropped,
     **DURABLE_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},
 }

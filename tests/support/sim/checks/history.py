@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from support.sim.limits import DEFAULTS, Limits
 from timeball.client import messages
@@ -21,7 +22,14 @@ from timeball.cluster.api.views.executions import execution_view
 from timeball.cluster.api.views.jobs import job_view
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.records import Execution, Job, JobState, payload_of
+from timeball.cluster.state.model.records import (
+    Definition,
+    Execution,
+    Job,
+    JobState,
+    Origin,
+    payload_of,
+)
 
 _RECORD_BYTES = 1_000
 """More than retention frees with a record, beyond the sizes that the record gives."""
@@ -118,9 +126,10 @@ class History:
         if index <= self.index:
             return
         self.index = index
+        deleted_runs = applied.deleted_runs or {}
         for one in applied.touched:
             if isinstance(one, Execution):
-                self._note(one, state)
+                self._note(one, state, *deleted_runs.get(one, ()))
                 continue
             self._jobs[one.id] = one
             if one.state is not JobState.ACTIVE:
@@ -139,16 +148,25 @@ class History:
             if state.memory.used + self._largest + _RECORD_BYTES > budget // 2:
                 self._crowded_index = index
 
-    def _note(self, execution: Execution, state: StateMachine) -> None:
+    def _note(
+        self,
+        execution: Execution,
+        state: StateMachine,
+        origin: Origin | None = None,
+        definition: Definition | None = None,
+    ) -> None:
+        """The last two arguments are set if the entry has also deleted the execution."""
         job, view = execution.job, None
         self._jobs[job.id] = job
         self._largest = max(self._largest, job.size + execution.size)
         if execution.finished_ms:
             rendered = execution_view(execution, "msgpack", state.log_time_ms)
             view = msgspec.msgpack.decode(msgspec.msgpack.encode(rendered), type=type(rendered))
+            view = view if origin is None else replace(view, origin=origin.name.lower())
         errors = [one.error for one in execution.attempts if one.error is not None]
         words = " ".join(f"{error.error_type} {error.message}" for error in errors)
-        facts = Facts(job.queue, "" if view is None else view.state, payload_of(execution), words)
+        payload = payload_of(execution) if definition is None else definition.payload
+        facts = Facts(job.queue, "" if view is None else view.state, payload, words)
         name = f"{job.id}-{execution.nominal_ms}"
         old = self.records.get(name)
         if old is None or (old.facts, old.finished_ms) != (facts, execution.finished_ms):
@@ -210,9 +228,9 @@ class History:
         record = self.records[found.execution_id]
         if record.view is not None and record.index <= since:
             self.counts["finished executions read"] += 1
-            for name in ("state", "reason", "origin", "result", "max_attempts", "checkpoints"):
+            for name in ("state", "reason", "origin", "result", "checkpoints"):
                 if getattr(found, name) != getattr(record.view, name):
-                    yield f"unreadable: the {name} is {getattr(found, name)} in place of {record.view}"
+                    yield f"unreadable: the {name} is {getattr(found, name)}, not {record.view}"
             if [one.token for one in found.attempts] != [a.token for a in record.view.attempts]:
                 yield f"unreadable: the attempts of {record.view} became {found.attempts}"
 

@@ -34,9 +34,13 @@ ADVANCES = ("put", "create", "update")
 class Timetables:
     """The evidence, indexed."""
 
-    def __init__(self, events: list[AnyEvent], final: FinalState, *, skewed: bool) -> None:
+    def __init__(
+        self, events: list[AnyEvent], final: FinalState, *, skewed: bool, forgets: bool
+    ) -> None:
         self.run = Run(events, final)
         self.skewed = skewed
+        self.forgets = forgets
+        """Whether finished executions may have left memory."""
         self.asked = self.run.of(Requested)
         self.responses = {
             (response.source, response.number): response for response in self.run.of(Responded)
@@ -114,9 +118,11 @@ def _is_doubtful(response: Responded | None) -> bool:
     return response is None or response.doubtful
 
 
-def judge_timetables(events: list[AnyEvent], final: FinalState, *, skewed: bool) -> list[str]:
+def judge_timetables(
+    events: list[AnyEvent], final: FinalState, *, skewed: bool, forgets: bool = False
+) -> list[str]:
     """Return all violations, each as `rule: subject: detail`."""
-    seen = Timetables(events, final, skewed=skewed)
+    seen = Timetables(events, final, skewed=skewed, forgets=forgets)
     return [f"{rule}: {line}" for rule, judge in RULES.items() for line in judge(seen)]
 
 
@@ -281,8 +287,10 @@ def judge_triggers(seen: Timetables) -> Iterator[str]:
                 by_request[asked.source, asked.request_id].append(response)
     for request, answers in by_request.items():
         made = {execution for response in answers for execution in response.executions}
-        repeated = "skipped" if answers[0].status == "skipped" else "duplicate"
-        if len(made) > 1 or any(response.status != repeated for response in answers[1:]):
+        repeated = {"skipped" if answers[0].status == "skipped" else "duplicate"}
+        if seen.forgets:  # only the execution shows that it was skipped
+            repeated.add("duplicate")
+        if len(made) > 1 or any(response.status not in repeated for response in answers[1:]):
             yield f"{request}: made {sorted(made)}: {[response.status for response in answers]}"
         yield from _trigger_ran(seen, answers[0], made)
     for job_id, asked_for in requests.items():

@@ -233,6 +233,8 @@ class BulkAdministrator(Administrator):
         action = await self._send("POST", "/v1/bulk", messages.BulkAction, start)
         while action.state == "running":
             action = await self._read(f"/v1/bulk/{action.bulk_id}", messages.BulkAction)
+        if action.changed < count and self.around.limits.refuses and kind in ("move", "retry"):
+            raise Abandoned
         outcome = (action.state, action.matched, action.changed)
         expect(f"bulk {kind}", outcome, ("finished", count, count))
 

@@ -253,6 +253,8 @@ class Timekeeper(Client):
 
     async def _backfill(self) -> None:
         now_ms = self.around.true_ms()
+        if self.around.limits.forgets:  # a backfill repeats the runs that are no longer stored
+            now_ms -= 100_000 * (self._numbers + 1)
         start_ms = now_ms - self.rng.randint(0, 20_000)
         until_ms = start_ms + self.rng.randint(0, 8_000)
         answer = await self._ask(
