@@ -513,7 +513,9 @@ class RequestTask(PendingResponse, Watcher):
             self.deliver()
         elif self._wanted_bytes:
             self.request.long_poll = False
-            self._application.responses.wait(self, self._wanted_bytes, self._repeat)
+            self._application.responses.wait(
+                self, self._wanted_bytes, self.request.lane, self._repeat
+            )
         else:
             self.set_result(None)
 

@@ -17,11 +17,15 @@ from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.runtime.byte_semaphore import ByteSemaphore
 from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.queries import QueuePredicate, is_visible
 
 _NO_QUERY: Final[dict[str, str]] = {}
+DECODED_BODY_BYTES: Final = 1024 * 1024
+"""The bodies that one endpoint handles at a time. Decoded, they may be 25 times as large."""
+_SMALL_BODY_BYTES: Final = 4_096
 NO_JOB: Final = 0
 """No job has this id, because ids derive from log indexes, which start at 1."""
 
@@ -165,7 +169,15 @@ EndpointHandler = Callable[[Call], Deferred | Awaitable[HandlerResult | Response
 class BoundHandler:
     """An endpoint's handler, bound to the services of a Raft group."""
 
-    __slots__ = ("_action", "_decoder", "_handler", "_paged", "_query_names", "_services")
+    __slots__ = (
+        "_action",
+        "_bodies",
+        "_decoder",
+        "_handler",
+        "_paged",
+        "_query_names",
+        "_services",
+    )
 
     def __init__(
         self,
@@ -174,11 +186,13 @@ class BoundHandler:
         query_names: frozenset[str] | None,
         decoder: BodyDecoder | None,
         action: str = "",
+        keeps_body: bool = True,
     ) -> None:
         """`query_names` are the accepted query parameters; None ignores the query string."""
         self._services: Final = services
         self._handler: Final = handler
         self._query_names: Final = query_names
+        self._bodies: Final = ByteSemaphore(DECODED_BODY_BYTES) if keeps_body else None
         self._paged: Final = query_names is not None and "cursor" in query_names
         self._action: Final = action
         self._decoder: Final = decoder
@@ -190,9 +204,29 @@ class BoundHandler:
             query = parse_query(request.query, self._query_names)
         call = Call(self._services, request, query, self._decoder, self._action)
         begun = self._handler(call)
-        if (self._paged or call.is_large) and not isinstance(begun, Deferred):
-            return self._in_turn(begun)
-        return begun
+        if isinstance(begun, Deferred):
+            return begun
+        size = len(request.body)
+        if size > _SMALL_BODY_BYTES and self._bodies is not None:
+            return self._when_room(begun, self._bodies, size)
+        return self._in_turn(begun) if self._paged or call.is_large else begun
+
+    async def _when_room(
+        self, coroutine: Any, bodies: ByteSemaphore, size: int
+    ) -> HandlerResult | Response:
+        """Run a handler that keeps its decoded body while it waits."""
+        try:
+            await bodies.acquire(size)
+        except BaseException:
+            coroutine.close()
+            raise
+        try:
+            result: HandlerResult | Response = await (
+                self._in_turn(coroutine) if size > LARGE_BODY_BYTES else coroutine
+            )
+            return result
+        finally:
+            bodies.release(size)
 
     async def _in_turn(self, coroutine: Any) -> HandlerResult | Response:
         """Run a handler that may take milliseconds, but not many such in one loop iteration."""

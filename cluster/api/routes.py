@@ -88,8 +88,9 @@ def all_routes(services: Services) -> list[Route]:
 def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
     action = endpoint.id if endpoint.is_admin_action else ""
+    keeps_body = endpoint.handler is not jobs.create_jobs  # which has turns, and sheds load
     bound = BoundHandler(
-        services, endpoint.handler, _query_names(endpoint), _decoder(endpoint), action
+        services, endpoint.handler, _query_names(endpoint), _decoder(endpoint), action, keeps_body
     )
     handler: Handler = bound.handle
     if endpoint.idempotent:

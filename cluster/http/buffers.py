@@ -3,7 +3,8 @@
 A server has one pool for requests and one for responses. Both follow the same rules:
 
 - A small buffer never waits.
-- Large buffers take turns in three quarters of the pool, in order of arrival.
+- Large buffers take turns in three quarters of the pool. The lane in which the fewest wait goes
+  first, so a crowd delays mostly itself.
 - While some wait for a turn, a large buffer whose client has stalled is dropped. The more that
   wait, the shorter the stall that is tolerated, so that the wait grows slowly with their number.
 - Above the limit, buffers are dropped at once.
@@ -12,6 +13,7 @@ A server has one pool for requests and one for responses. Both follow the same r
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -24,6 +26,7 @@ MIN_STALL_S: Final = 0.1
 
 class _Waiter(NamedTuple):
     size: int
+    lane: str
     resume: Callable[[], None]
 
 
@@ -78,10 +81,13 @@ class BufferPool:
             return True
         return not self._waiting and self._fits(size)
 
-    def wait(self, owner: object, size: int, resume: Callable[[], None]) -> None:
-        """Hold `size` bytes for `owner` when it has its turn, and then call `resume`."""
+    def wait(self, owner: object, size: int, lane: str, resume: Callable[[], None]) -> None:
+        """Hold `size` bytes for `owner` when it has its turn, and then call `resume`.
+
+        A lane is a client's address. Its connections that have kept up before are another lane.
+        """
         self.delayed += 1
-        self._waiting[owner] = _Waiter(size, resume)
+        self._waiting[owner] = _Waiter(size, lane, resume)
         self._check_soon()
 
     def release(self, owner: object) -> None:
@@ -106,11 +112,14 @@ class BufferPool:
         return None
 
     def _least_deserving(self) -> object:
-        """Return a stalled large buffer, else the largest that waits, else the longest stalled."""
+        """Return a stalled large buffer, else the largest that waits, else the longest stalled.
+
+        Those that wait may keep an eighth of the pool, or many small ones would shut them out.
+        """
         if (stalled := self._stalled(MIN_STALL_S)) is not None:
             return stalled
         waiting = [owner for owner in reversed(self._waiting) if owner in self._droppable]
-        if waiting:
+        if sum(self._sizes[owner] for owner in waiting) > self.limit // 8:
             return max(waiting, key=lambda owner: self._waiting[owner].size)
         return next(iter(self._droppable))
 
@@ -128,7 +137,8 @@ class BufferPool:
     def _give_turns(self) -> None:
         self._next_check = None
         while self._waiting:
-            owner, waiter = next(iter(self._waiting.items()))
+            lanes = Counter(waiter.lane for waiter in self._waiting.values())
+            owner, waiter = min(self._waiting.items(), key=lambda item: lanes[item[1].lane])
             if self._fits(waiter.size):
                 del self._waiting[owner]
                 has_room = self.hold(owner, waiter.size)

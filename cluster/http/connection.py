@@ -99,6 +99,7 @@ class Connection(Watcher):
         "_holds_input",
         "_input_bytes",
         "_keep_alive",
+        "_lane",
         "_long_poll",
         "_loop",
         "_lost",
@@ -120,7 +121,7 @@ class Connection(Watcher):
         self._loop = asyncio.get_running_loop()
         self._parser = server.new_parser()
         self._transport: asyncio.Transport
-        self.peer = ""
+        self.peer = self._lane = ""
         """The key under which this connection is counted; see `peer_key`."""
         self.before_watched_write: Callable[[], None] | None = None
         """Called before writing a response whose loss must be reported. Set by the TLS layer."""
@@ -158,7 +159,7 @@ class Connection(Watcher):
         """Accept the connection, or reject it if a limit is reached."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's does not inherit it
         self._transport.set_write_buffer_limits(SMALL_BYTES, 0)
-        self.peer = peer_key(transport.get_extra_info("peername"))
+        self.peer = self._lane = peer_key(transport.get_extra_info("peername"))
         if reason := self._server.admit(self):
             self.reject(HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason))
         else:
@@ -294,7 +295,7 @@ class Connection(Watcher):
         if not pool.has_turn(self, whole):
             self._reading_paused = True
             self._transport.pause_reading()
-            pool.wait(self, whole, self._continue_body)
+            pool.wait(self, whole, self._lane, self._continue_body)
             self._hold_input(self._drop_input)
         elif size % PART_BYTES < received or size - received <= LARGE_BYTES:
             self._holds_input = True
@@ -379,6 +380,7 @@ class Connection(Watcher):
         application = self._server.application
         self._undelivered = None  # a new request proves that the last response arrived
         self._keep_alive = item.keep_alive
+        item.request.lane = self._lane
         pending = application.prepare(item.request)
         self._current = pending
         pending.watch(self)
@@ -439,9 +441,11 @@ class Connection(Watcher):
             for start in range(PART_BYTES, size, PART_BYTES):
                 await self._drain(size, self.abort)
                 if self._transport.is_closing():
-                    raise StreamBroken
+                    raise asyncio.CancelledError
                 self._transport.write(self._unsent[start : start + PART_BYTES])
             self._unsent = b""
+            if size > LARGE_BYTES:
+                self._lane = f"{self.peer}, keeps up"
             await self._drain(PART_BYTES, self.abort)
             self._deadline.lift()
             self._responded_at = self._loop.time()
@@ -462,14 +466,12 @@ class Connection(Watcher):
     def _abort_response(self, error: BaseException) -> None:
         """Close the connection, because the response will never be complete."""
         self._ending = True
-        if self._unsent:
-            self.abort()
         if isinstance(error, StreamBroken):
             self._close()
         elif isinstance(error, Exception):  # the application never raises, so this is a bug
             _log.error("internal error while writing a response", exc_info=error)
             self.abort()
-        elif not self._transport.is_closing():  # cancelled, and not by us
+        elif self._unsent or not self._transport.is_closing():  # cut short, or not closed by us
             self.abort()
 
     def _write(self, request: Request, response: Response, *, keep_alive: bool) -> None:

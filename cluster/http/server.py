@@ -35,7 +35,7 @@ LISTENERS = 16
 with a single one a burst of connections would overflow the backlog of a busy node.
 """
 CONNECTION_BYTES = 16 * 1024
-TLS_CONNECTION_BYTES = 40 * 1024
+TLS_CONNECTION_BYTES = 32 * 1024
 """What a connection takes apart from the buffer pools, with a request in flight."""
 MAX_REJECTED = 100
 """Connections above the limit that wait for their 503. Further ones are closed at once."""

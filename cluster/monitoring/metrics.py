@@ -7,6 +7,7 @@ observed as they happen. Per-queue metrics are in `queue_metrics` and
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Iterator, Mapping
@@ -176,11 +177,17 @@ class Metrics:
         self.registry.register(_NodeCollector(node))
         self.registry.register(self._totals)
         self._schedules = ScheduleMetrics()
+        self._turn = asyncio.Lock()
+        """Scrapes take turns, because each holds all of its samples until it ends."""
 
     async def scrape(self) -> bytes:
         """Return all metrics in the Prometheus text format. A part that fails is left out."""
-        node, guard = self._node, self._node.views.guard
         await self._totals.confirm()
+        async with self._turn:
+            return await self._render()
+
+    async def _render(self) -> bytes:
+        node, guard = self._node, self._node.views.guard
         dispatcher = node.group.dispatcher if node.group.serving else None
         state, parts = node.group.state, list[bytes]()
         with guard(METRICS):

@@ -44,6 +44,7 @@ from timeball.cluster.api.handler import (
 from timeball.cluster.api.prefer import APPLIED
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS
 from timeball.cluster.http.buffers import LARGE_BYTES
+from timeball.cluster.http.connection import SMALL_BYTES
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.eager_task import shielded
 
@@ -153,7 +154,11 @@ class Forwarder:
         sending = self._start(self._send(url, request, write=write))
         if not write:
             return await sending
-        return await shielded(sending)
+        try:
+            return await shielded(sending)
+        finally:
+            if len(request.body) > SMALL_BYTES and not sending.done():
+                await asyncio.wait([sending])  # the body counts only until this returns
 
     async def ask(self, url: str, request: Request) -> Response:
         """Send a GET to any node, leader or not. Raises Unavailable unless it responds soon."""

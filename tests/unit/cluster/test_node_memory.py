@@ -6,7 +6,9 @@ import pytest
 
 from support.clock_nodes import Nodes
 from support.raft_harness import virtual
+from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.runtime.memory_limits import MIB, MemoryPlan, plan_memory
+from timeball.cluster.search.pending import BUDGET_SHARE
 
 LIMIT = str(300 * MIB)
 
@@ -38,7 +40,11 @@ def test_the_nodes_of_a_host_share_its_physical_memory(tmp_path):
 @pytest.mark.parametrize("mib", [256, 512, 4_096, 65_536])
 def test_memory_plan_fits_two_states_and_the_buffers(mib):
     plan = MemoryPlan.of(mib * MIB, "")
-    assert 2 * plan.state + plan.archive_feed + plan.proposals + plan.events < (mib - 128) * MIB
+    states = 2 * plan.state + plan.state // BUDGET_SHARE
+    buffers = plan.archive_feed + plan.events + max(plan.proposals, plan.forwarding)
+    clients = plan.connections + plan.requests + plan.responses
+    assert states + buffers + clients <= (mib - 128) * MIB
+    assert min(plan.requests, plan.responses) > MAX_BODY_BYTES
 
 
 @virtual
