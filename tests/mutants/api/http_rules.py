@@ -10,6 +10,38 @@ HEADS = "cluster/http/head_cache.py"
 
 RULES = (
     Mutant(
+        "buffer-pool-has-no-limit",
+        "What a node holds for its clients is bounded in total.",
+        "cluster/http/buffers.py::BufferPool.hold",
+        "while self.held > self.limit:",
+        "while False:",
+        ["test_incomplete_requests_are_refused_with_503_beyond_the_limit"],
+    ),
+    Mutant(
+        "stalled-reader-keeps-its-turn",
+        "A stalled reader is dropped when others wait for its memory.",
+        "cluster/http/buffers.py::BufferPool._give_turns",
+        "self._drop(stalled)",
+        "break",
+        ["test_large_reads_wait_for_slow_readers_to_be_dropped_and_small_ones_do_not"],
+    ),
+    Mutant(
+        "write-waits-for-a-turn",
+        "A write is never repeated to save the memory of its response.",
+        "cluster/api/app.py::RequestTask._reserve",
+        " or self._route.write",
+        "",
+        ["test_write_is_never_repeated_and_its_dropped_response_is_reported_undelivered"],
+    ),
+    Mutant(
+        "dropped-response-counts-as-delivered",
+        "A response that is dropped to save memory is undelivered.",
+        "cluster/http/connection.py::Connection.abort",
+        "self.report_undelivered()",
+        "self._undelivered = None",
+        ["test_write_is_never_repeated_and_its_dropped_response_is_reported_undelivered"],
+    ),
+    Mutant(
         "disconnect-keeps-the-promise",
         "A client disconnect abandons the promise that its request waits for.",
         f"{APP}::RequestTask.cancel",
