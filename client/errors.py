@@ -30,11 +30,11 @@ Each class has an HTTP status and a problem type. A node renders the exception a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 import msgspec
 
-from timeball.client.messages import FieldError, Problem
+from timeball.client.messages import FieldError, Problem, WriteOutcome
 
 PROBLEM_PREFIX = "urn:timeball:problem:"
 
@@ -56,7 +56,7 @@ class TimeballError(Exception):
     status: ClassVar[int] = 500
     code: ClassVar[str] = "internal-error"
     title: ClassVar[str] = "Internal server error"
-    outcome: ClassVar[Literal["", "not_applied", "unknown"]] = ""
+    outcome: ClassVar[WriteOutcome] = ""
 
     def __init__(
         self,

@@ -16,6 +16,7 @@ from typing import Literal, ParamSpec, get_args
 import click
 
 P = ParamSpec("P")
+LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
 

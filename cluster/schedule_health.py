@@ -32,7 +32,6 @@ from timeball.cluster.state.schema.definitions import CANCEL_RUNNING
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 from timeball.cluster.state.schema.settings import PAUSED
 
-Status = HealthStatus
 UNHEALTHY: tuple[HealthStatus, ...] = ("late", "failing", "blocked")
 
 LATE_MS = 30_000

@@ -10,7 +10,14 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options.documents import read_json
-from timeball.client.messages import MAX_BATCH, CheckpointView, ExecutionView, MessageView, Wait
+from timeball.client.messages import (
+    MAX_BATCH,
+    CheckpointView,
+    ExecutionView,
+    MessageView,
+    Wait,
+    WaitKind,
+)
 
 _MAX_ROWS = 100
 """The text form shows only the latest checkpoints, and the oldest unread messages."""
@@ -42,12 +49,13 @@ def describe_waits(waits: list[Wait] | None) -> str | None:
 
 
 def _describe_wait(wait: Wait) -> str:
-    what = {
+    texts: dict[WaitKind, str] = {
         "sleep": f"sleep {wait.name!r}",
         "receive": f"message {wait.message!r}",
         "call": f"call {wait.name!r} ({wait.child_id})",
         "snooze": "snooze",
-    }[wait.kind]
+    }
+    what = texts[wait.kind]
     return f"{what} until {wait.until_at}" if wait.until_at else what
 
 

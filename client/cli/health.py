@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from timeball.client.messages import ClusterView, JoinProgress, QueueDetails
+from timeball.client.messages import ClusterView, JoinProgress, JoinStage, QueueDetails
 
 EXIT_DEGRADED = 3
 """Distinct from 1 (no node responded) and 2 (invalid usage)."""
-_STAGES = {
+_STAGES: dict[JoinStage, str] = {
     "connecting": "waiting for its first contact",
     "snapshot": "receiving the state",
     "log": "receiving the log",

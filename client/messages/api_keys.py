@@ -14,6 +14,7 @@ QUEUE_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\*?\Z"
 """A queue name, or a prefix followed by `*`."""
 SHA256_HEX = r"\A[0-9a-fA-F]{64}\Z"
 MAX_QUEUE_PATTERNS = 32
+ApiKeyState = Literal["active", "expired", "revoked"]
 
 
 class NewApiKey(Request, frozen=True, kw_only=True, omit_defaults=True):
@@ -46,7 +47,7 @@ class ApiKeyView(Answer, frozen=True, kw_only=True):
     name: str
     roles: tuple[str, ...]
     queues: tuple[str, ...]
-    state: Literal["active", "expired", "revoked"]
+    state: ApiKeyState
     created_at: str | None
     expires_at: str | None
     revoked_at: str | None

@@ -82,6 +82,8 @@ Consistency = Literal["applied", "strong"]
 """The minimum freshness of a read; see "Reads" in the protocol reference."""
 
 
+WriteOutcome = Literal["", "not_applied", "unknown"]
+JobStateName = Literal["active", "completed", "cancelled"]
 ActiveStateName = Literal["scheduled", "retry", "leased", "running"]
 EndedStateName = Literal["succeeded", "dead", "cancelled", "skipped"]
 ExecutionStateName = Literal[ActiveStateName, EndedStateName]
@@ -122,7 +124,7 @@ class Problem(Answer, frozen=True, omit_defaults=True, kw_only=True):
     status: int
     detail: str = ""
     errors: list[FieldError] = []
-    outcome: Literal["", "not_applied", "unknown"] = ""
+    outcome: WriteOutcome = ""
     retry_after_ms: int = 0
     leader: str = ""
     job_id: str = ""

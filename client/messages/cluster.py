@@ -8,7 +8,12 @@ from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.attention import Severity
 from timeball.client.messages.base import QUEUE_NAME, Answer, Request
+from timeball.client.messages.executions import HistoryState
 
+NodeRole = Literal["leader", "follower", "candidate"]
+SeenRole = Literal[NodeRole, "unknown"]
+DiskState = Literal["plenty", "low", "full"]
+JoinStage = Literal["connecting", "snapshot", "log", "history", "upgrade"]
 Standing = Literal["blank", "joining", "voter"]
 """The member status of a node: empty disk, catching up, or allowed to vote."""
 NodeName = Annotated[str, Meta(pattern=QUEUE_NAME)]
@@ -40,7 +45,7 @@ class LeadershipTransfer(Request, frozen=True):
 class JoinProgress(Answer, frozen=True, kw_only=True):
     """How far a member without a vote has caught up, as seen by the leader."""
 
-    stage: Literal["connecting", "snapshot", "log", "history", "upgrade"]
+    stage: JoinStage
     """What it waits for: contact, the state, recent entries, the archive, or a newer release."""
     percent: int | None = None
     """The progress of that stage, if it can be measured."""
@@ -79,7 +84,7 @@ class NodeView(Answer, frozen=True):
 
     name: str
     http_url: str
-    role: Literal["leader", "follower", "candidate", "unknown"]
+    role: SeenRole
     connected: bool
     match_index: int | None
     last_contact_ms: int | None
@@ -137,7 +142,7 @@ class QueueView(Answer, frozen=True):
 class ArchiveView(Answer, frozen=True, kw_only=True):
     """A node's archive of finished executions. `state` and `detail` are as in `HistoryStatus`."""
 
-    state: Literal["complete", "incomplete", "degraded", "off"]
+    state: HistoryState
     detail: str = ""
     bytes: int = 0
     max_bytes: int = 0
@@ -166,7 +171,7 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     version: str
     core: str | None = None
     """The build that the responding node runs: "compiled" or "interpreted"."""
-    role: Literal["leader", "follower", "candidate"]
+    role: NodeRole
     serving: bool
     leader: str | None
     term: int
@@ -189,7 +194,7 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Names the nodes that listen beyond loopback although no API key is required."""
     disk_free_bytes: int | None = None
     """Free space on the responding node's data disk."""
-    disk_state: Literal["plenty", "low", "full"] | None = None
+    disk_state: DiskState | None = None
     """A node that is low on space does not lead. A full disk stops its journal."""
     archive: ArchiveView | None = None
     """The responding node's archive."""

@@ -23,6 +23,12 @@ SearchState = Literal["any", "finished", EndedStateName, UnfinishedFilterState]
 """
 ExecutionFilterState = Literal[ExecutionStateName, "suspended"]
 """A state to list executions by."""
+OutcomeName = Literal[
+    "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
+]
+OriginName = Literal["timetable", "trigger", "backfill"]
+WaitKind = Literal["sleep", "receive", "call", "snooze"]
+HistoryState = Literal["complete", "incomplete", "degraded", "off"]
 StatisticsGroup = Literal["queue", "task"]
 """What statistics can be split by."""
 
@@ -36,9 +42,7 @@ class AttemptView(Answer, frozen=True):
     number: int
     worker: str
     token: int
-    outcome: Literal[
-        "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
-    ]
+    outcome: OutcomeName
     claimed_at: str
     started_at: str | None
     finished_at: str | None
@@ -83,7 +87,7 @@ def split_result(reported: Any) -> tuple[Any, ResultTypes | None]:
 class Wait(Answer, frozen=True, kw_only=True):
     """Something that a suspended execution waits for. All but a snooze are pending checkpoints."""
 
-    kind: Literal["sleep", "receive", "call", "snooze"]
+    kind: WaitKind
     name: str = ""
     until_at: str | None = None
     """When it ends or times out; None if it has no deadline."""
@@ -101,7 +105,7 @@ class ExecutionView(Answer, frozen=True):
     queue: str
     state: ExecutionStateName
     reason: str
-    origin: Literal["timetable", "trigger", "backfill"] | None
+    origin: OriginName | None
     """What created this execution of a recurring job."""
     nominal_at: str
     due_at: str
@@ -143,7 +147,7 @@ class HistoryStatus(Answer, frozen=True, kw_only=True):
     archive is slow, full or damaged. "off": it has no archive and responds from memory alone.
     """
 
-    state: Literal["complete", "incomplete", "degraded", "off"]
+    state: HistoryState
     detail: str = ""
     """What is missing and why, as a sentence for the user; empty if the history is complete."""
 

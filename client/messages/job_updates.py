@@ -13,6 +13,7 @@ from timeball.client.messages.base import (
     Duration,
     ExecutionStateName,
     Instant,
+    JobStateName,
     MissedInPause,
     NamedQueue,
     Request,
@@ -23,6 +24,10 @@ from timeball.client.messages.jobs import TimetableView
 from timeball.client.messages.options import ExpiresAfter, JobOptions, Tags
 from timeball.client.messages.schedules import Retry, Schedule, Timetable
 from timeball.client.messages.workflows import NewSteps
+
+FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
+ChangeStatusName = Literal["created", "changed", "unchanged"]
+TriggerStatusName = Literal["created", "duplicate", "skipped"]
 
 
 class JobUpdate(Request, frozen=True, kw_only=True):
@@ -77,7 +82,7 @@ class JobPut(JobOptions, frozen=True, kw_only=True, omit_defaults=True):
 class JobChanged(Answer, frozen=True, omit_defaults=True):
     """The response to an update, put, pause or resume of a job."""
 
-    status: Literal["created", "changed", "unchanged"]
+    status: ChangeStatusName
     job_id: str
     version: int
     next_fires: list[str]
@@ -108,7 +113,7 @@ class TriggerRequest(Request, frozen=True):
 class JobTriggered(Answer, frozen=True):
     """The response to a trigger. "skipped" means that the overlap policy prevented the run."""
 
-    status: Literal["created", "duplicate", "skipped"]
+    status: TriggerStatusName
     job_id: str
     execution_id: str
 
@@ -167,7 +172,7 @@ class FateView(Answer, frozen=True):
     first_at: str
     last_at: str
     count: int
-    fate: Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
+    fate: FateName
     reason: str
     execution_id: str | None
     state: ExecutionStateName | None
@@ -191,7 +196,7 @@ class JobExplained(Answer, frozen=True):
     """The past outcomes of a recurring job, newest first, and its upcoming occurrences."""
 
     job_id: str
-    state: Literal["active", "completed", "cancelled"]
+    state: JobStateName
     version: int
     schedule: Schedule
     timetable: TimetableView

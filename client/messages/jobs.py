@@ -14,6 +14,7 @@ from timeball.client.messages.base import (
     Answer,
     Duration,
     Instant,
+    JobStateName,
     Key,
     KeyScope,
     KeyUntil,
@@ -26,6 +27,8 @@ from timeball.client.messages.base import (
 )
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
+
+CancelStatusName = Literal["cancelled", "requested", "finished"]
 
 
 class Idempotency(Request, frozen=True):
@@ -206,7 +209,7 @@ class JobView(Answer, frozen=True):
 
     job_id: str
     queue: str
-    state: Literal["active", "completed", "cancelled"]
+    state: JobStateName
     payload: Any
     """In lists, the value of each sensitive argument of a task is "***"."""
     schedule: Schedule | None
@@ -255,4 +258,4 @@ class JobCancelled(Answer, frozen=True):
     """The response to a cancel. "requested" means that a worker still holds an execution."""
 
     job_id: str
-    status: Literal["cancelled", "requested", "finished"]
+    status: CancelStatusName

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack, get_args
 
 import msgspec
 from msgspec import Meta
@@ -25,15 +25,7 @@ When = Literal["success", "failure", "always"]
 WorkflowState = Literal["running", "succeeded", "failed", "cancelled"]
 StepState = Literal["waiting", "scheduled", "running", "succeeded", "dead", "cancelled", "skipped"]
 """`scheduled` includes the wait for a retry, and `running` includes a lease that has not begun."""
-STEP_STATES: tuple[StepState, ...] = (
-    "waiting",
-    "scheduled",
-    "running",
-    "succeeded",
-    "dead",
-    "cancelled",
-    "skipped",
-)
+STEP_STATES: tuple[StepState, ...] = get_args(StepState)
 """The digits of `WorkflowGraph.states` are positions in this tuple."""
 
 

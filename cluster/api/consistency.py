@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 from timeball.client.errors import InvalidRequest, NotFound, Unavailable
-from timeball.client.messages import MAX_INDEX
+from timeball.client.messages import MAX_INDEX, Consistency
 from timeball.cluster.api.handler import Deferred, Handler, HandlerResult
 from timeball.cluster.api.problems import ELECTION_MS
 from timeball.cluster.api.query import parse_choice
@@ -11,8 +13,6 @@ from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.observer import Applied, Observer
-
-CONSISTENCIES = ("applied", "strong")
 
 
 class CatchUp(Observer):
@@ -54,7 +54,7 @@ async def wait_until_fresh(query: dict[str, str], replica: Replica) -> None:
     The caller must read the state before its next await. Raises InvalidRequest before any
     waiting, and whatever `Replica.read` raises.
     """
-    strong = parse_choice(query, "consistency", CONSISTENCIES) == "strong"
+    strong = parse_choice(query, "consistency", get_args(Consistency)) == "strong"
     min_index = parse_min_index(query)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)

@@ -13,7 +13,6 @@ from timeball.cluster.api.spec import Endpoint, Parameter
 
 Index = Annotated[int, Meta(ge=0, le=messages.MAX_INDEX)]
 Identifier = Annotated[str, Meta(min_length=1)]
-JobStateFilter = Literal["active", "completed", "cancelled"]
 _TAG = r'(W/)?"[!#-~]*"'
 EntityTags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
 """The value of `If-Match` (RFC 9110)."""

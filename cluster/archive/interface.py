@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from timeball.client.messages import HistoryState
 from timeball.cluster.archive.commands import Export, ExportStatistics, Names, Piece, StatisticsPage
 from timeball.cluster.archive.queries import (
     DeadGroups,
@@ -57,7 +58,7 @@ class Scan(NamedTuple):
 class Status(msgspec.Struct, frozen=True, kw_only=True):
     """The condition of a node's archive."""
 
-    state: Literal["complete", "incomplete", "degraded", "off"]
+    state: HistoryState
     """`incomplete`: a gap is yet to be filled from a peer. `degraded`: slow, full or failing."""
     detail: str = ""
     """What is wrong or missing, as a sentence for the user; empty if nothing is."""

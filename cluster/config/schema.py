@@ -10,13 +10,13 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from timeball.client.messages import QueueName
+from timeball.client.logs import LogLevel
+from timeball.client.messages import ApiKeyRole, QueueName
 from timeball.cluster.state.schema.settings import ClusterSettings
 
 Name = QueueName
 FilePath = Annotated[str, Meta(pattern=r"\A[^\x00]+\Z")]
 """Absolute, or relative to the directory of the configuration file."""
-LogLevel = Literal["debug", "info", "warning", "error"]
 
 
 class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -101,7 +101,7 @@ class StaticKey(Table, frozen=True):
     """`[[auth.keys]]`: an API key that is valid for as long as it is in the file."""
 
     name: Name
-    role: Literal["submit", "work", "read", "admin"]
+    role: ApiKeyRole
     sha256: str
 
 

@@ -11,9 +11,9 @@ from typing import Final, get_args
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from timeball.client.messages import owner_of
+from timeball.client.messages import HealthStatus, owner_of
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.schedule_health import UNHEALTHY, Health, ScheduleJudge, Status
+from timeball.cluster.schedule_health import UNHEALTHY, Health, ScheduleJudge
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
@@ -78,7 +78,7 @@ class ScheduleMetrics(Collector):
         if not self._leading:
             return
         counts = _gauge("schedules", "Recurring jobs by health", "health")
-        for status in get_args(Status):
+        for status in get_args(HealthStatus):
             counts.add_metric([status], self._shown.counts[status])
         yield counts
         text = f"1 for each of the first {LABELLED_SCHEDULES} late, failing or blocked schedules"

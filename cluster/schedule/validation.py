@@ -7,7 +7,7 @@ from typing import Final
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import validate_exclusion
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS, require_range, validate_rule
-from timeball.cluster.state.schema.definitions import OVERLAPS, Timetable
+from timeball.cluster.state.schema.definitions import CATCH_UP_RULES, OVERLAPS, Timetable
 
 MAX_RULES: Final = 16
 MAX_EXCLUSIONS: Final = 16
@@ -17,7 +17,6 @@ MAX_CATCH_UP_WINDOW_MS: Final = 100 * 366 * 86_400_000
 MAX_CATCH_UP_LIMIT: Final = 10_000
 LAST_UNTIL_MS: Final = 253_402_300_799_999
 """The end of the year 9999: the latest instant that may be written."""
-CATCH_UP_RULES: Final = ("none", "one", "all")
 
 
 def validate(timetable: Timetable) -> None:

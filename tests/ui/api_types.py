@@ -1,7 +1,9 @@
-"""Prints the API's messages as TypeScript types, against which `tsc` checks the web UI."""
+"""Prints the API's messages and enumerations as the types against which `tsc` checks the web UI."""
 
 import json
+from typing import Literal, get_args, get_origin
 
+from timeball.client import messages
 from timeball.cluster.api.openapi import build
 
 SCALARS = {"string": "string", "integer": "number", "number": "number", "boolean": "boolean"}
@@ -33,4 +35,9 @@ if __name__ == "__main__":
     print("declare namespace Api {")
     for name, schema in build()["components"]["schemas"].items():
         print(f"  type {name} = {type_of(schema)};")
+    for name, value in vars(messages).items():
+        if get_origin(value) is Literal:
+            values = json.dumps(get_args(value))
+            print(f"  type {name}Values = {values};")
+            print(f"  type {name} = {name}Values[number];")
     print("}")

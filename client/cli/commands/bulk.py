@@ -16,7 +16,7 @@ from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.logs import printable
 from timeball.client.messages import BulkAction, BulkCounts, BulkFilterState, BulkKind
 
-_VERBS = {
+_VERBS: dict[BulkKind, tuple[str, str]] = {
     "cancel": ("Cancel", "cancelled"),
     "empty": ("Cancel", "cancelled"),
     "run_now": ("Run", "made due"),

@@ -39,6 +39,7 @@ from timeball.client.cli.options.schedule import (
     schedule_options,
 )
 from timeball.client.messages import (
+    CancelStatusName,
     Debounce,
     JobChanged,
     JobCreated,
@@ -301,7 +302,7 @@ def cancel(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool], 
 
 def _cancel_one(cli: CliContext, job_id: str) -> None:
     response = cli.call(lambda client: client.cancel(job_id))
-    messages = {
+    messages: dict[CancelStatusName, str] = {
         "cancelled": "is cancelled",
         "requested": "is being cancelled: the worker that is running it will be notified",
         "finished": "had already finished and was not changed",

@@ -22,6 +22,7 @@ from timeball.client.messages import (
     JobExplained,
     MissedInPause,
     TimetableView,
+    TriggerStatusName,
 )
 from timeball.client.older_servers import runs_so_far
 
@@ -57,7 +58,7 @@ def resume(cli: CliContext, job_id: str, missed: MissedInPause) -> None:
 def trigger(cli: CliContext, job_id: str) -> None:
     """Run a recurring job once now, without changing its schedule."""
     response = cli.call(lambda client: client.trigger_job(job_id))
-    messages = {
+    messages: dict[TriggerStatusName, str] = {
         "created": f"was triggered: execution {response.execution_id}",
         "duplicate": f"was already triggered: execution {response.execution_id}",
         "skipped": "was skipped by its overlap rule, because another run is active",

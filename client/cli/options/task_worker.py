@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import Any, get_args
 
 import click
 
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.groups import combined
+from timeball.client.handlers.attempt_output import KeepLogs
+from timeball.client.logs import LogLevel
 
 MAX_CONCURRENCY = 10_000
 ALL_QUEUES = "*"
@@ -110,13 +112,13 @@ _OPTIONS = {
     ),
     "keep_logs": click.option(
         "--keep-logs",
-        type=click.Choice(("failed", "all", "none")),
+        type=click.Choice(get_args(KeepLogs)),
         help="With modules: the attempts whose log records are stored for `timeball execution "
         "logs`. [default: failed]",
     ),
     "log_level": click.option(
         "--log-level",
-        type=click.Choice(("debug", "info", "warning", "error"), case_sensitive=False),
+        type=click.Choice(get_args(LogLevel), case_sensitive=False),
         help="With modules: the lowest level that is logged, also by the tasks. [default: info]",
     ),
 }

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from timeball.client.cli import health, output
 from timeball.client.cli.columns import clip
 from timeball.client.cli.top.overview import RANGE_MS, STEP_MS, Overview
-from timeball.client.messages import StatisticsBucket
+from timeball.client.messages import Severity, StatisticsBucket
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CHART_LEFT = 24
-_COLOURS = {"critical": "red", "warning": "yellow", "info": None}
+_COLOURS: dict[Severity, str | None] = {"critical": "red", "warning": "yellow", "info": None}
 
 
 class Line(NamedTuple):

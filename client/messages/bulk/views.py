@@ -7,6 +7,8 @@ from typing import Any, Literal
 from timeball.client.messages.base import Answer
 from timeball.client.messages.bulk.requests import BulkKind
 
+BulkState = Literal["running", "finished", "stopped", "failed"]
+
 
 class LeftAlone(Answer, frozen=True):
     """How many matches a bulk action leaves unchanged for one reason. `detail` explains it."""
@@ -45,7 +47,7 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     action: BulkKind
     filter: dict[str, Any]
     to_queue: str | None
-    state: Literal["running", "finished", "stopped", "failed"]
+    state: BulkState
     detail: str
     key_name: str | None
     started_at: str

@@ -29,6 +29,7 @@ MAIL_TASK = "timeball.notify.mail"
 SLACK_TASK = "timeball.notify.slack"
 MAIL_ADDRESS = r"\A[A-Za-z0-9_!#%&'*+/=^{|}~.-]{1,64}(@[A-Za-z0-9_.-]{1,255})?\Z"
 """An address, or the name of a user of the mail server's machine."""
+NotificationStatus = Literal["firing", "cleared", "test"]
 
 
 class NotificationCondition(Request, frozen=True, omit_defaults=True):
@@ -182,7 +183,7 @@ class Notification(Answer, frozen=True, kw_only=True):
     rule: str
     cluster: str
     condition: str
-    status: Literal["firing", "cleared", "test"]
+    status: NotificationStatus
     title: str
     count: int = 0
     total: int = 0

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import get_args
+
+from timeball.client.messages import ApiKeyRole
 
 
 @dataclass(frozen=True)
 class Permission:
     """What a key needs in order to call an endpoint."""
 
-    roles: tuple[str, ...]
+    roles: tuple[ApiKeyRole, ...]
     """Any one of these roles grants it."""
     cluster_wide: bool = False
     """If true, a key that is limited to queues is refused. If false, the handler must confine such
@@ -18,7 +21,7 @@ class Permission:
 
 PUBLIC = Permission(())
 """No key is needed."""
-ANY_KEY = Permission(("submit", "work", "read", "admin"))
+ANY_KEY = Permission(get_args(ApiKeyRole))
 SUBMIT = Permission(("submit", "admin"))
 WORK = Permission(("work", "admin"))
 WORK_OR_SUBMIT = Permission(("submit", "work", "admin"))

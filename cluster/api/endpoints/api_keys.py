@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Literal
 
 from msgspec.structs import asdict
 
@@ -201,7 +200,7 @@ def _taken(name: str, other: ApiKey) -> Conflict:
 
 
 def _render(key: ApiKey, now_ms: int) -> messages.ApiKeyView:
-    state: Literal["active", "expired", "revoked"] = "active"
+    state: messages.ApiKeyState = "active"
     if not key.is_active(now_ms):
         state = "revoked" if key.revoked_ms else "expired"
     return messages.ApiKeyView(

@@ -157,7 +157,7 @@ def _node_views(services: Services) -> list[messages.NodeView]:
     peers = {peer.name: peer for peer in replica.peers()}
     views: list[messages.NodeView] = []
     for node in services.roster.nodes:
-        role: Literal["leader", "follower", "candidate", "unknown"]
+        role: messages.SeenRole
         peer, is_me = peers.get(node.name), node.name == services.me.name
         level, skew_ms = (peer.level, peer.clock_skew_ms) if peer else (None, None)
         match_index, standing = (peer.match_index, peer.standing) if peer else (None, None)

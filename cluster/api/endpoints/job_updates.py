@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Literal
 
 import msgspec
 
@@ -62,7 +61,7 @@ _CANCELLED = Reply(
     messages.JobCancelled,
     "The job was cancelled, its worker was asked to stop, or it had already finished.",
 )
-_CANCEL_STATUSES: dict[CancelStatus, Literal["cancelled", "requested", "finished"]] = {
+_CANCEL_STATUSES: dict[CancelStatus, messages.CancelStatusName] = {
     CancelStatus.CANCELLED: "cancelled",
     CancelStatus.REQUESTED: "requested",
     CancelStatus.FINISHED: "finished",

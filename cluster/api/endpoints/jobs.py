@@ -33,7 +33,6 @@ from timeball.cluster.api.parameters import (
     REQUEST_ID_HEADER,
     TAG,
     TASK,
-    JobStateFilter,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, parse_job_id
 from timeball.cluster.api.parsing.preconditions import etag_of, named_etag_of, with_etag
@@ -299,7 +298,7 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     permission=permissions.READ,
     parameters=(
         QUEUE,
-        Parameter("state", JobStateFilter, "Filter by state."),
+        Parameter("state", messages.JobStateName, "Filter by state."),
         TAG,
         TASK,
         Parameter("created_after", messages.Instant, "Only jobs created at or after this time."),

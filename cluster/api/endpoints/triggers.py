@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -60,7 +59,7 @@ BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
 _SKIPPED_BY_OVERLAP = f"skipped:{OVERLAP}"
-_STATUSES: dict[TriggerStatus, Literal["created", "duplicate", "skipped"]] = {
+_STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = {
     TriggerStatus.CREATED: "created",
     TriggerStatus.DUPLICATE: "duplicate",
     TriggerStatus.SKIPPED: "skipped",

@@ -7,12 +7,13 @@ has sensitive arguments.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client import messages
 from timeball.client.messages import Notification, NotificationExample
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
@@ -189,7 +190,7 @@ class Composer:
 
     def _payload(
         self,
-        status: Literal["firing", "cleared", "test"],
+        status: messages.NotificationStatus,
         title: str,
         incident: Incident,
         count: int = 0,

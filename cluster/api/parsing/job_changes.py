@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 import msgspec
 
+from timeball.client import messages
 from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.job_errors import change_error, conflict_at
@@ -14,7 +13,7 @@ from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 
-CHANGE_STATUSES: dict[ChangeStatus, Literal["created", "changed", "unchanged"]] = {
+CHANGE_STATUSES: dict[ChangeStatus, messages.ChangeStatusName] = {
     ChangeStatus.CREATED: "created",
     ChangeStatus.CHANGED: "changed",
     ChangeStatus.UNCHANGED: "unchanged",

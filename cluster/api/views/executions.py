@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
@@ -44,10 +44,7 @@ EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] 
     ExecutionState.CANCELLED: "cancelled",
     ExecutionState.SKIPPED: "skipped",
 }
-OutcomeName = Literal[
-    "open", "succeeded", "failed", "lease_expired", "timed_out", "released", "cancelled"
-]
-_OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
+_OUTCOME_NAMES: Final[dict[Outcome, messages.OutcomeName]] = {
     Outcome.OPEN: "open",
     Outcome.SUCCEEDED: "succeeded",
     Outcome.FAILED: "failed",
@@ -60,8 +57,7 @@ _OUTCOME_NAMES: Final[dict[Outcome, OutcomeName]] = {
 # Module constants: an attribute of another module would be looked up on each use.
 _Delivery: Final = messages.Delivery
 _NO_ERROR: Final = AttemptError()
-OriginName = Literal["timetable", "trigger", "backfill"]
-_ORIGIN_NAMES: Final[dict[Origin, OriginName]] = {
+_ORIGIN_NAMES: Final[dict[Origin, messages.OriginName]] = {
     Origin.TIMETABLE: "timetable",
     Origin.TRIGGER: "trigger",
     Origin.BACKFILL: "backfill",

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Literal, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -34,15 +34,14 @@ _RULE_BYTES: Final = 256
 _TIME_BYTES: Final = 64
 """More than a time takes in a response, because it is slow to render."""
 
-JobStateName = Literal["active", "completed", "cancelled"]
-_JOB_STATE_NAMES: Final[dict[JobState, JobStateName]] = {
+_JOB_STATE_NAMES: Final[dict[JobState, messages.JobStateName]] = {
     JobState.ACTIVE: "active",
     JobState.COMPLETED: "completed",
     JobState.CANCELLED: "cancelled",
 }
 
 
-def job_state(job: Job) -> JobStateName:
+def job_state(job: Job) -> messages.JobStateName:
     """Return the API name of a job's state."""
     return _JOB_STATE_NAMES[job.state]
 

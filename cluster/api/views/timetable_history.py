@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -38,15 +37,14 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
-FateName = Literal["fired", "coalesced", "skipped", "missed", "planned", "triggered", "backfilled"]
-_FATE_NAMES: dict[OutcomeKind, FateName] = {
+_FATE_NAMES: dict[OutcomeKind, messages.FateName] = {
     OutcomeKind.COALESCED: "coalesced",
     OutcomeKind.SKIPPED: "skipped",
     OutcomeKind.MISSED: "missed",
     OutcomeKind.FIRED: "fired",
 }
 _DEAD = (OutcomeKind.FIRED, "dead")
-_REQUESTED: dict[Origin, FateName] = {
+_REQUESTED: dict[Origin, messages.FateName] = {
     Origin.TRIGGER: "triggered",
     Origin.BACKFILL: "backfilled",
 }

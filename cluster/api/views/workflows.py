@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_args
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
@@ -28,7 +28,7 @@ WORKFLOW_STATES: Final[dict[str, WorkflowState]] = {
     state.name.lower(): state for state in WorkflowState
 }
 _STATES: Final = messages.STEP_STATES
-_WHENS: Final[tuple[messages.When, ...]] = ("success", "failure", "always")
+_WHENS: Final[tuple[messages.When, ...]] = get_args(messages.When)
 _WAITING_SHOWN: Final = 100
 _ERROR_CHARS: Final = 200
 _PAGE_BYTES: Final = 1024 * 1024

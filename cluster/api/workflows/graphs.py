@@ -41,7 +41,7 @@ _NAME_RULE: Final = (
     f"1 to {messages.MAX_STEP_NAME} letters, digits, '_', '.', ':' or '-', starting with a letter,"
     " a digit or '_'"
 )
-_WHENS: Final[dict[str, int]] = {
+_WHENS: Final[dict[messages.When, int]] = {
     "success": workflows.ON_SUCCESS,
     "failure": workflows.ON_FAILURE,
     "always": workflows.ALWAYS,

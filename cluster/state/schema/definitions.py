@@ -74,6 +74,7 @@ class Window(Exclusion, frozen=True, tag=2):
     time_zone: str = "UTC"
 
 
+CATCH_UP_RULES = ("none", "one", "all")
 ALLOW, SKIP, BUFFER_ONE, CANCEL_RUNNING = OVERLAPS = (
     "allow",
     "skip",

@@ -10,6 +10,7 @@ from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import DIGEST_BYTES, ROLES, ApiKey
 from timeball.cluster.state.schema.definitions import (
     BACKOFFS,
+    CATCH_UP_RULES,
     LIST,
     OVERLAPS,
     At,
@@ -141,7 +142,7 @@ def is_valid_timetable(timetable: Timetable) -> bool:
         0 < len(timetable.rules) <= limits.MAX_RULES
         and len(timetable.exclusions) <= limits.MAX_RULES
         and timetable.overlap in OVERLAPS
-        and timetable.catch_up in ("none", "one", "all")
+        and timetable.catch_up in CATCH_UP_RULES
         and all(0 <= number <= highest for number, highest in numbers)
         and all(_is_small(part) for part in (*timetable.rules, *timetable.exclusions))
     )

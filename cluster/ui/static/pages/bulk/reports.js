@@ -3,7 +3,7 @@
 import { count, words } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 
-/** @typedef {Api.BulkAction["action"]} Kind */
+/** @typedef {Api.BulkKind} Kind */
 
 /** @type {Record<Kind, {name: string, done: string}>} */
 export const KINDS = {

@@ -13,6 +13,7 @@ import { route } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { DAY } from "../../lib/time.js";
 
+/** @type {Record<Api.ApiKeyRole, string>} */
 const ROLES = {
   read: "read: look at everything",
   submit: "submit: create, change and cancel jobs",

@@ -11,6 +11,7 @@ import { NONE } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { canOnCluster } from "../../lib/session.js";
 
+/** @type {Record<Api.JoinStage, string>} */
 const STAGES = {
   connecting: "Waiting for it to connect",
   snapshot: "Receiving the state",

@@ -10,7 +10,7 @@ import { can } from "../../lib/session.js";
 import { trigger } from "../schedules/controls.js";
 import { rerunDialog } from "../tasks/rerun.js";
 
-/** @type {Record<string, string>} */
+/** @type {Record<Exclude<Api.Replayed["status"], "replayed">, string>} */
 const NOT_REPLAYED = {
   expired: "its expiry time has passed",
   not_dead: "it is no longer dead, or its job was cancelled",

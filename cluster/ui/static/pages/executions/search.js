@@ -16,6 +16,7 @@ import { bulkControls } from "../bulk/start.js";
 import { runTaskDialog } from "../tasks/new-job.js";
 import { Matches } from "./matches.js";
 
+/** @type {Record<"" | Exclude<Api.SearchState, "any">, string>} */
 const STATES = {
   "": "Any state",
   finished: "Finished",

@@ -28,7 +28,10 @@ export const SLACK_TASK = "timeball.notify.slack";
 export const DEFAULT_QUEUE = "notifications";
 /** @type {FilterName[]} */
 const JOB_FILTERS = ["queues", "tasks", "tags", "schedules"];
-/** @type {Record<string, Kind>} */
+/**
+ * @satisfies {Record<Api.ConditionKind, Kind>}
+ * @type {Record<string, Kind>}
+ */
 const CONDITIONS = {
   job_died: { text: "A job dies", filters: JOB_FILTERS },
   workflow_failed: { text: "A workflow fails", filters: ["queues", "schedules", "workflows"] },

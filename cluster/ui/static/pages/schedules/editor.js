@@ -18,12 +18,14 @@ import { Preview } from "./preview.js";
 
 /** @typedef {Api.Cron | Api.Every | Api.Union} Timetable */
 
+/** @type {Record<Api.Overlap, string>} */
 export const OVERLAP = {
   allow: "Run both",
   skip: "Skip the new run",
   buffer_one: "Let one run wait",
   cancel_running: "Cancel the active run",
 };
+/** @type {Record<Api.CatchUp, string>} */
 export const CATCH_UP = { none: "Run none", one: "Run once", all: "Run each" };
 /** These have a field of their own. The rest are edited as JSON. */
 const IN_FIELDS = [

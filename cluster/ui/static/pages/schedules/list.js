@@ -28,6 +28,7 @@ import { outcomeStrip, STRIP_LENGTH } from "./outcomes.js";
 
 const PAGE_SIZE = 50;
 const MAX_FIRES = 100;
+/** @type {Record<"" | Api.HealthFilter, string>} */
 const HEALTH = {
   "": "Any",
   unhealthy: "Needs attention",

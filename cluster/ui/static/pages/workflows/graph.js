@@ -12,7 +12,11 @@ import { BLOCK_INSET, layOut } from "./layout.js";
 
 /** @import {Box} from "./layout.js" */
 
-/** The digits of a graph's `states` are positions in this list. The last is not in the API. */
+/**
+ * The digits of a graph's `states` are positions in this list. The last is not in the API.
+ * @satisfies {[...Api.StepStateValues, "suspended"]}
+ * @type {string[]}
+ */
 export const STEP_STATES = [
   "waiting",
   "scheduled",

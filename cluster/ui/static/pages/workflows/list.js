@@ -10,6 +10,7 @@ import { html } from "../../lib/html.js";
 import { usePoll } from "../../lib/polling.js";
 import { now, toMs } from "../../lib/time.js";
 
+/** @type {Record<"" | Api.WorkflowState, string>} */
 const STATES = {
   "": "Any",
   running: "Running",
@@ -17,6 +18,7 @@ const STATES = {
   failed: "Failed",
   cancelled: "Cancelled",
 };
+/** @type {Api.EndedStateNameValues} */
 const ENDED = ["succeeded", "dead", "cancelled", "skipped"];
 
 /** @param {import("../../lib/router.js").Route} route */
