@@ -1,0 +1,33 @@
+"""The client library's own `Worker` runs durable tasks in the simulator."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from support.sim.limits import DEFAULTS
+from support.sim.plans import plan
+from support.sim.run import simulate
+
+RUN = Path(__file__).with_name("simulate.py")
+ONLY = "kill"
+STOPS = {"workers killed", "workers stopped", "workers paused"}
+
+
+def test_real_workers_finish_their_tasks_and_give_the_same_trace_in_another_process(tmp_path: Path):
+    runs = (simulate(plan(seed, [ONLY], ["real_worker"], DEFAULTS)) for seed in range(20))
+    run = next(one for one in runs if one.violations or one.tasks.keys() >= STOPS)
+    assert run.violations == []
+    assert all(run.tasks[kind] for kind in ("programs", "checkpoints", "plain jobs"))
+
+    chosen = ["--seed", str(run.plan.seed), "--only", ONLY, "--features", "real_worker"]
+    other = subprocess.run(
+        [sys.executable, RUN, *chosen, "--default-limits", "--traces", tmp_path],
+        env={**os.environ, "PYTHONHASHSEED": "random"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert f"trace {run.trace_hash}" in other.stdout
