@@ -110,7 +110,7 @@ class CheckpointWriter:
         for write, result in zip(batch, results, strict=True):
             if result.verdict in ("stale", "finished", "unknown"):
                 self._lose(write, f"a checkpoint's write returned {result.verdict!r}")
-            elif result.problem and _is_temporary(result) and write.item.kind != "call":
+            elif result.problem and result.status >= 500 and write.item.kind != "call":
                 refused.append(write)
                 why = result.problem.detail
             elif not write.result.done():
@@ -135,10 +135,6 @@ class CheckpointWriter:
         if (lease := self._keeper.leases.get(write.item.token)) is not None:
             self._keeper.lose(lease, why)
         _raise_in(write.result, LeaseLost(f"{write.item.execution_id}: {why}"))
-
-
-def _is_temporary(result: CheckpointResult) -> bool:
-    return result.status == 429 or result.status >= 500
 
 
 def _raise_in(result: asyncio.Future[CheckpointResult], error: Exception) -> None:

@@ -360,7 +360,10 @@ class Reporter:
         else:
             stale = [one for one in responses if one.verdict == "stale" and not one.refusal]
             for response in stale:
-                log.warning("%s was leased again: its report is ignored", response.execution_id)
+                if response.status == 429:
+                    log.warning("%s runs again when its outcome has room", response.execution_id)
+                else:
+                    log.warning("%s was leased again: its report is ignored", response.execution_id)
             refused = len(stale)
         self._counts += Counter({outcome: len(leases) - refused, "refused": refused})
         self._acknowledged()

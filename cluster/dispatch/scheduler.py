@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
+from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.lag import count_by_lag
@@ -75,7 +76,7 @@ class Scheduler(SchedulerHooks):
         self._wake_at_ms = 0
         self._closed = False
         self.workers = WorkerRegistry(context.timers.monotonic_ms)
-        self.ready = ReadyWork(context.settings.partitions)
+        self.ready = ReadyWork(context.settings.partitions, RoomBlocked(context.state))
         self.leases = LeaseTracker(context)
         self.limits = QueueLimits(
             context.state, self.ready, step=context.settings.step, now_ms=self.now_ms,
@@ -149,8 +150,16 @@ class Scheduler(SchedulerHooks):
                 self._withdraw(record)
         self._place(scheduled, now_ms)
         self.limits.applied(touched, queues)
+        if self.ready.without_room.gates or self._state.durable.shortages:
+            self.ready.without_room.applied(touched, leases.release)
+            self._unblock(monotonic_ms)
         self.claims.deliver_due(now_ms)
         self._arm(now_ms, monotonic_ms)
+
+    def _unblock(self, monotonic_ms: int) -> None:
+        """Make the executions ready that have waited for room, and have it now."""
+        for queue in self.ready.push(self.ready.without_room.take_unblocked(monotonic_ms)):
+            self.claims.on_work_ready(queue)
 
     def source(self, log_time_ms: int, room: int) -> Iterator[tuple[Any, int, Any]]:
         """Yield claim operations for the entry being built, with at most `room` executions."""
@@ -190,6 +199,8 @@ class Scheduler(SchedulerHooks):
                     for item in self._wheel.at(due_ms)
                     if type(item) is Execution and _may_lease_ahead(item)
                 ]
+                if gates := self.ready.without_room.gates:
+                    instant = [one for one in instant if one.job.queue not in gates]
                 if instant:
                     yield instant
 
@@ -361,6 +372,8 @@ class Scheduler(SchedulerHooks):
         self.claims.deliver_due(now_ms)
         more = self._fire(now_ms)
         more |= self.limits.advance(now_ms)
+        if self.ready.without_room.gates:
+            self._unblock(monotonic_ms)
         self.planner.step(now_ms)
         more |= self.expirer.advance(now_ms, step)
         more |= self.leases.advance(monotonic_ms, step)

@@ -34,7 +34,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job
-from timeball.cluster.state.apply.durable import checkpoints, children, suspension
+from timeball.cluster.state.apply.durable import checkpoints, children, room, suspension
 from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
@@ -42,7 +42,7 @@ from timeball.cluster.state.bulk import steps as bulk_steps
 from timeball.cluster.state.entry_checks import check_level, check_limits
 from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.declarations import Declarations
-from timeball.cluster.state.indexes.durable import DurableIndex
+from timeball.cluster.state.indexes.durable import DurableIndex, Need
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.outbox import RowReceipts
@@ -357,6 +357,14 @@ class StateMachine:
     def refusal_of(self, demand: dict[str, Usage]) -> ChangeStatus | None:
         """Return why the budget or a quota would refuse this new work, given by queue."""
         return budget.refusal_of_all(self._store, demand)
+
+    def free_bytes(self, queue: str) -> int:
+        """Return how far a queue is below its limit in bytes; negative if it is beyond it."""
+        return budget.free_bytes(self._store, queue)
+
+    def capacity(self, execution: Execution, need: Need) -> int:
+        """Return how many executions with this need may run at once, if this one is among them."""
+        return room.capacity(self._store, execution, need)
 
     def keyed_workflow(self, scope: str, key: str, fingerprint: bytes) -> WorkflowResult | None:
         """Return the result of creating a workflow with this idempotency key, if it is held."""

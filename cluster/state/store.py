@@ -140,7 +140,7 @@ class Store:
         self.retrying: dict[Execution, None] = {}
         """The pending executions that have used an attempt."""
         self.debounced = DebounceLines()
-        self.durable = DurableIndex()
+        self.durable = DurableIndex(self.memory)
         self.names: dict[str, Job] = {}
         """Recurring jobs by name, until their timetable ends."""
         self.recurring = RecurringJobs()
@@ -179,6 +179,7 @@ class Store:
         self.instructed = []
         self.ended_workflows = []
         self.deleted_runs = {}
+        self.durable.shortages.clear()
         self.events = EventBatch()
         self._next_job = self._next_token = index * NUMBERED_PER_ENTRY
         self._next_occurrence = self._next_job

@@ -117,6 +117,8 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     status: int
     checkpoint: Checkpoint | None = None
     problem: Problem | None = None
+    suspend: bool = False
+    """The queue is short of room: suspend instead of computing a further value."""
 
 
 class CheckpointResults(Answer, frozen=True):

@@ -261,7 +261,9 @@ class DurableRun:
             return
         record = encode_error(error, self._context)
         stored = await self._table.write_value(name, record, blocking)
-        if stored is None or not is_raised(stored.value):  # the error came from its first write
+        if stored is None:
+            await self._waits.leave(name, blocking)
+        if not is_raised(stored.value):  # the error came from its first write
             self._decision.fail(
                 CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")
             )
@@ -279,7 +281,8 @@ class DurableRun:
     async def _mark_error(self, name: str, blocking: bool) -> None:
         if (marker := marker_of(name)) in self._table.stored:
             return
-        await self._table.write_value(marker, name, blocking)
+        if await self._table.write_value(marker, name, blocking) is None:
+            await self._waits.leave(marker, blocking)
         self._decision.raise_if_stopped(blocking)
         if not self._has_marked:
             self._has_marked = True
@@ -307,18 +310,32 @@ class DurableRun:
                 await self._waits.refuse_race(call)
             await self._raised.store(self._store_error, self._mark_error, blocking)
             if stored is None:
-                while call.kind == "value" and self._should_hand_over(blocking):
-                    await self._waits.hand_over(call, blocking)
-                stored = await self._table.write(call, await self._create(call, blocking), blocking)
+                stored = await self._store(call, blocking)
         finally:
             self._waits.add_in_flight(-1)
         if is_new and not blocking and stored is not None and self._waits.may_stay(call, stored):
             return await self._waits.stay(call, stored, called_s)
         return await self._waits.until_settled(call, stored, blocking)
 
+    async def _store(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
+        """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
+        fields = self._table.take_unstored(call.name) if call.kind == "value" else None
+        if fields is None:
+            while call.kind == "value" and self._should_hand_over(blocking):
+                await self._waits.hand_over(call.name, blocking)
+            fields = await self._create(call, blocking)
+        stored = await self._table.write(call, fields, blocking)
+        if stored is None and call.kind == "value":
+            self._table.keep_unstored(call.name, fields)
+        if stored is None and call.kind != "call":
+            await self._waits.leave(call.name, blocking)
+        return stored
+
     def _should_hand_over(self, blocking: bool) -> bool:
         """A handover must not discard all work so far, an error or an open transaction."""
-        if not (self._table.stored and self._can_resume and self._writer.is_handing_over()):
+        if not (self._table.stored and self._can_resume):
+            return False
+        if not (self._table.is_short or self._writer.is_handing_over()):
             return False
         return sys.exception() is None and not (blocking and django_transactions())
 

@@ -24,6 +24,8 @@ from timeball.client.tasks.durable.writers import Writer
 
 log = logging.getLogger("timeball.worker")
 
+_MAX_UNSTORED = 1_024
+
 
 class Table:
     """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
@@ -32,6 +34,10 @@ class Table:
         delivered = context.delivery.durable
         self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
         self._generation = delivered.generation if delivered else 0
+        self.is_short = False
+        """Whether the cluster has asked the run to suspend before it computes a further value."""
+        self.is_refused = False
+        """Whether the cluster has had no room for a write."""
         self._writer = writer
         self._context = context
         self._decision = decision
@@ -41,8 +47,20 @@ class Table:
         text = f"{self._context.idempotency_key}/{self._generation}/{name}"
         return str(uuid.uuid5(uuid.NAMESPACE_URL, text))
 
+    def take_unstored(self, name: str) -> Fields | None:
+        """Return the value that an earlier run in this process computed but could not store."""
+        unstored = self._writer.unstored
+        return unstored.pop(self.key_of(name), None) if unstored else None
+
+    def keep_unstored(self, name: str, fields: Fields) -> None:
+        """Keep a function's value for `take_unstored`."""
+        if (unstored := self._writer.unstored) is not None:
+            unstored[self.key_of(name)] = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
+            if len(unstored) > _MAX_UNSTORED:
+                unstored.popitem(last=False)
+
     async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
-        """Return the stored checkpoint; None if there is no room for its child yet."""
+        """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context
         context.raise_if_lost()
         item = CheckpointWrite(context.execution_id, context.token, call.name, call.kind, **fields)
@@ -57,15 +75,18 @@ class Table:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)
             self.stored[call.name] = stored
+            self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
             return stored
         if result.problem is None or result.verdict != "refused":
             context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")
             assert context.error is not None
             raise context.error
         refusal = from_problem(result.problem)
-        if call.kind != "call" or not isinstance(refusal, Overloaded | QueueDraining):
+        if not isinstance(refusal, Overloaded | QueueDraining):
             self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {refusal}")
-        log.warning("execution %s waits to create its child: %s", context.execution_id, refusal)
+        what = "create its child" if call.kind == "call" else f"store checkpoint {call.name!r}"
+        log.warning("execution %s waits to %s: %s", context.execution_id, what, refusal)
+        self.is_refused = True
         return None
 
     async def write_value(self, name: str, value: object, blocking: bool) -> Checkpoint | None:

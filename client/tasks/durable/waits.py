@@ -4,8 +4,8 @@ A blocking call that must wait suspends at once. An async one parks, and the run
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
 A short async sleep may instead stay in the worker, which times it.
 
-In a stopping worker, a checkpoint waits likewise instead of starting (a *handover*). The run then
-suspends as soon as no call is in flight, and is due again at once.
+In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
+starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MAX_STAY_MS = 3_000
 """The longest sleep that may keep its slot."""
 _FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
 _FULL_QUEUE_MS = 1_000
-"""How long a run suspends if there is no room for its child, so that its slot can make room."""
+"""How long a run suspends if there is no room for a write, so that its slot can make room."""
 _PROMPT_CHECKS = 8
 """Loop iterations in which branches may come to rest before they are checked by a timer."""
 _MAX_CHECK_S = 0.25
@@ -127,7 +127,8 @@ class Waits:
             if blocking:
                 self._suspend_blocking(call.name)
             left_ms = None if stored is None else stored.remaining_ms
-            await self._park(call, poll_ms if left_ms is None else min(max(left_ms, 1), poll_ms))
+            wait_ms = poll_ms if left_ms is None else min(max(left_ms, 1), poll_ms)
+            await self._park(call.name, wait_ms)
             poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
             stored = await self.poll(call, blocking)
         return stored
@@ -140,12 +141,12 @@ class Waits:
         finally:
             self.add_in_flight(-1)
 
-    async def _park(self, call: DurableCall, wait_ms: float) -> None:
+    async def _park(self, name: str, wait_ms: float) -> None:
         self._decision.raise_if_stopped(False)
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = call.name
+        self._parked[woken] = name
         self._watch_soon(loop)
         try:
             await woken
@@ -171,7 +172,7 @@ class Waits:
         self._staying += 1
         try:
             while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
-                await self._park(call, 1_000 * left_s)
+                await self._park(call.name, 1_000 * left_s)
         finally:
             self._staying -= 1
             if self._parked:
@@ -196,14 +197,19 @@ class Waits:
 
     # --- suspending --------------------------------------------------------------------------
 
-    async def hand_over(self, call: DurableCall, blocking: bool) -> None:
+    async def leave(self, name: str, blocking: bool) -> NoReturn:
+        """Suspend, because there is no room for a call that is in flight."""
+        while True:
+            await self.hand_over(name, blocking)
+
+    async def hand_over(self, name: str, blocking: bool) -> None:
         """Suspend instead of starting a call that is in flight. Returns if it is woken first."""
         self._leaving += 1
         self.add_in_flight(-1)
         try:
             if blocking:
-                self._suspend_blocking(call.name)
-            await self._park(call, _MAX_POLL_MS)
+                self._suspend_blocking(name)
+            await self._park(name, _MAX_POLL_MS)
         finally:
             self.add_in_flight(1)
             self._leaving -= 1
@@ -264,7 +270,7 @@ class Waits:
 
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
-            return self._decision.report(delay_ms=0)
+            return self._decision.report(delay_ms=_FULL_QUEUE_MS if self._table.is_refused else 0)
         if all(name in self._table.stored for name in names):
             return self._decision.report(waiting_for=names)
         return self._decision.report(delay_ms=_FULL_QUEUE_MS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,6 +12,8 @@ from typing import Any, NamedTuple
 from timeball.client.api.proxy import ProxyTarget, Request
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
+
+_UNSTORED_IN_PROCESS: OrderedDict[str, Any] = OrderedDict()
 
 
 class Writer(NamedTuple):
@@ -25,6 +28,8 @@ class Writer(NamedTuple):
     is_handing_over: Callable[[], bool] = lambda: False
     """Whether the worker is stopping, so that its runs should start no further checkpoint."""
     clock: Callable[[], float] = time.monotonic
+    unstored: OrderedDict[str, Any] | None = None
+    """The values for which the cluster had no room, by checkpoint key, until their runs resume."""
 
 
 def writer_of(target: ProxyTarget) -> Writer:
@@ -39,14 +44,15 @@ def writer_of(target: ProxyTarget) -> Writer:
         return result
 
     blocking = partial(_write_through, target.perform)
-    return Writer(write, blocking, is_handing_over=target.is_handing_over)
+    return Writer(write, blocking, is_handing_over=target.is_handing_over, unstored=OrderedDict())
 
 
 def writer_over(perform: Callable[[Request], Any]) -> Writer:
     """Return the writer for a handler in a process, which uses the pipe to its worker."""
     write = partial(_write_through, perform)
     ask = partial(perform, Request("handing_over", ""))
-    return Writer(partial(asyncio.to_thread, write), write, is_handing_over=ask)
+    awaited = partial(asyncio.to_thread, write)
+    return Writer(awaited, write, is_handing_over=ask, unstored=_UNSTORED_IN_PROCESS)
 
 
 def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:

@@ -220,7 +220,7 @@ def _render_write(
     if _is_new_value(outcome):
         stored = replace(stored, value=b"")
     checkpoint = worker_checkpoint(stored, call.request.response_format, outcome.remaining_ms)
-    return messages.CheckpointResult(shown_id, verdict, status, checkpoint)
+    return messages.CheckpointResult(shown_id, verdict, status, checkpoint, None, outcome.suspend)
 
 
 def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:

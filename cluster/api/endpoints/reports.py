@@ -36,7 +36,6 @@ from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_fol
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.apply.leases import NO_ROOM_FOR_RESULT
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.results import ItemResult
 
@@ -46,6 +45,10 @@ MAX_OPERATION_BYTES: Final = 256 * 1024
 _OVERHEAD_BYTES: Final = 256
 _CLIPPED: Final = " […]"
 _CUT_BEFORE: Final = "[…] "
+_NO_ROOM_FOR_RESULT: Final = (
+    "the cluster's memory budget or the queue's quota has no room for the result of this step:"
+    " return less, raise the quota, or give the nodes more memory"
+)
 _IN_BATCH: Final = "items[{}]."
 
 # Module-level aliases: an attribute of another module is looked up at each use.
@@ -61,6 +64,7 @@ _VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
     ItemResult.STALE: ("stale", 409),
     ItemResult.FINISHED: ("finished", 409),
     ItemResult.UNKNOWN: ("unknown", 404),
+    ItemResult.NO_ROOM: ("stale", 429),
 }
 
 Ids = list[str]
@@ -381,7 +385,7 @@ def render_report(
     if isinstance(verdict, Refused):
         return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, verdict.detail)
     if verdict is _RESULT_REFUSED:
-        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, NO_ROOM_FOR_RESULT)
+        return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, _NO_ROOM_FOR_RESULT)
     name, status = _VERDICTS[verdict]
     return _Report(execution_id[:MAX_ID_SHOWN], name, status, place)
 
@@ -402,8 +406,12 @@ def _single_result(result: messages.Report | messages.Heartbeat) -> HandlerResul
     """Return a positive verdict as the response, and raise a negative one as an error."""
     verdict, execution_id = result.verdict, result.execution_id
     if isinstance(result, messages.Report) and result.refusal:
-        what = "result was" if result.refusal == NO_ROOM_FOR_RESULT else "follow-ups were"
+        what = "result was" if result.refusal == _NO_ROOM_FOR_RESULT else "follow-ups were"
         raise Conflict(f"the attempt failed, because its {what} refused: {result.refusal}")
+    if isinstance(result, messages.Report) and result.status == 429:
+        raise LeaseLost(
+            f"the cluster has no room for the completion: {execution_id} will run again"
+        )
     if verdict in ("stale", "lost"):
         raise LeaseLost(f"the lease of {execution_id} under this token was lost: stop the work")
     if verdict == "finished":

@@ -278,10 +278,22 @@ class ClaimMatcher:
             else:
                 taken, looked = self._limits.take(limiter, min(most, left), left, offered, tasks)
                 left -= looked
-                if not taken:
-                    continue
+            if queue in self._ready.without_room.gates:
+                taken = self._with_room(queue, taken, limiter)
+            if not taken:
+                continue
             self._matched.move_to_end(queue)
             yield self._bind_claim(waiter, taken, limiter)
+
+    def _with_room(
+        self, queue: str, taken: list[Execution], limiter: QueueLimiter | None
+    ) -> list[Execution]:
+        """Return the executions that have room. The others leave their limits to later ones."""
+        admitted = self._ready.without_room.admit(queue, taken)
+        if limiter is not None and len(admitted) < len(taken):
+            kept = set(admitted)
+            self._limits.unbind(limiter, [one for one in taken if one not in kept])
+        return admitted
 
     def bind_ahead(
         self,

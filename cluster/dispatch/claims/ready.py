@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
+from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
 from timeball.cluster.state.model.records import Execution, definition_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
@@ -31,7 +32,8 @@ _IDLE_QUEUES_KEPT: Final = 256
 class ReadyWork:
     """Due executions by queue, in the order in which claims take them."""
 
-    def __init__(self, partitions: int) -> None:
+    def __init__(self, partitions: int, without_room: RoomBlocked) -> None:
+        self.without_room = without_room
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
         self._with_tables: set[str] = set()
@@ -75,6 +77,8 @@ class ReadyWork:
     def discard(self, execution: Execution) -> bool:
         """Remove an execution. Return False if it was not ready."""
         if self.blocked.discard(execution):
+            return True
+        if self.without_room.gates and self.without_room.discard(execution):
             return True
         job = execution.job
         ready = self._queues.get(job.queue)
@@ -121,6 +125,7 @@ class ReadyWork:
         """Drop everything now, because the garbage collector rarely visits old reference cycles."""
         self._queues.clear()
         self.blocked = KeyBlockedSet()
+        self.without_room.gates.clear()
 
     def has(self, queue: str, offered: frozenset[str] = NOTHING, tasks: Tasks = None) -> bool:
         """Return whether a queue has an execution for a claim with these tags and tasks."""
@@ -129,7 +134,8 @@ class ReadyWork:
 
     def depth(self, queue: str) -> int:
         """Due executions that wait for a claim."""
-        return self.unblocked_depth(queue) + self.blocked.depth(queue)
+        blocked = self.blocked.depth(queue) + self.without_room.depth(queue)
+        return self.unblocked_depth(queue) + blocked
 
     def unblocked_depth(self, queue: str) -> int:
         """Return the number of due executions that are not blocked on a concurrency key."""
@@ -140,10 +146,13 @@ class ReadyWork:
         """Return the earliest due time of the waiting executions, or None if there are none."""
         ready = self._queues.get(queue)
         first_ms = None if ready is None else ready.oldest_due_ms()
-        blocked_ms = self.blocked.oldest_due_ms(queue)
-        if first_ms is None or blocked_ms is None:
-            return blocked_ms if first_ms is None else first_ms
-        return min(first_ms, blocked_ms)
+        times = [
+            first_ms,
+            self.blocked.oldest_due_ms(queue),
+            self.without_room.oldest_due_ms(queue),
+        ]
+        known = [time_ms for time_ms in times if time_ms is not None]
+        return min(known) if known else None
 
     def _queue_named(self, name: str) -> ReadySets[Execution]:
         queue = self._queues.get(name)

@@ -248,8 +248,14 @@ class LeaseTracker:
         lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
         lease.answers -= 1
         if lease.answers <= 0 and not lease.ending:
-            lease.ending = True
             self._instruments.unused_released(1)
+            self.release(execution)
+
+    def release(self, execution: Execution) -> None:
+        """End the lease of a leased execution without using its attempt."""
+        lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
+        if not lease.ending:
+            lease.ending = True
             self._releases.put(lease)
 
     def advance(self, now_ms: int, limit: int) -> bool:

@@ -24,6 +24,7 @@ from timeball.cluster.state.store import Store
 
 DETAILS_DROPPED: Final = " [details dropped: the cluster is low on memory]"
 _MESSAGE_KEPT: Final = 80
+_MARGIN_PART: Final = 16
 
 
 def set_budget(store: Store, operation: SetBudget) -> bool:
@@ -91,11 +92,10 @@ def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | Non
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
     memory = store.memory
-    free_jobs, free_bytes = store.settings.max_pending - store.backlog, memory.new_work_limit
-    free_bytes -= memory.used
+    free_jobs, free = store.settings.max_pending - store.backlog, memory.free
     for more in demand.values():
         free_jobs -= more.jobs
-        free_bytes -= more.size
+        free -= more.size
     for queue, more in sorted(demand.items()):
         counts, configured = store.queues.get(queue), store.configured.get(queue)
         own = memory.of_queue(queue, counts)
@@ -106,11 +106,11 @@ def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | Non
             return ChangeStatus.OVER_QUOTA
         if more.jobs and free_jobs < 0:
             return ChangeStatus.FULL
-        if more.size and free_bytes < 0:
+        if more.size and free < 0:
             return ChangeStatus.NO_MEMORY
         if more.jobs and not max_jobs and _exceeds_share(jobs, free_jobs, memory.share_pct):
             return ChangeStatus.OVER_PENDING_SHARE
-        if more.size and not max_bytes and _exceeds_share(size, free_bytes, memory.share_pct):
+        if more.size and not max_bytes and _exceeds_share(size, free, memory.share_pct):
             return ChangeStatus.OVER_MEMORY_SHARE
     return None
 
@@ -118,6 +118,42 @@ def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | Non
 def _exceeds_share(own: int, free: int, share_pct: int) -> bool:
     """The share is rounded up."""
     return (own - 1) * 100 >= (own + free) * share_pct
+
+
+def quota_bytes(store: Store, queue: str) -> int:
+    """Return a queue's `max_bytes`, or `MAX_SETTING` if it has none."""
+    configured = store.configured.get(queue)
+    return (0 if configured is None else configured.settings.max_bytes) or limits.MAX_SETTING
+
+
+def free_bytes(store: Store, queue: str) -> int:
+    """Return how far a queue is below its limit: its quota or share, and the room for new work."""
+    memory = store.memory
+    free, own = memory.free, memory.of_queue(queue, store.queues.get(queue)).size
+    limit = quota_bytes(store, queue)
+    if limit == limits.MAX_SETTING:
+        limit = (own + free) * memory.share_pct // 100
+    return min(free, limit - own)
+
+
+def margin_bytes(store: Store, queue: str) -> int:
+    """Return how far work in progress may exceed the limit of its queue."""
+    memory, limit = store.memory, quota_bytes(store, queue)
+    if limit == limits.MAX_SETTING:
+        limit = memory.new_work_limit * memory.share_pct // 100
+    return min(limit, memory.new_work_limit) // _MARGIN_PART
+
+
+def reserve_bytes(store: Store, queue: str) -> int:
+    """Return what is left of a queue's limit and margin, for growth that is no execution's debt."""
+    return free_bytes(store, queue) + margin_bytes(store, queue)
+
+
+def may_grow(store: Store, queue: str, size: int) -> bool:
+    """Return whether work in progress may store something that it can do without."""
+    if not store.memory.fits(size):
+        return False
+    return store.level < feature_levels.DRAINING_BUDGET or size <= reserve_bytes(store, queue)
 
 
 def shed_details(store: Store, execution: Execution) -> None:
@@ -129,7 +165,7 @@ def shed_details(store: Store, execution: Execution) -> None:
     if execution.state is not ExecutionState.SCHEDULED:
         return
     why = refusal(store, execution.job.queue, 0, 1)
-    if why is None or (why is ChangeStatus.OVER_QUOTA and store.memory.fits(0)):
+    if why is None or (why is ChangeStatus.OVER_QUOTA and may_grow(store, execution.job.queue, 0)):
         return
     attempt = execution.latest
     error = attempt.error

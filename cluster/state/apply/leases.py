@@ -21,12 +21,13 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable.room import child_result_fits
+from timeball.cluster.state.apply.budget import may_grow, shed_details
+from timeball.cluster.state.apply.durable import room
 from timeball.cluster.state.apply.executions import finish, lease_execution, reschedule
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
+from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model import dead_reasons
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.events import EventKind
@@ -75,6 +76,10 @@ RESULT_REFUSED: Final = "ResultRefused"
 NO_ROOM_FOR_RESULT: Final = (
     "the cluster's memory budget has no room for the result of this step: return less, let other"
     " work finish, or give the nodes more memory"
+)
+_OVER_QUOTA: Final = (
+    "with this result, the workflow alone would exceed its queue's quota (`max_bytes`) by more than"
+    " 4 MiB: return less, or raise the quota"
 )
 _SMALL_RESULT: Final = 256
 """A result of up to this many bytes is always accepted."""
@@ -230,7 +235,8 @@ def _report_progress(
         return _stale_or_finished(execution, token)
     if len(progress) > limits.MAX_PROGRESS_BYTES:
         return ItemResult.TOO_LARGE
-    if len(progress) > len(execution.latest.progress) and not store.memory.fits(len(progress)):
+    grows = len(progress) > len(execution.latest.progress)
+    if grows and not may_grow(store, execution.job.queue, len(progress)):
         return ItemResult.TOO_LARGE
     execution.latest.progress = progress
     store.recharge(execution)
@@ -243,7 +249,7 @@ def succeed(store: Store, operation: Succeed) -> list[ItemResult]:
 
 
 def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResult:
-    """Complete one execution. `has_room` means that the caller has checked `result_fits`."""
+    """Complete one execution. `has_room` means that the caller has checked `result_verdict`."""
     fields: tuple[int, int, int, bytes, int, bytes] = astuple(item)  # read more than once
     job_id, nominal_ms, token, result, started_ms, output = fields
     execution = store.held(job_id, nominal_ms, token)
@@ -254,10 +260,19 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
             return verdict
     if len(result) > limits.MAX_RESULT_BYTES:
         return ItemResult.TOO_LARGE
-    if not (has_room or result_fits(store, job_id, result)):
-        failure = Failure(job_id, nominal_ms, token, RESULT_REFUSED, NO_ROOM_FOR_RESULT)
-        _fail(store, replace(failure, started_ms=started_ms, output=output))
-        return ItemResult.RESULT_REFUSED
+    if len(result) > _SMALL_RESULT:
+        verdict = _ACCEPTED if has_room else result_verdict(store, execution, result)
+        if verdict is ItemResult.NO_ROOM:
+            store.durable.shortages.append(Shortage(execution, Need(len(result), True)))
+            _release_attempt(store, execution)
+            return verdict
+        if verdict is not _ACCEPTED:
+            why = _OVER_QUOTA if store.memory.fits(len(result)) else NO_ROOM_FOR_RESULT
+            failure = Failure(job_id, nominal_ms, token, RESULT_REFUSED, why)
+            _fail(store, replace(failure, started_ms=started_ms, output=output))
+            return verdict
+        if execution.table is not None:
+            room.charge_result(store, execution, len(result))
     _close_attempt(store, execution, _SUCCEEDED, started_ms)
     execution.result = result
     if len(output) > 0:
@@ -267,12 +282,12 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
     return _ACCEPTED
 
 
-def result_fits(store: Store, job_id: int, result: bytes) -> bool:
-    """Retention bounds the results of jobs, but workflows and parents keep those they need."""
-    if len(result) <= _SMALL_RESULT or store.memory.fits(len(result)):
-        return True
-    is_step = job_id in store.workflows.steps_by_job
-    return not is_step and child_result_fits(store, job_id, len(result))
+def result_verdict(store: Store, execution: Execution, result: bytes) -> ItemResult:
+    """Return `ACCEPTED` if there is room for a result; see `room.result_verdict`."""
+    is_kept = execution.table is not None or execution.job.id in store.workflows.steps_by_job
+    if len(result) <= _SMALL_RESULT or not is_kept:
+        return _ACCEPTED
+    return room.result_verdict(store, execution, len(result))
 
 
 def check_success(store: Store, item: Success) -> ItemResult:

@@ -82,6 +82,7 @@ def move(store: Store, execution: Execution, queue: str, why: str) -> str:
     if target is None:
         target = store.queues[queue] = QueueCounts(queue)
         store.queue_names.add(queue)
+    store.durable.clear_debt(execution)
     _count(source, job, execution.size, -1)
     _count(target, job, execution.size, 1)
     if execution.suspended:

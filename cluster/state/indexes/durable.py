@@ -3,22 +3,47 @@
 from __future__ import annotations
 
 from heapq import heappush
+from typing import NamedTuple
 
+from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution
+
+
+class Need(NamedTuple):
+    """The room that an execution needs to go on."""
+
+    size: int
+    is_result: bool = False
+    """Its parent or its workflow keeps the bytes."""
+
+
+class Shortage(NamedTuple):
+    """An execution has found its queue short of room."""
+
+    execution: Execution
+    need: Need
+    refused: str = ""
+    """The name of the checkpoint that was refused, if its worker must not repeat the write."""
 
 
 class DurableIndex:
     """Finds durable executions without a scan. It is rebuilt when a snapshot is loaded."""
 
-    __slots__ = ("abandoned", "overdrawing", "suspended")
+    __slots__ = ("_memory", "abandoned", "debtors", "debts", "holders", "shortages", "suspended")
 
-    def __init__(self) -> None:
+    def __init__(self, memory: MemoryAccount) -> None:
+        self._memory = memory
         self.suspended = 0
         """How many executions are suspended."""
         self.abandoned: list[int] = []
         """A heap of the job ids of children to cancel. Some may have ended by themselves."""
-        self.overdrawing: Execution | None = None
-        """The execution whose table has `overdraws` set."""
+        self.holders: dict[Execution, None] = {}
+        """The executions whose tables have `overdraws` set."""
+        self.debts: dict[str, int] = {}
+        self.debtors: dict[str, dict[Execution, None]] = {}
+        """The sum of `Table.debt`, and the executions that have one, for each queue with any."""
+        self.shortages: list[Shortage] = []
+        """Only within one entry."""
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -29,4 +54,29 @@ class DurableIndex:
         if table.abandoned:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
-            self.overdrawing = execution
+            self.holders[execution] = None
+        debt, table.debt = table.debt, 0
+        self.add_debt(execution, debt)
+
+    def add_debt(self, execution: Execution, size: int) -> None:
+        """Raise or lower the debt of an execution that has a table."""
+        table, queue = execution.table, execution.job.queue
+        assert table is not None
+        if not size:
+            return
+        table.debt += size
+        self._memory.debt += size
+        self.debts[queue] = self.debts.get(queue, 0) + size
+        self.debtors.setdefault(queue, {})[execution] = None
+        if not table.debt:
+            del self.debtors[queue][execution]
+        if not self.debts[queue]:
+            del self.debts[queue], self.debtors[queue]
+
+    def clear_debt(self, execution: Execution) -> None:
+        """End the debt and the overdraft of an execution that ends, or leaves its queue."""
+        table = execution.table
+        if table is not None:
+            self.add_debt(execution, -table.debt)
+            self.holders.pop(execution, None)
+            table.overdraws = False

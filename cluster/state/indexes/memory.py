@@ -23,6 +23,8 @@ from timeball.cluster.state.schema.limits import MAX_SETTING
 RETENTION_PCT: Final = 50
 WARNING_PCT: Final = 60
 NEW_WORK_PCT: Final = 80
+_DEBT_PART: Final = 6
+"""Debts up to the budget divided by this do not count against new work."""
 
 
 class MemoryAccount:
@@ -36,6 +38,8 @@ class MemoryAccount:
         self.workflows = 0
         self.other = 0
         """Keys, request ids, queues, declarations and the like, as of the latest entry's end."""
+        self.debt = 0
+        """The part of `jobs` that executions have stored beyond the limits of their queues."""
         self.held: dict[str, Usage] = {}
         """What drafts and running workflows hold, by the queue of each step."""
         self.budget = DEFAULT_BUDGET
@@ -54,6 +58,11 @@ class MemoryAccount:
     def used(self) -> int:
         """The size of the whole state."""
         return self.jobs + self.finished + self.dead + self.workflows + self.other
+
+    @property
+    def free(self) -> int:
+        """The room for new work. The debts of a full queue must not take that of the others."""
+        return self.new_work_limit - self.used + min(self.debt, self.limit // _DEBT_PART)
 
     def fits(self, size: int) -> bool:
         """Return whether work in progress may grow by this much."""

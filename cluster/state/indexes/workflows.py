@@ -87,6 +87,8 @@ class Workflows:
         self.held = 0
         """Steps of drafts, and the steps of running workflows that are not active."""
         self._ids: list[int] = []
+        self._oldest: dict[str, Workflow | None] = {}
+        """What `oldest_of` has found since a workflow last changed its state or its steps."""
         self.views: list[WorkflowsView] = []
         """Those of the snapshots in progress."""
         self.stopping: list[Execution] = []
@@ -102,6 +104,13 @@ class Workflows:
         ids = self._ids
         for at in range(len(ids) if below is None else bisect_left(ids, below), 0, -1):
             yield self.by_id[ids[at - 1]]
+
+    def oldest_of(self, queue: str) -> Workflow | None:
+        """Return the oldest running workflow that has steps in a queue."""
+        if queue not in self._oldest:
+            running = (one for one in self.by_id.values() if one.state is _RUNNING)
+            self._oldest[queue] = next((one for one in running if queue in one.usage), None)
+        return self._oldest[queue]
 
     def ended_like(self, workflow: Workflow) -> EndedWorkflows:
         """Return the retention list to which an ended workflow belongs."""
@@ -131,6 +140,7 @@ class Workflows:
         self.held += one * workflow.step_count
         self._memory.hold(workflow.usage, one)
         workflow.state = state
+        self._oldest.clear()
 
     def count_draft(self, graph: Graph, one: int) -> None:
         """Count a draft that was added (1) or removed (-1)."""
@@ -162,6 +172,7 @@ class Workflows:
             del self.graphs[graph.id]
 
     def _count(self, subgraph: Subgraph, one: int) -> None:
+        self._oldest.clear()
         workflow, graph, states = subgraph.workflow, subgraph.graph, subgraph.states
         for state in range(STEP_STATES):
             workflow.counts[state] += one * states.count(state)

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
@@ -46,6 +46,7 @@ class Table:
         "checkpoint_bytes",
         "checkpoints",
         "children",
+        "debt",
         "generation",
         "has_suspended",
         "mailbox_bytes",
@@ -73,7 +74,9 @@ class Table:
         self.abandoned = False
         """Its parent no longer wants it, and it is about to be cancelled."""
         self.overdraws = False
-        """It is the one execution that may exceed the memory budget (see `apply.durable.room`)."""
+        """It holds the overdraft (see `apply.durable.overdraft`)."""
+        self.debt = 0
+        """The bytes that it has stored beyond the limit of its queue."""
         self.children: dict[str, int] = {}
         """The job id of each pending call, by the name of its checkpoint."""
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
@@ -99,7 +102,12 @@ class Table:
             self.parent,
             self.abandoned,
             self.overdraws,
+            self.debt,
         )
+
+    def stored_fields(self) -> tuple[object, ...]:
+        """Return the fields of `stored`, without a debt of 0, which earlier levels lack."""
+        return astuple(self.stored())[: None if self.debt else -1]
 
     @staticmethod
     def from_record(record: TableRecord) -> Table:
@@ -114,6 +122,7 @@ class Table:
         table.parent = record.parent
         table.abandoned = record.abandoned
         table.overdraws = record.overdraws
+        table.debt = record.debt
         return table
 
     def rewind(self, now_ms: int) -> None:

@@ -131,7 +131,7 @@ class Execution:
             None if self.tries is None else [one.stored() for one in self.attempts],
         )
         table = self.table
-        return fields if table is None else (*fields, table.stored())
+        return fields if table is None else (*fields, table.stored_fields())
 
     @staticmethod
     def from_record(record: ExecutionRecord, job: Job) -> Execution:

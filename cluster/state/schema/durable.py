@@ -120,6 +120,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     parent: Parent | None = None
     abandoned: bool = False
     overdraws: bool = False
+    debt: int = 0  # feature level 9
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -47,7 +47,10 @@ class ItemResult(enum.IntEnum):
     UNKNOWN_CHECKPOINT = 12
     """Suspension or replay: the execution has no checkpoint of that name; nothing changed."""
     NO_ROOM = 13
-    """Restart: the memory budget has no room for the value; nothing changed. It may be repeated."""
+    """Restart: there is no room for the value; nothing changed. It may be repeated.
+
+    Success: there is no room for the result, so the lease was released.
+    """
 
 
 class CancelStatus(enum.IntEnum):
@@ -208,6 +211,8 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     """Until the deadline of a pending checkpoint that has one."""
     refusal: ChangeStatus | None = None
     """For `NO_ROOM`: one of `NO_ROOM`, or a child's `DRAINING` or `TOO_MANY_REQUIREMENTS`."""
+    suspend: bool = False
+    """The next value may be refused, so the worker should suspend before it computes one."""
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -173,8 +173,7 @@ class JobLoader:
 
     def _table(self, execution: Execution, record: TableRecord) -> None:
         store = self._store
-        has_two_overdrafts = record.overdraws and store.durable.overdrawing is not None
-        if has_two_overdrafts or not is_valid_table(execution, record):
+        if not is_valid_table(execution, record):
             refuse(f"execution {execution.job.id}-{execution.nominal_ms} has an invalid table")
         if execution.state not in TERMINAL:
             store.durable.add(execution)

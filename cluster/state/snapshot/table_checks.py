@@ -27,6 +27,7 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         and all(statuses.get(name) is CheckpointStatus.PENDING for name in record.waiting_for)
         and all(statuses.get(name) in _FAILURES for name in record.recent_failures)
         and not (execution.state in TERMINAL and (record.abandoned or record.overdraws))
+        and (record.debt == 0 if execution.state in TERMINAL else record.debt >= 0)
     ):
         return False
     if not record.suspended:

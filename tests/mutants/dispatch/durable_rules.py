@@ -158,9 +158,25 @@ RULES = (
     Mutant(
         "durable-full-budget-deadlocks",
         "At a full memory budget, one execution can still finish.",
-        f"{DURABLE}/room.py::has_room",
-        "holder is None or holder.suspended",
+        f"{DURABLE}/room.py::_has_room",
+        "overdraft.may_hold(store, execution, size, is_woken=is_woken)",
         "False",
         ["test_at_a_full_budget_executions_finish_one_at_a_time"],
+    ),
+    Mutant(
+        "durable-overdraft-for-all",
+        "A quota bounds the checkpoints of its queue.",
+        f"{DURABLE}/overdraft.py::may_hold",
+        ">= allowed",
+        "< 0",
+        ["test_quota_bounds_the_checkpoints_of_its_queue"],
+    ),
+    Mutant(
+        "durable-worker-waits-in-its-slot",
+        "A worker that repeats a refused write loses the lease, so that others get its slot.",
+        "cluster/dispatch/claims/room_blocked.py::RoomBlocked.applied",
+        "release(execution)",
+        "pass",
+        ["test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease"],
     ),
 )

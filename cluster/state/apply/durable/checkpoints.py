@@ -24,7 +24,7 @@ from timeball.cluster.state.model.durable import (
 )
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import durable, limits
+from timeball.cluster.state.schema import durable, feature_levels, limits
 from timeball.cluster.state.schema.durable import (
     Checkpoint,
     CheckpointKind,
@@ -39,7 +39,6 @@ from timeball.cluster.state.store import Store
 
 _NO_TABLE: Final = Table()
 """Read in place of a table that does not exist yet. Never modified."""
-_NO_MEMORY: Final = Written(WriteStatus.NO_ROOM, refusal=ChangeStatus.NO_MEMORY)
 
 
 def write_checkpoints(store: Store, operation: WriteCheckpoints) -> list[Written]:
@@ -89,17 +88,22 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         refusal = room.refusal_of_child(store, execution, item.child)
         if refusal is not None:
             return Written(WriteStatus.NO_ROOM, refusal=refusal)
-        size += room.child_bytes(item.child)
+        if store.level < feature_levels.DRAINING_BUDGET:  # since then, it is charged to the child
+            size += room.child_bytes(item.child)
+    size += RECORD_BYTES
     if message is not None:  # its bytes only move
         table.remove_first_message(item.message)
-    elif not room.take_room(store, execution, size + RECORD_BYTES):
-        return _NO_MEMORY
+    elif not room.take_room(store, execution, size):
+        refusal = room.refuse(store, execution, size, item.name if item.child is None else "")
+        return Written(WriteStatus.NO_ROOM, refusal=refusal)
     if item.child is not None:
         checkpoint = children.call(store, execution, checkpoint, item.child)
     else:
         tables.add(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
-    return _written(store, WriteStatus.STORED, checkpoint)
+    remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
+    suspend = room.should_suspend(store, execution, size)
+    return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend)
 
 
 def _is_valid(store: Store, item: CheckpointWrite) -> bool:
@@ -180,8 +184,9 @@ def _deliver(store: Store, execution: Execution, table: Table, received: Checkpo
     size = checkpoint_bytes(received) - checkpoint_bytes(table.checkpoints[received.name])
     if not table.fits(size):
         return Written(WriteStatus.TABLE_FULL)
-    if not room.take_room(store, execution, size):
-        return _NO_MEMORY
+    if not room.take_room(store, execution, size, is_woken=True):
+        refusal = budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
+        return Written(WriteStatus.NO_ROOM, refusal=refusal)
     return Written(WriteStatus.STORED, tables.settle(store, execution, received))
 
 

@@ -8,9 +8,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
-from timeball.cluster.state.apply.durable import tables
+from timeball.cluster.state.apply.durable import overdraft, tables
 from timeball.cluster.state.apply.durable.endings import child_of, settle_call
 from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.durable import Checkpoint, Parent
 from timeball.cluster.state.store import Store
@@ -38,6 +39,10 @@ def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> C
     if child.state is not ExecutionState.SCHEDULED:  # it expired before it was due
         return settle_call(store, parent, pending.name, child)
     tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
+    if store.level >= feature_levels.DRAINING_BUDGET:
+        store.refund(child)
+        overdraft.charge(store, child, child.size)
+        store.charge(child)
     return pending
 
 

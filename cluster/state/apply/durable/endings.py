@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from timeball.cluster.state.apply.budget import may_grow
 from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import Table, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -37,9 +38,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     """
     table = execution.table
     assert table is not None
-    if table.overdraws:
-        store.durable.overdrawing = None
-    table.abandoned = table.overdraws = False
+    store.durable.clear_debt(execution)
+    table.abandoned = False
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values())
     link = table.parent
@@ -57,7 +57,7 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     """Store the outcome of a child that has ended in its parent's pending checkpoint."""
     table = parent.table
     assert table is not None
-    call = call_outcome(table, name, child, has_memory=store.memory.fits(0))
+    call = call_outcome(table, name, child, has_memory=may_grow(store, parent.job.queue, 0))
     return settle(store, parent, call)
 
 

@@ -1,8 +1,10 @@
-"""Decides whether a durable execution may grow.
+"""Decides whether work in progress may grow: by a checkpoint, a child, a message or a result.
 
-It is work in progress, so it may use the whole memory budget. If unfinished executions filled it,
-none could store the checkpoints that it needs to finish. So one at a time may overdraw the budget
-until it ends, which frees its table.
+It may fill the limit of its queue, and go beyond it as `overdraft` allows. What is refused waits
+without a lease. Each shortage is listed for the leader, which delivers the execution again when
+`capacity` says that it has room.
+
+Below the feature level `DRAINING_BUDGET`, only the whole budget limits work in progress.
 """
 
 from __future__ import annotations
@@ -10,53 +12,139 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.apply.queues import is_draining
+from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import new_job_bytes
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.definitions import NewJob
-from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.durable import MAX_TABLE_BYTES
+from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
 
-OVERDRAFT_BYTES: Final = 18 * 1024 * 1024
-"""Half of it holds a table with the maximum of checkpoints and bytes."""
+AMPLE: Final = 64
+"""A queue with room for this many more values of a size is not short of room."""
 
 
-def has_room(store: Store, execution: Execution, size: int) -> bool:
-    """Return whether an execution may grow by `size` bytes."""
-    if store.memory.fits(size):
-        return True
-    holder = store.durable.overdrawing
-    if holder is execution:
-        return store.memory.fits(size - OVERDRAFT_BYTES)
-    # A suspended one may wait for days, or for this very execution.
-    is_free = holder is None or holder.suspended
-    return is_free and store.memory.fits(size - OVERDRAFT_BYTES // 2)
-
-
-def take_room(store: Store, execution: Execution, size: int) -> bool:
-    """Like `has_room`, for a caller that will store the bytes. It takes the overdraft if needed."""
-    if not has_room(store, execution, size):
+def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
+    """Return whether an execution may grow by `size` bytes, which the caller then stores."""
+    if store.level < feature_levels.DRAINING_BUDGET:
+        return _take_from_budget(store, execution, size)
+    size = max(size, 1) + (TABLE_BYTES if execution.table is None else 0)
+    if not _has_room(store, execution, size, is_woken=is_woken):
         return False
-    if not store.memory.fits(size):
-        holder = store.durable.overdrawing
-        if holder is not None:
-            store.will_change(holder)
-            table_of(store, holder).overdraws = False
-        table_of(store, execution).overdraws = True
-        store.durable.overdrawing = execution
+    overdraft.charge(store, execution, size, is_woken=is_woken)
     return True
 
 
-def child_result_fits(store: Store, job_id: int, size: int) -> bool:
-    """Return False if a job is a child, and there is no room for its parent to keep its result."""
-    job = store.jobs.get(job_id)
-    child = None if job is None else job.executions
-    if not isinstance(child, Execution) or child.table is None or child.table.parent is None:
+def _has_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
+    if overdraft.writes_left(store, execution.job.queue, size):
         return True
-    return has_room(store, child, size)
+    return overdraft.may_hold(store, execution, size, is_woken=is_woken)
+
+
+def _fits_budget(store: Store, execution: Execution, size: int) -> bool:
+    """One execution at a time may overdraw the budget. A suspended one passes that right on."""
+    if store.memory.fits(size):
+        return True
+    holders = store.durable.holders
+    if execution in holders:
+        return store.memory.fits(size - overdraft.OVERDRAFT_BYTES)
+    is_free = all(holder.suspended for holder in holders)
+    return is_free and store.memory.fits(size - overdraft.OVERDRAFT_BYTES // 2)
+
+
+def _take_from_budget(store: Store, execution: Execution, size: int) -> bool:
+    if not _fits_budget(store, execution, size):
+        return False
+    if not store.memory.fits(size):
+        overdraft.release_paid(store)
+        table_of(store, execution).overdraws = True
+        store.durable.holders[execution] = None
+    return True
+
+
+def refuse(store: Store, execution: Execution, size: int, name: str) -> ChangeStatus:
+    """List a write for which there is no room, and return the limit that it has reached."""
+    if store.level < feature_levels.DRAINING_BUDGET:
+        return ChangeStatus.NO_MEMORY
+    size += TABLE_BYTES if execution.table is None else 0
+    store.durable.shortages.append(Shortage(execution, Need(size), name))
+    return budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
+
+
+def should_suspend(store: Store, execution: Execution, size: int) -> bool:
+    """After a write, return whether as much again from every running execution may be refused."""
+    queue, need = execution.job.queue, Need(size)
+    running = min(store.queues[queue].leased, AMPLE)
+    if budget.free_bytes(store, queue) >= running * size:
+        return False
+    if store.level < feature_levels.DRAINING_BUDGET:
+        return False
+    store.durable.shortages.append(Shortage(execution, need))
+    return capacity(store, execution, need) < running
+
+
+def capacity(store: Store, execution: Execution, need: Need) -> int:
+    """Return how many executions with this need may run at once, if this one is among them."""
+    queue, size, table = execution.job.queue, need.size, execution.table
+    if need.is_result and execution.job.id in store.workflows.steps_by_job:
+        is_blocked = _step_verdict(store, execution, size) is ItemResult.NO_ROOM
+        return 0 if is_blocked else max(budget.reserve_bytes(store, queue) // size, 1)
+    keeper = overdraft.parent_of(store, execution) if need.is_result else execution
+    if keeper is None:
+        return limits.MAX_SETTING
+    to_start = not need.is_result and (table is None or not table.checkpoints)
+    left = overdraft.writes_left(store, keeper.job.queue, size, to_start=to_start)
+    is_holder = keeper in store.durable.holders
+    if (left and not is_holder) or not overdraft.may_hold(store, keeper, size):
+        return left
+    return limits.MAX_SETTING if is_holder else 1
+
+
+def result_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
+    """Return `ACCEPTED`, `NO_ROOM` if the result must wait, or `RESULT_REFUSED`.
+
+    Retention bounds the results of jobs, but workflows and parents keep those they need.
+    """
+    is_step = execution.job.id in store.workflows.steps_by_job
+    if not is_step and (execution.table is None or execution.table.parent is None):
+        return ItemResult.ACCEPTED
+    if store.level < feature_levels.DRAINING_BUDGET:
+        fits = store.memory.fits(size) if is_step else _fits_budget(store, execution, size)
+        return ItemResult.ACCEPTED if fits else ItemResult.RESULT_REFUSED
+    if is_step:
+        return _step_verdict(store, execution, size)
+    parent = overdraft.parent_of(store, execution)
+    fits = parent is None or _has_room(store, parent, size)
+    return ItemResult.ACCEPTED if fits else ItemResult.NO_ROOM
+
+
+def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
+    """The oldest workflow of a queue never waits. Its step fails if the workflow is too large."""
+    queue, index = execution.job.queue, store.workflows
+    freed = execution.size - (0 if execution.table is None else execution.table.debt)
+    fits_budget = store.memory.fits(size)
+    if size <= freed or (fits_budget and size <= budget.reserve_bytes(store, queue)):
+        return ItemResult.ACCEPTED
+    workflow = index.steps_by_job[execution.job.id][0].workflow
+    if workflow is not index.oldest_of(queue):
+        is_awaited = not fits_budget and execution in store.durable.holders
+        return ItemResult.RESULT_REFUSED if is_awaited else ItemResult.NO_ROOM
+    quota = budget.quota_bytes(store, queue)
+    fits = fits_budget and workflow.usage[queue].size + size <= quota + MAX_TABLE_BYTES
+    return ItemResult.ACCEPTED if fits else ItemResult.RESULT_REFUSED
+
+
+def charge_result(store: Store, child: Execution, size: int) -> None:
+    """Account for an accepted result that a parent is about to keep."""
+    parent = overdraft.parent_of(store, child)
+    if parent is not None and store.level >= feature_levels.DRAINING_BUDGET:
+        store.will_change(parent)
+        overdraft.charge(store, parent, size)
 
 
 def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStatus | None:
@@ -65,7 +153,7 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
     One child at a time is work in progress: waiting parents may themselves be what fills the
     queue. Further children are new work, and get room at the latest when the others have ended.
     """
-    queue, counts = new.queue, store.queues.get(new.queue)
+    queue, counts, size = new.queue, store.queues.get(new.queue), child_bytes(new)
     requires = () if new.options is None else new.options.requires
     if queue != parent.job.queue and is_draining(store, queue):
         return ChangeStatus.DRAINING
@@ -73,9 +161,14 @@ def refusal_of_child(store: Store, parent: Execution, new: NewJob) -> ChangeStat
         return ChangeStatus.FULL
     if counts is not None and not counts.can_add_requirements(requires, store.level):
         return ChangeStatus.TOO_MANY_REQUIREMENTS
-    if parent.table is None or not parent.table.children:
+    if parent.table is not None and parent.table.children:
+        return budget.refusal(store, queue, 1, size)
+    if store.level < feature_levels.DRAINING_BUDGET or overdraft.writes_left(store, queue, size):
         return None
-    return budget.refusal(store, queue, 1, child_bytes(new))
+    if overdraft.may_hold(store, parent, size):
+        return None
+    refuse(store, parent, size, "")
+    return budget.refusal(store, queue, 0, size)
 
 
 def child_bytes(new: NewJob) -> int:

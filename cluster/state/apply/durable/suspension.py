@@ -9,12 +9,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases
-from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import room, tables
+from timeball.cluster.state.apply.budget import may_grow, shed_details
+from timeball.cluster.state.apply.durable import overdraft, room, tables
 from timeball.cluster.state.apply.executions import finish, reschedule
+from timeball.cluster.state.model.durable import TABLE_BYTES
+from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
-from timeball.cluster.state.schema import limits
+from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.durable import (
     MAX_VALUE_BYTES,
     RESTART_NAME,
@@ -49,7 +51,13 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         finish(store, execution, TransitionEvent.SUSPEND, ExecutionState.CANCELLED)
         store.counters.cancelled += 1
         return verdict
-    table, now_ms = tables.table_of(store, execution), store.log_time_ms
+    now_ms, delay_ms = store.log_time_ms, min(max(item.delay_ms, 0), limits.MAX_DURATION_MS)
+    if item.restart is None and _does_without_table(store, execution):
+        due_ms = min(now_ms + delay_ms, limits.MAX_TIME_MS)
+        reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
+        shed_details(store, execution)
+        return verdict
+    table = tables.table_of(store, execution)
     table.has_suspended = True
     if item.restart is not None:
         _restart(store, execution, item.restart)
@@ -60,13 +68,19 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         waits = all(one.status is CheckpointStatus.PENDING for one in settled)
         due_ms = table.due_ms_of(item.waiting_for) if waits else now_ms
     else:
-        delay_ms = min(max(item.delay_ms, 0), limits.MAX_DURATION_MS)
         waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, limits.MAX_TIME_MS)
     reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
     if waits:
         tables.begin_suspension(store, execution, item.waiting_for)
     shed_details(store, execution)
     return verdict
+
+
+def _does_without_table(store: Store, execution: Execution) -> bool:
+    """In a full queue, a snooze is a plain delay, unless only a table keeps it from expiring."""
+    if execution.table is not None or store.level < feature_levels.DRAINING_BUDGET:
+        return False
+    return not (may_grow(store, execution.job.queue, TABLE_BYTES) or expires_ms(execution))
 
 
 def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
@@ -79,6 +93,7 @@ def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
             return ItemResult.TOO_LARGE
         growth = len(item.restart) - (0 if table is None else table.checkpoint_bytes)
         if growth > 0 and not room.take_room(store, execution, growth):
+            room.refuse(store, execution, growth, RESTART_NAME)
             return ItemResult.NO_ROOM
     return ItemResult.ACCEPTED
 
@@ -86,11 +101,15 @@ def _check(store: Store, execution: Execution, item: Suspension) -> ItemResult:
 def _restart(store: Store, execution: Execution, value: bytes) -> None:
     """Begin the next generation, with a new attempt budget. Unfinished children go on."""
     table, now_ms = tables.table_of(store, execution), store.log_time_ms
+    size_before = table.size
     table.clear()
     table.generation += 1
     execution.attempts_used = 0
     kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
+    if table.debt:
+        store.durable.add_debt(execution, -min(max(size_before - table.size, 0), table.debt))
+        overdraft.release_paid(store)
 
 
 def end_sleep(store: Store, operation: EndSleep) -> ChangeStatus:

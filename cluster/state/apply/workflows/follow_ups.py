@@ -17,9 +17,9 @@ from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes
+from timeball.cluster.state.model.sizes import EXECUTION_BYTES, Usage, add_usage, new_job_bytes
 from timeball.cluster.state.model.workflows import Graph, Subgraph
-from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema import feature_levels, workflows
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.operations import NewJob, SucceedWithFollowUps
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
@@ -38,12 +38,19 @@ def succeed_with_follow_ups(
         return verdict
     if isinstance(graph, WorkflowResult):
         return graph
+    execution = store.execution(success.job, success.nominal_ms)
+    assert execution is not None
+    of_result = leases.result_verdict(store, execution, success.result)
+    if of_result is ItemResult.NO_ROOM:
+        return leases.succeed_one(store, success)
     step = store.workflows.steps_by_job.get(success.job)
     refusal = _refusal_of_jobs(store, operation.jobs, success.job)
     if refusal is None and graph is not None and step is not None:
         refusal = _refusal_of_growth(step[0], graph)
     # A step that ends begins to count toward `max_pending`.
     refusal = refusal or _refusal_of_cluster(store, operation.jobs, graph, int(step is not None))
+    if refusal is None and of_result is not ItemResult.ACCEPTED:
+        refusal = WorkflowResult(ChangeStatus.NO_MEMORY)
     refusal = refusal or _refusal_of_size(store, operation, graph)
     if refusal is not None:
         return refusal
@@ -112,8 +119,6 @@ def _refusal_of_size(
 ) -> WorkflowResult | None:
     """A job that is followed by one job in its own queue is work in progress, not new work."""
     success = operation.success
-    if not leases.result_fits(store, success.job, success.result):
-        return WorkflowResult(ChangeStatus.NO_MEMORY)
     demand: dict[str, Usage] = {}
     for new in operation.jobs:
         add_usage(demand, new.queue, 1, new_job_bytes(new))
@@ -124,7 +129,10 @@ def _refusal_of_size(
         job = store.jobs.get(success.job)
         assert job is not None
         own = demand.get(job.queue) if job.recurrence is None else None
-        if own is not None and store.memory.fits(own.size - job.size):
+        if own is not None and budget.may_grow(store, job.queue, own.size - job.size):
+            return None
+        is_no_larger = own is not None and own.size - EXECUTION_BYTES <= job.size
+        if is_no_larger and store.level >= feature_levels.DRAINING_BUDGET:
             return None
     return refusal_of_budget(store, demand)
 

@@ -6,11 +6,13 @@ import pytest
 
 from timeball.client import Overloaded, Retry, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.apply.durable import room
+from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import overdraft
 
 
 def fill_the_budget(patch, client):
-    patch.setattr(room, "has_room", lambda *_: False)
+    patch.setattr(budget, "free_bytes", lambda *_: 0)
+    patch.setattr(overdraft, "_left_in_cluster", lambda *_: 0)
 
 
 def reject_requests(patch, client):
@@ -49,15 +51,17 @@ async def test_a_refused_write_is_repeated_without_its_function_or_an_attempt(re
                 await cluster.advance(seconds=20)
                 waiting = await client.execution(job.execution_id)
                 assert (len(waiting.attempts), waiting.checkpoints) == (1, 0)
-                assert waiting.state in ("leased", "running")
+                assert (waiting.state == "scheduled") is (refuse is fill_the_budget)
             assert await job.result() == "paid"
         ended = await client.execution(job.execution_id)
-    assert calls == ["run", "charge"] + ["run"] * (refused == "suspension")
+    again = ["run", "charge"] if refused == "suspension" else ["run"]  # `charge` is no checkpoint
+    again *= refuse is fill_the_budget
+    assert calls == ["run", "charge", *again] + ["run"] * (refused == "suspension")
     assert ended.attempts_used == 1
     assert not any(attempt.error_type for attempt in ended.attempts)
 
 
-async def test_a_stopping_worker_repeats_a_refused_restart():
+async def test_a_stopping_worker_gives_up_a_refused_restart_without_an_attempt():
     @task(retry=Retry(max_attempts=1))
     async def poll() -> str:
         run = current_execution()
@@ -76,4 +80,4 @@ async def test_a_stopping_worker_repeats_a_refused_restart():
         async with Worker(client, tasks=[poll]):
             assert await job.result() == "second generation"
         ended = await client.execution(job.execution_id)
-    assert [attempt.suspended for attempt in ended.attempts] == [True, False]
+    assert [attempt.suspended for attempt in ended.attempts] == [False, True, False]

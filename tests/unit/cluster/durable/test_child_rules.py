@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from support.workflows.durable_driver import DurableDriver, identity
-from timeball.cluster.state.apply.durable import children, room
+from timeball.cluster.state.apply.durable import children, overdraft
 from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, durable
@@ -310,12 +310,12 @@ def test_at_a_full_budget_executions_finish_one_at_a_time():
 
 
 def test_overdraft_passes_to_the_child_of_its_holder_and_is_bounded(driver, monkeypatch):
-    monkeypatch.setattr(room, "OVERDRAFT_BYTES", 100_000)
+    monkeypatch.setattr(overdraft, "OVERDRAFT_BYTES", 100_000)
     parent = driver.submit()
     driver.apply(op.SetBudget(Budget(driver.machine.memory.used)))
     _, child = waiting_parent(driver, parent)
     assert driver.write(child, "a", value=bytes(30_000)).status is WriteStatus.STORED
     assert driver.write(child, "b", value=bytes(90_000)).status is WriteStatus.NO_ROOM
-    assert driver.complete(child, bytes(90_000)) is ItemResult.RESULT_REFUSED
-    driver.now_ms += 5_000
+    assert driver.complete(child, bytes(90_000)) is ItemResult.NO_ROOM
+    assert child.attempts_used == 0
     assert driver.complete(child, bytes(9_000)) is ItemResult.ACCEPTED

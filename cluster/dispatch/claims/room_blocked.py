@@ -1,0 +1,185 @@
+"""Keeps executions from claims while their queue has no room for what they will store.
+
+The state lists each execution that finds its queue short of room. From then on, that execution,
+and those of its task that have stored nothing yet, are delivered only as far as there is room for
+one more value of each. Other jobs, and executions that wake from a wait, are delivered as usual:
+they may end without growing. A new leader learns the shortages again.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from timeball.cluster.dispatch.leases.tracker import HELD
+from timeball.cluster.state.apply.durable.overdraft import SMALL_BYTES, has_waited
+from timeball.cluster.state.apply.durable.room import AMPLE
+from timeball.cluster.state.indexes.durable import Need
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.model.transitions import TERMINAL
+
+_RETURNED_MS: Final = 1_000
+"""After this long, executions that no claim has taken stop counting against the room."""
+_Line = tuple[int, ...]
+"""The key of a line: a rank, or the id of the parent or workflow that its executions share."""
+
+
+class _Gate:
+    """One queue that is short of room."""
+
+    def __init__(self) -> None:
+        self.of_task: dict[str, Need] = {}
+        self.needs: dict[Execution, Need] = {}
+        self.running: dict[Execution, set[str]] = {}
+        """The executions that room is kept for, with the names of their refused checkpoints."""
+        self.returned: set[Execution] = set()
+        """Those that are ready again, and that no claim has taken yet."""
+        self.blocked: OrderedDict[Execution, tuple[_Line, _Line]] = OrderedDict()
+        self.ranks: dict[_Line, OrderedDict[Execution, None]] = {}
+        self.families: dict[_Line, OrderedDict[Execution, None]] = {}
+
+    def need_of(self, execution: Execution) -> Need | None:
+        need = self.needs.get(execution)
+        if need is None and not _has_stored(execution):
+            return self.of_task.get(execution.job.options.task)
+        return need
+
+    def block(self, execution: Execution, rank: _Line, family: _Line) -> None:
+        self.blocked[execution] = rank, family
+        self.ranks.setdefault(rank, OrderedDict())[execution] = None
+        self.families.setdefault(family, OrderedDict())[execution] = None
+
+    def unblock(self, execution: Execution) -> None:
+        keys = self.blocked.pop(execution)
+        for lines, key in zip((self.ranks, self.families), keys, strict=True):
+            del lines[key][execution]
+            if not lines[key]:
+                del lines[key]
+
+
+class RoomBlocked:
+    """The due executions that wait for room, by queue."""
+
+    def __init__(self, state: StateMachine) -> None:
+        self._state = state
+        self.gates: dict[str, _Gate] = {}
+        self._returned_until_ms = 0
+        self._index = 0
+        """The latest entry whose shortages are known."""
+
+    def applied(
+        self, touched: Iterable[Execution | Job], release: Callable[[Execution], None]
+    ) -> None:
+        """Process an entry. `release` ends the lease of a worker that waits in its slot."""
+        is_new = self._index != self._state.applied_index
+        self._index = self._state.applied_index
+        for execution, need, refused in self._state.durable.shortages if is_new else ():
+            gate = self.gates.setdefault(execution.job.queue, _Gate())
+            task = execution.job.options.task
+            gate.needs[execution] = need
+            gate.of_task[task] = max(need, gate.of_task.get(task, need))
+            names = gate.running.setdefault(execution, set()) if execution.state in HELD else set()
+            if refused in names:
+                release(execution)
+            elif refused:
+                names.add(refused)
+        for record in touched:
+            if type(record) is Execution and (known := self.gates.get(record.job.queue)):
+                if record.state not in HELD:
+                    known.running.pop(record, None)
+                if record.state in TERMINAL or (record.table and record.table.waiting_for):
+                    known.needs.pop(record, None)
+                    known.returned.discard(record)
+
+    def admit(self, queue: str, executions: list[Execution]) -> list[Execution]:
+        """Return those of a claim's executions that may run, and block the others."""
+        gate, admitted = self.gates[queue], []
+        for execution in executions:
+            gate.returned.discard(execution)
+            need = gate.need_of(execution)
+            if need is None:
+                admitted.append(execution)
+            elif self._state.capacity(execution, need) > len(gate.running):
+                gate.running[execution] = set()
+                admitted.append(execution)
+            else:
+                gate.block(execution, _rank_of(execution, need), self._family_of(execution))
+        return admitted
+
+    def take_unblocked(self, now_ms: int) -> list[Execution]:
+        """Remove and return the executions that have room now, for the ready queues."""
+        found: list[Execution] = []
+        is_overdue = now_ms >= self._returned_until_ms
+        if is_overdue:
+            self._returned_until_ms = now_ms + _RETURNED_MS
+        for queue, gate in list(self.gates.items()):
+            if is_overdue:
+                gate.returned.clear()
+            if not gate.blocked and self._has_recovered(queue, gate):
+                del self.gates[queue]
+            elif gate.blocked:
+                found += self._unblock(queue, gate)
+        return found
+
+    def _unblock(self, queue: str, gate: _Gate) -> Iterator[Execution]:
+        for line in self._lines(queue, gate):
+            for execution in list(islice(line, AMPLE)):
+                need = gate.need_of(execution)
+                taken = len(gate.running) + len(gate.returned)
+                if need is not None and self._state.capacity(execution, need) <= taken:
+                    break
+                gate.unblock(execution)
+                gate.returned.add(execution)
+                yield execution
+
+    def _lines(self, queue: str, gate: _Gate) -> Iterator[Iterable[Execution]]:
+        """Yield those first that may have room when no other has."""
+        for holder in sorted(self._state.durable.holders, key=lambda one: one.sequence):
+            yield [holder] if holder in gate.blocked else []
+            yield gate.families.get((holder.job.id,), ())
+        if self._state.workflows.running and (oldest := self._state.workflows.oldest_of(queue)):
+            yield gate.families.get((oldest.id,), ())
+        for rank in sorted(gate.ranks):
+            yield gate.ranks[rank]
+
+    def _family_of(self, execution: Execution) -> _Line:
+        if (step := self._state.workflows.steps_by_job.get(execution.job.id)) is not None:
+            return (step[0].workflow.id,)
+        parent = None if execution.table is None else execution.table.parent
+        return () if parent is None else (parent.job,)
+
+    def _has_recovered(self, queue: str, gate: _Gate) -> bool:
+        counts = self._state.queues.get(queue)
+        if counts is None or not (counts.scheduled or counts.leased):
+            return True
+        ample = AMPLE * max(gate.of_task.values()).size
+        return not gate.running and self._state.free_bytes(queue) >= ample
+
+    def discard(self, execution: Execution) -> bool:
+        """Remove an execution. Return False if it was not blocked."""
+        for gate in self.gates.values():  # a bulk action may have changed its queue
+            if execution in gate.blocked:
+                gate.unblock(execution)
+                return True
+        return False
+
+    def depth(self, queue: str) -> int:
+        """Return how many executions of a queue wait for room."""
+        return len(self.gates[queue].blocked) if queue in self.gates else 0
+
+    def oldest_due_ms(self, queue: str) -> int | None:
+        """Return the due time of the execution that was blocked first."""
+        return next(iter(self.gates[queue].blocked)).due_ms if self.depth(queue) else None
+
+
+def _has_stored(execution: Execution) -> bool:
+    return execution.table is not None and bool(execution.table.checkpoints)
+
+
+def _rank_of(execution: Execution, need: Need) -> _Line:
+    """Those that are nearest to their end go first."""
+    progress = _has_stored(execution) + has_waited(execution)
+    return -progress, -execution.job.priority, need.size > SMALL_BYTES, need.is_result

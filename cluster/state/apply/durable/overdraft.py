@@ -1,0 +1,132 @@
+"""Lets executions that have started grow beyond the limit of their queue, so that they can end.
+
+What an execution stores beyond the limit is its debt, which ends with it. The debts of a queue
+share its margin. When that is used up, one execution *holds the overdraft*: it may fill its table.
+A child holds it together with its ancestors, which wait for it. Decision 0043 argues why this
+always drains.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable.tables import table_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
+from timeball.cluster.state.store import Store
+
+OVERDRAFT_BYTES: Final = 18 * 1024 * 1024
+"""How far all debts may exceed the budget. Half of it holds the largest table."""
+SMALL_BYTES: Final = 4_096
+"""Growth up to this size has a second margin, so that large values cannot block a last step."""
+
+
+def writes_left(store: Store, queue: str, size: int, *, to_start: bool = False) -> int:
+    """Return how often a queue can grow by `size` without the overdraft.
+
+    Executions that have stored nothing yet (`to_start`) get only half of the margin.
+    """
+    margin = budget.margin_bytes(store, queue)
+    margin = margin // 2 if to_start else margin * (2 if size <= SMALL_BYTES else 1)
+    margin -= store.durable.debts.get(queue, 0)
+    for holder in store.durable.holders:
+        margin += table_of(store, holder).debt if holder.job.queue == queue else 0
+    margin = min(margin, _left_in_cluster(store, OVERDRAFT_BYTES // 2))
+    return max(budget.free_bytes(store, queue), 0) // size + max(margin, 0) // size
+
+
+def _left_in_cluster(store: Store, allowance: int) -> int:
+    """A state that is far beyond a lowered budget has the allowance too."""
+    memory = store.memory
+    return allowance - min(memory.used - memory.limit, memory.debt)
+
+
+def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
+    """Return whether an execution holds the overdraft or can take it, and may grow by `size`."""
+    holders, line = store.durable.holders, _with_ancestors(store, execution)
+    parents = {holder: parent_of(store, holder) for holder in holders}
+    roots = [holder for holder, parent in parents.items() if parent not in holders]
+    held = next((one for one in line if one in holders), None)
+    if held is None:
+        # A holder may wait for days. It must not block one that has its wait behind it.
+        is_woken = is_woken or any(has_waited(one) for one in line)
+        allowed = 1 + is_woken + _leads_workflows(store, line[-1])
+        if sum(root.job.queue == line[-1].job.queue for root in roots) >= allowed:
+            return False
+    elif held is not execution and held in parents.values():
+        return False  # one child at a time
+    oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
+    is_first = oldest is None or oldest in line
+    return size <= _left_in_cluster(store, OVERDRAFT_BYTES // (1 if is_first else 2))
+
+
+def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> None:
+    """Account for the bytes that an execution has been allowed to store, before it stores them."""
+    queue, index = execution.job.queue, store.durable
+    if size <= budget.free_bytes(store, queue):
+        if queue in index.debts:
+            _forgive(store, queue)
+        return
+    if not writes_left(store, queue, size) and may_hold(store, execution, 0, is_woken=is_woken):
+        for one in _with_ancestors(store, execution):
+            store.will_change(one)
+            table_of(store, one).overdraws = True
+            index.holders[one] = None
+    table_of(store, execution)
+    index.add_debt(execution, size)
+
+
+def _forgive(store: Store, queue: str) -> None:
+    """The queue is within its limit again, so it has its whole margin and overdraft."""
+    index = store.durable
+    for debtor in list(index.debtors[queue]):
+        store.will_change(debtor)
+        index.add_debt(debtor, -table_of(store, debtor).debt)
+    release_paid(store)
+
+
+def release_paid(store: Store) -> None:
+    """Take the overdraft from the holders that owe nothing and have no child that holds it."""
+    holders = store.durable.holders
+    needed = {
+        one
+        for holder in holders
+        if table_of(store, holder).debt
+        for one in _with_ancestors(store, holder)
+    }
+    for holder in [one for one in holders if one not in needed]:
+        store.will_change(holder)
+        table_of(store, holder).overdraws = False
+        del holders[holder]
+
+
+def has_waited(execution: Execution) -> bool:
+    """Return whether an execution has a sleep, a receive or a call behind it."""
+    return execution.table is not None and any(
+        one.kind is not CheckpointKind.VALUE and one.status is not CheckpointStatus.PENDING
+        for one in reversed(execution.table.checkpoints.values())
+    )
+
+
+def _leads_workflows(store: Store, execution: Execution) -> bool:
+    """Whether it is a step of its queue's oldest workflow, for which the others may wait."""
+    step = store.workflows.steps_by_job.get(execution.job.id)
+    return step is not None and step[0].workflow is store.workflows.oldest_of(execution.job.queue)
+
+
+def parent_of(store: Store, execution: Execution) -> Execution | None:
+    """Return the unfinished execution that waits for this one."""
+    link = None if execution.table is None else execution.table.parent
+    parent = None if link is None else store.execution(link.job, link.nominal_ms)
+    if link is None or parent is None or parent.table is None or parent.state in TERMINAL:
+        return None
+    return parent if parent.table.children.get(link.checkpoint) == execution.job.id else None
+
+
+def _with_ancestors(store: Store, execution: Execution) -> list[Execution]:
+    line = [execution]
+    while (parent := parent_of(store, line[-1])) is not None:
+        line.append(parent)
+    return line

@@ -1,0 +1,270 @@
+"""A full budget or quota drains, with a real node and worker in virtual time."""
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import pytest
+
+from timeball.client import (
+    After,
+    Retry,
+    Success,
+    Worker,
+    current_execution,
+    task,
+)
+from timeball.client.messages import CheckpointWrite, Suspension
+from timeball.client.testing import VirtualCluster
+from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.operations import SetBudget
+
+KIB, MIB = 1 << 10, 1 << 20
+HOUR = timedelta(hours=1)
+ONCE = Retry(max_attempts=1)
+"""Waiting for room must cost no attempt."""
+calls: Counter[tuple[int, int]] = Counter()
+
+
+def produce(number: int, part: int, size: int) -> str:
+    calls[number, part] += 1
+    return "x" * size
+
+
+async def aproduce(number: int, part: int, size: int) -> str:
+    return produce(number, part, size)
+
+
+async def store(number: int, parts: int, size: int, first: int = 0) -> None:
+    for part in range(first, first + parts):
+        await current_execution().checkpoint(f"part {part}", aproduce, number, part, size)
+
+
+@task(queue="big", retry=ONCE)
+async def sleeper(number: int, size: int = 60_000, sleep_ms: int = 20_000) -> None:
+    await store(number, 4, size)
+    await current_execution().sleep("pause", sleep_ms)
+    await store(number, 1, 10, first=4)
+
+
+@task(queue="big", retry=ONCE)
+def blocking_sleeper(number: int) -> None:
+    run = current_execution().sync
+    for part in range(4):
+        run.checkpoint("part", produce, number, part, 60_000)
+    run.sleep("pause", 20_000)
+
+
+@task(queue="big", retry=ONCE)
+async def late_grower(number: int) -> None:
+    await current_execution().sleep("first", 10_000)
+    await store(number, 4, 60_000)
+    await current_execution().sleep("second", 10_000)
+
+
+@task(queue="big", retry=ONCE)
+async def receiver(number: int) -> None:
+    await store(number, 4, 60_000)
+    await current_execution().receive("go")
+    await store(number, 1, 60_000, first=4)
+
+
+@task(queue="big", retry=ONCE)
+async def plain() -> None:
+    pass
+
+
+@task(queue="other", retry=ONCE)
+async def elsewhere() -> None:
+    await current_execution().checkpoint("note", aproduce, -1, 0, 10)
+
+
+class Full:
+    """A cluster with a budget, which records the largest sizes that its state reaches."""
+
+    def __init__(self, cluster: VirtualCluster) -> None:
+        self.cluster, self.client = cluster, cluster.client()
+        self.group = cluster._node.group
+        self.state = self.group.state
+        self.peaks: Counter[str] = Counter()
+        changed = cluster._changed.set
+        cluster._changed.set = lambda: (self._measure(), changed())
+
+    def _measure(self) -> None:
+        memory = self.state.memory
+        sizes = {name: memory.of_queue(name, one).size for name, one in self.state.queues.items()}
+        self.peaks |= Counter({**sizes, "": memory.used})
+
+    async def set_budget(self, size: int) -> None:
+        await self.group.commit.propose(SetBudget(Budget(size)))
+
+    async def drain(self, succeeded: int, within: timedelta = HOUR) -> None:
+        await self.cluster.run_until_idle(within=within)
+        counters = self.state.counters
+        assert (counters.succeeded, counters.failed, counters.expired) == (succeeded, 0, 0)
+
+
+@asynccontextmanager
+async def full(budget: int, **quotas: int):
+    calls.clear()
+    logging.disable(logging.WARNING)
+    try:
+        async with VirtualCluster() as cluster:
+            world = Full(cluster)
+            await world.set_budget(budget)
+            for queue, size in quotas.items():
+                await world.client.update_queue(queue, max_bytes=size)
+            yield world
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+async def test_durable_tasks_that_fill_the_budget_finish_while_another_queue_works():
+    async with full(8 * MIB) as world:
+        for number in range(150):
+            await sleeper.submit(world.client, number)
+        async with Worker(world.client, tasks=[sleeper, elsewhere]):
+            for _ in range(3):
+                await world.cluster.advance(seconds=15)
+                job = await elsewhere.submit(world.cluster.client(timeout_ms=10))
+                await asyncio.wait_for(job.result(), 2)
+            await world.drain(153, timedelta(minutes=5))
+        assert world.peaks[""] < 8 * MIB
+        assert {count for (number, _), count in calls.items() if number >= 0} == {1}
+
+
+@pytest.mark.parametrize("kind", [sleeper, blocking_sleeper, late_grower])
+async def test_quota_bounds_the_checkpoints_of_its_queue(kind):
+    async with full(16 * MIB, big=MIB) as world:
+        for number in range(60):
+            await kind.submit(world.client, number)
+        async with Worker(world.client, tasks=[kind]):
+            await world.cluster.advance(seconds=15)
+            assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
+            await world.drain(60)
+        assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
+        assert set(calls.values()) == {1}
+
+
+async def test_workers_that_share_a_full_queue_run_each_function_once():
+    async with full(16 * MIB, big=MIB) as world:
+        for number in range(30):
+            await sleeper.submit(world.client, number)
+        async with (
+            Worker(world.client, tasks=[sleeper], concurrency=4),
+            Worker(world.client, tasks=[sleeper], concurrency=4),
+        ):
+            await world.drain(30)
+        assert set(calls.values()) == {1}
+
+
+@pytest.mark.parametrize("settings", [{"max_concurrency": 1}, {"max_concurrency_per_key": 1}])
+async def test_waiting_for_room_takes_no_concurrency_limit(settings):
+    async with full(16 * MIB, big=300 * KIB) as world:
+        await world.client.update_queue("big", **settings)
+        for number in range(12):
+            await sleeper.with_options(concurrency_key=f"key {number % 2}").submit(
+                world.client, number
+            )
+        async with Worker(world.client, tasks=[sleeper]):
+            await world.drain(12)
+
+
+@pytest.mark.parametrize("limit", ["budget", "quota"])
+async def test_accepted_work_drains_when_a_limit_falls_to_one_byte(limit):
+    async with full(16 * MIB) as world:
+        for number in range(12):
+            await sleeper.submit(world.client, number)
+            await late_grower.submit(world.client, number + 100)
+        async with Worker(world.client, tasks=[sleeper, late_grower]):
+            await world.cluster.advance(seconds=5)
+            if limit == "budget":
+                await world.set_budget(1)
+            else:
+                await world.client.update_queue("big", max_bytes=1)
+            await world.drain(24)
+
+
+async def test_plain_jobs_run_beside_tasks_that_sleep_for_days_in_a_full_queue():
+    async with full(16 * MIB, big=MIB) as world:
+        for number in range(20):
+            await sleeper.submit(world.client, number, sleep_ms=3 * 86_400_000)
+        job = await plain.with_options(schedule=After(60_000)).submit(world.client)
+        async with Worker(world.client, tasks=[sleeper, plain]):
+            await asyncio.wait_for(job.result(), 61)
+            claimed = world.state.counters.claimed
+            await world.cluster.advance(minutes=5)
+            assert world.state.counters.claimed == claimed, "nothing polls for room"
+
+
+async def test_receiver_finishes_although_the_others_in_its_full_queue_wait_for_ever():
+    async with full(16 * MIB, big=MIB) as world:
+        jobs = [await receiver.submit(world.client, number) for number in range(20)]
+        async with Worker(world.client, tasks=[receiver]):
+            for _ in jobs:
+                await world.cluster.advance(seconds=5)
+                views = [await world.client.execution(job.execution_id) for job in jobs]
+                job = next(job for job, view in zip(jobs, views, strict=True) if view.waiting_for)
+                await world.client.send_message(job.execution_id, "go", "x" * 60_000)
+                await asyncio.wait_for(job.result(), 5)
+                jobs = [other for other in jobs if other is not job]
+            await world.drain(20)
+
+
+@pytest.mark.parametrize("queues", [("big", "big"), ("big", "small"), ("small", "big")])
+async def test_parents_that_fill_their_queues_get_the_results_of_their_children(queues):
+    @task(retry=ONCE)
+    async def member(number: int, queue: str, depth: int) -> str:
+        await store(number, 2, 60_000, first=2 * depth)
+        if depth:
+            child = member.with_options(queue=queue).step(number, queues[depth % 2], depth - 1)
+            await current_execution().call("child", child)
+        return "x" * 60_000
+
+    async with full(16 * MIB, big=MIB, small=64 * KIB) as world:
+        for number in range(16):
+            first, second = queues[number % 2], queues[1 - number % 2]
+            await member.with_options(queue=first).submit(world.client, number, second, 2)
+        served = [member.with_options(queue=queue) for queue in sorted(set(queues))]
+        async with Worker(world.client, tasks=served, concurrency=4):
+            await world.drain(48)
+        assert world.peaks["big"] < 3 * MIB
+        assert world.peaks["small"] < 2 * MIB
+
+
+async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease():
+    """Workers of earlier releases do so, and ignore the advice to suspend."""
+
+    async def work(client) -> None:
+        while True:
+            claimed = await client.claim(worker="w", queue="big", wait_ms=5_000, lease_ms=3_600_000)
+            for delivery in claimed.executions:
+                await run(client, delivery)
+
+    async def run(client, delivery) -> None:
+        hold = (delivery.execution_id, delivery.token)
+        stored = {one.name for one in delivery.durable.checkpoints} if delivery.durable else ()
+        writes = [CheckpointWrite(*hold, str(part), value="x" * 60_000) for part in range(4)]
+        for write in [*writes, CheckpointWrite(*hold, "pause", "sleep", delay_ms=20_000)]:
+            if write.name in stored:
+                continue
+            (result,) = await client.write_checkpoints([write])
+            while result.status == 429:
+                await asyncio.sleep(1)
+                (result,) = await client.write_checkpoints([write])
+            if result.verdict == "stale":
+                return
+        if "pause" in stored:
+            await client.complete([Success(*hold)])
+        else:
+            await client.suspend([Suspension(*hold, waiting_for=["pause"])])
+
+    async with full(16 * MIB, big=MIB) as world:
+        for _ in range(30):
+            await plain.submit(world.client)
+        worker = asyncio.create_task(work(world.client))
+        await world.drain(30)
+        worker.cancel()
+        assert world.peaks["big"] < 1.125 * MIB + 250_000
