@@ -174,6 +174,7 @@ class TasksChecker:
             if not quota or counts is None or counts.size <= quota:
                 continue
             self.counts["entries over a quota"] += 1
-            if counts.size > quota + self._overdraft_bytes and queue not in self._over_quota:
+            most = quota + quota // 8 + self._overdraft_bytes  # both margins, and two holders
+            if counts.size > most and queue not in self._over_quota:
                 self._over_quota.add(queue)
                 self._violated(f"task_quota: {queue} has {counts.size} of {quota} bytes at {index}")

@@ -20,7 +20,7 @@ from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from timeball.client import Worker
 from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, Overloaded, Unavailable
-from timeball.cluster.state.apply.durable import room
+from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 
 STALL_S = 30.0
@@ -58,7 +58,7 @@ class TaskWorkload:
     @contextlib.contextmanager
     def patches(self) -> Iterator[None]:
         """As in the product, half of the overdraft holds the largest table."""
-        scaled = mock.patch.object(room, "OVERDRAFT_BYTES", self._overdraft_bytes)
+        scaled = mock.patch.object(overdraft, "OVERDRAFT_BYTES", self._overdraft_bytes)
         with deterministic_workers(self.around.loop), scaled:
             yield
 
