@@ -24,7 +24,7 @@ if __name__ == "__main__":
 from msgspec.structs import replace
 
 from support.sim import run
-from support.sim.clients import durable, members, timekeeper
+from support.sim.clients import durable, members, reader, timekeeper
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
 from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
@@ -132,6 +132,14 @@ SHORT_RETENTION = Scenario(
     20, composers=2, limits=Limits(keep_finished=4, keep_dead=3, small_entries=True)
 )
 SEARCHES = Scenario(6, workers=1, submitters=3, searches=True, limits=Limits(keep_finished=0))
+RETRIES = Scenario(
+    8,
+    patches=[misbehaving(1.0), (reader, "MEAN_PAUSE_S", 0.05)],
+    workers=2,
+    submitters=3,
+    searches=True,
+)
+DEATHS = Scenario(8, patches=[misbehaving(1.0)], workers=3, submitters=6, notifications=True)
 SMALL_BUFFER = Scenario(
     4, workers=1, submitters=3, archive=True, limits=Limits(keep_finished=0, archive_buffer_bytes=1)
 )
@@ -207,6 +215,9 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
     "call-creates-two-children": (CALLS, {"child_once"}),
     "index-reads-a-deleted-job": (SEARCHES, {"derived"}),
+    "failed-view-halts-the-node": (SEARCHES, {"halt"}),
+    "index-misses-changes": (RETRIES, {"search"}),
+    "deaths-are-reported-again": (DEATHS, {"notifications"}),
     "full-buffer-is-dropped": (SMALL_BUFFER, {"unreadable"}),
     "truncated-change-stays": (TRUNCATION, {"members"}),
     "removed-node-is-not-notified": (REMOVAL, {"removed"}),

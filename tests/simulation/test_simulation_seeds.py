@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ import pytest
 from support.sim.command import main
 from support.sim.faults import LEAP, UPGRADE
 from support.sim.limits import DEFAULTS
-from support.sim.plans import plan
+from support.sim.plans import FEATURES, draw_features, plan
 from support.sim.run import simulate
 from support.sim.shrink import shrink
 
@@ -41,6 +42,31 @@ def test_simulation_seeds_violate_no_guarantee(
     assert output.endswith("seeds: 10 violations: 0\n")
     assert re.search(r"^durable: .*\b[1-9]\d* checkpoints", output, re.MULTILINE), output
     assert re.search(r"^members: .* promotions, .* removals", output, re.MULTILINE), output
+    assert re.search(r"^history: .* reads of removed .* search results", output, re.MULTILINE), (
+        output
+    )
+
+
+def test_any_feature_runs_with_and_without_any_other_and_some_runs_have_all():
+    drawn = [draw_features(seed) for seed in range(100)]
+    assert drawn.count({*FEATURES}) >= 5
+    for one, other in permutations(FEATURES, 2):
+        assert any(one in features and other not in features for features in drawn), (one, other)
+
+
+def test_limits_are_drawn_down_to_their_smallest_legal_values():
+    drawn = [plan(seed).limits for seed in range(200)]
+    assert DEFAULTS in drawn
+    smallest = {
+        **dict.fromkeys(("keep_finished", "keep_finished_ms", "keep_finished_bytes"), 0),
+        **dict.fromkeys(("keep_dead", "keep_dead_bytes", "archive_keep_runs"), 0),
+        **dict.fromkeys(("max_pending", "max_state_bytes", "queue_share_pct"), 1),
+        **{"archive_keep_ms": 1_000, "archive_max_bytes": 2**20, "archive_buffer_bytes": 1},
+    }
+    for name, value in smallest.items():
+        assert any(getattr(limits, name) == value for limits in drawn), name
+    quotas = [quota for limits in drawn for quota in limits.quotas.values()]
+    assert 1 in {one.max_bytes for one in quotas} & {one.max_pending for one in quotas}
 
 
 def test_same_seed_gives_the_same_trace_within_one_process():

@@ -87,8 +87,8 @@ _TIGHT = {
 """For each limit: how often it is tight in the tightest runs, and its values then."""
 
 
-def draw_limits(seed: int) -> Limits:
-    """Return the limits of a seed."""
+def draw_limits(seed: int, kept_bytes: int) -> Limits:
+    """Return the limits of a seed. `kept_bytes` are added to any budget but the smallest."""
     rng = random.Random(f"{seed}/limits")
     share = rng.choice([0.0, 0.3, 0.5, 0.9])
     tight = {
@@ -96,6 +96,8 @@ def draw_limits(seed: int) -> Limits:
         for name, (weight, values) in _TIGHT.items()
         if rng.random() < share * weight
     }
+    if tight.get("max_state_bytes", 0) > 1:
+        tight["max_state_bytes"] += kept_bytes
     quotas = {}
     if rng.random() < share * 0.6:
         for queue in rng.sample(QUOTA_QUEUES, len(QUOTA_QUEUES) // 2):

@@ -19,7 +19,9 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
+from timeball.cluster.api.notifications import notifier
 from timeball.cluster.archive.feed import Feed
+from timeball.cluster.derived import DerivedViews
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter
 from timeball.cluster.dispatch.leases import tracker as dispatch_leases
@@ -184,6 +186,31 @@ def _index_reads_a_deleted_job() -> list[Patch]:
     return [(pending, "is_idle", is_idle)]
 
 
+def _failed_view_halts_the_node() -> list[Patch]:
+    """As the previous bug, and the exception of a derived view reaches consensus."""
+
+    def observe(_views: DerivedViews, replica: Any, _view: str, observer: Any) -> None:
+        replica.add_observer(observer)
+
+    return [*_index_reads_a_deleted_job(), (DerivedViews, "observe", observe)]
+
+
+def _index_misses_changes() -> list[Patch]:
+    """The search index keeps a job as it first saw it, without later errors."""
+    return [(pending.PendingIndex, "on_applied", _nothing)]
+
+
+def _deaths_are_reported_again() -> list[Patch]:
+    """A notification leaves one of its events counted."""
+    decide = notifier.decide_events
+
+    def forgetful(*arguments: Any) -> Any:
+        notify = decide(*arguments)
+        return notify and replace(notify, count=max(notify.count - 1, min(notify.count, 1)))
+
+    return [(notifier, "decide_events", forgetful)]
+
+
 def _full_buffer_is_dropped() -> list[Patch]:
     """The archive's buffer is dropped when it exceeds its size, although the archive works."""
     on_applied = Feed.on_applied
@@ -211,6 +238,9 @@ UNSAFE: dict[str, Callable[[], list[Patch]]] = {
     "none-waits": _none_waits,
     "limits-forgotten": _limits_forgotten,
     "index-reads-a-deleted-job": _index_reads_a_deleted_job,
+    "failed-view-halts-the-node": _failed_view_halts_the_node,
+    "index-misses-changes": _index_misses_changes,
+    "deaths-are-reported-again": _deaths_are_reported_again,
     "full-buffer-is-dropped": _full_buffer_is_dropped,
     **DURABLE_BUGS,
     **{name: partial(without_rule, name) for name in BY_NAME},
