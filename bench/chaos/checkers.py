@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections import defaultdict
 
 from timeball.bench.verify.checkers import Case, Checker, Finding
@@ -45,6 +46,8 @@ def check_ended(run: Run) -> Finding:
             )
         elif ended.asked == "terminate" and ended.code != 0:
             case.violated(ended.node, f"exited with code {ended.code} after SIGTERM")
+        elif ended.asked == "kill" and ended.code != -signal.SIGKILL:
+            case.violated(ended.node, f"exited with code {ended.code} before it was killed")
     return case.finding()
 
 

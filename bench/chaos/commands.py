@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from timeball.bench.chaos.mixed_trial import MixedTrial
+from timeball.bench.chaos.mixed_trial import Mix, MixedTrial
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.round import RoundResult, RoundRunner
@@ -55,32 +55,55 @@ WIDTH = 140
     "--faults",
     default=",".join(KINDS),
     show_default=False,
-    help="Fault kinds to inject, separated by commas.  [default: all]",
+    help="Fault kinds to inject, separated by commas, or none.  [default: all]",
 )
+@click.option(
+    "--memory-mib",
+    type=click.IntRange(min=256),
+    help="Limit each node's address space, and let one queue fill the memory budget.",
+)
+@click.option(
+    "--slow-readers",
+    type=click.IntRange(min=0, max=5_000),
+    default=0,
+    help="Clients that request pages of 2 MB and read them slowly.",
+)
+@click.option("--tls", is_flag=True, help="Encrypt all connections.")
 @keep_option("every round's logs, data and recorded histories")
 @json_option
 def chaos(
-    minutes: float, seed: int | None, rate: float, faults: str, keep: Path | None, as_json: bool
+    minutes: float,
+    seed: int | None,
+    rate: float,
+    faults: str,
+    memory_mib: int | None,
+    slow_readers: int,
+    tls: bool,
+    keep: Path | None,
+    as_json: bool,
 ) -> None:
-    """Inject process and network faults into a local cluster under load, and verify the guarantees.
+    """Inject process and network faults while every feature is in use, and verify the guarantees.
 
     Exits with 1 if a guarantee was violated, and prints where the logs, data and recorded history
     of that round are kept.
     """
     kinds = [kind.strip() for kind in faults.split(",") if kind.strip()]
     for kind in kinds:
-        if kind not in KINDS:
+        if kind not in KINDS and kinds != ["none"]:
             known = ", ".join(KINDS)
             raise click.BadParameter(
                 f"unknown fault kind {kind!r}; choose from {known}", param_hint="--faults"
             )
     if not kinds:
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
+    kinds = [kind for kind in kinds if kind in KINDS]
     keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
     with progress_printer() as show:
-        running = _rounds(minutes * 60, chosen, rate, kinds, keep, show)
+        running = _rounds(
+            minutes * 60, chosen, Mix(rate, memory_mib, slow_readers, tls), kinds, keep, show
+        )
         rounds = run_or_exit(running, (NodeFailed, TimeoutError))
     report = summarise(chosen, rounds)
     if as_json:
@@ -93,7 +116,7 @@ def chaos(
 async def _rounds(
     seconds: float,
     seed: int,
-    rate: float,
+    mix: Mix,
     kinds: list[str],
     keep: Path | None,
     show: Callable[[str], None],
@@ -109,10 +132,13 @@ async def _rounds(
             number = len(rounds) + 1
             directory = base / f"round-{number}"
             directory.mkdir()
-            length = min(left, ROUND_S)
+            length = left if mix.presses else min(left, ROUND_S)  # a leak needs time to show
             show(f"round {number}: {length:g} s of faults")
-            trial = MixedTrial(random.Random(rng.random()), rate, faults, length)
-            rounds.append(await RoundRunner(directory, trial, show).execute(number))
+            trial = MixedTrial(random.Random(rng.random()), mix, faults, length)
+            runner = RoundRunner(directory, trial, show)
+            result = await runner.execute(number)
+            assert runner.run is not None
+            rounds.append(trial.with_memory(result, runner.run) if mix.presses else result)
             if keep is None and not rounds[-1].violations:
                 await asyncio.to_thread(shutil.rmtree, directory)
             left -= length

@@ -11,16 +11,18 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import msgspec
 
+from timeball.bench.chaos import feature_worker
+from timeball.bench.chaos.feature_worker import RETRY
 from timeball.bench.harness import workload
 from timeball.bench.harness.polling import Watch
-from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.recording_client import JobRefused, RecordingClient
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import Recorder, StatusRead, WorkerReady
 from timeball.client.errors import (
@@ -38,7 +40,6 @@ from timeball.client.messages import (
     Every,
     ExecutionList,
     NewJob,
-    Retry,
     Schedule,
     Success,
 )
@@ -70,8 +71,6 @@ START_S = 30.0
 REMEMBERED = 1_000
 """Number of one-shot jobs kept for status reads."""
 READ_SPACING_S = 0.1
-RETRY = Retry(max_attempts=100, initial_ms=100, max_ms=1_000)
-"""Killed and frozen workers end many attempts, which must not cause dead letters."""
 
 _executions = msgspec.json.Decoder(ExecutionList)
 
@@ -103,7 +102,8 @@ class Submitter:
                 return 1
             case "batch":
                 jobs = [self._one_shot() for _ in range(rng.randint(*BATCH))]
-                await self._answered(workload.DELAYED, jobs)
+                with suppress(JobRefused):  # the rule `pressure` counts these
+                    await self._answered(workload.DELAYED, jobs)
                 return len(jobs)
             case "keyed":
                 key = f"key-{rng.getrandbits(64):x}"
@@ -228,6 +228,8 @@ async def sidecars(
 class WorkerPool:
     """Worker processes that are killed, or frozen past their leases, one at a time."""
 
+    _NAME = "worker"
+
     def __init__(
         self, urls: Sequence[str], directory: Path, recorder: Recorder, rng: random.Random
     ) -> None:
@@ -253,17 +255,21 @@ class WorkerPool:
     async def _add_worker(self) -> None:
         self._started += 1
         first = self._started % len(self._urls)
-        worker = WorkerProcess(f"worker-{self._started}", self._directory, self._recorder)
+        worker = WorkerProcess(f"{self._NAME}-{self._started}", self._directory, self._recorder)
         self._workers.append(worker)
         self.histories.append(worker.history)
-        urls = self._urls[first:] + self._urls[:first]
+        await self._launch(worker, self._urls[first:] + self._urls[:first])
+
+    async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
         await worker.start(urls, self._directory / "cured", LEASE_MS)
 
     async def inject_faults(self, stop: asyncio.Event) -> None:
         """Kill or freeze one worker after another until `stop`."""
         rng = self._rng
-        while not stop.is_set():
-            await asyncio.sleep(rng.uniform(*WORKER_FAULT_PAUSE_S))
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(stop.wait(), rng.uniform(*WORKER_FAULT_PAUSE_S))
+                return
             worker = self._workers[rng.randrange(len(self._workers))]
             if rng.random() < 0.5:
                 worker.send("kill")
@@ -280,11 +286,26 @@ class WorkerPool:
         await asyncio.gather(*(worker.end() for worker in self._workers))
 
 
+class FeatureWorkerPool(WorkerPool):
+    """The same for `feature_worker`. Its histories hold the events of `durable.shop`."""
+
+    _NAME = "feature-worker"
+
+    async def start(self) -> None:
+        """Start two workers, so that one can take over the outbox."""
+        for _ in range(2):
+            await self._add_worker()
+
+    async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
+        await worker.start_module(feature_worker.__name__, worker.name, str(worker.history), *urls)
+
+
 def _ready(name: str) -> Callable[[WorkerReady], bool]:
     return lambda event: event.source == name
 
 
 async def read_statuses(
+    session: aiohttp.ClientSession,
     urls: dict[str, str],
     recorder: Recorder,
     rng: random.Random,
@@ -292,17 +313,15 @@ async def read_statuses(
     stop: asyncio.Event,
 ) -> None:
     """Read the status of one-shot jobs from each node in turn."""
-    limit = aiohttp.ClientTimeout(total=1.0)
-    async with aiohttp.ClientSession(timeout=limit) as session:
-        while not stop.is_set():
-            await asyncio.sleep(READ_SPACING_S)
-            if not remembered:
-                continue
-            job_id = remembered[rng.randrange(len(remembered))]
-            for node, url in urls.items():
-                read = await _read(session, node, url, job_id, recorder)
-                if read is not None:
-                    recorder.record(read)
+    while not stop.is_set():
+        await asyncio.sleep(READ_SPACING_S)
+        if not remembered:
+            continue
+        job_id = remembered[rng.randrange(len(remembered))]
+        for node, url in urls.items():
+            read = await _read(session, node, url, job_id, recorder)
+            if read is not None:
+                recorder.record(read)
 
 
 async def _read(

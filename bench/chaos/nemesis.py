@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Literal
+from contextlib import suppress
+from typing import Literal, NoReturn
 
 from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.proxied_cluster import CLIENTS, ProxiedCluster
@@ -69,7 +70,10 @@ class Nemesis:
         """Inject faults until the loop's clock reaches `until_s`. Raises `NotRecovered`."""
         clock = asyncio.get_running_loop().time
         while clock() < until_s:
-            fault = next(faults)
+            await self.check_nodes()
+            if (fault := next(faults, None)) is None:
+                await asyncio.sleep(LOOK_S)
+                continue
             await self._inject(fault, (await self._nodes.leader()).node)
             await asyncio.sleep(fault.rest_s)
 
@@ -176,7 +180,8 @@ class Nemesis:
         await self._healed(fault)
 
     def _signal(self, name: str, what: Signal, leader: str) -> None:
-        self._cluster.signal(name, SIGNAL_NUMBERS[what])
+        with suppress(ProcessLookupError):  # it has exited by itself, which its exit code shows
+            self._cluster.signal(name, SIGNAL_NUMBERS[what])
         self._recorder.record_signal(name, what, led=name == leader)
 
     async def _ended(self, name: str, asked: Literal["kill", "terminate"]) -> None:
@@ -237,11 +242,18 @@ class Nemesis:
             text = f"not all nodes are ready {RECOVERY_S:g} s after: {since}"
             raise NotRecovered(text) from None
         except NodeFailed as failure:
-            code = -1 if failure.code is None else failure.code
-            self._recorder.record(
-                NodeEnded(**self._recorder.stamp(), node=failure.name, code=code, asked=None)
-            )
-            raise NotRecovered(str(failure)) from failure
+            await self._exited(failure.name)
+
+    async def check_nodes(self) -> None:
+        """While no fault is active, raise `NotRecovered` if a node has exited by itself."""
+        for name in self._cluster.names:
+            if not self._cluster.running(name):
+                await self._exited(name)
+
+    async def _exited(self, name: str) -> NoReturn:
+        code = await self._cluster.wait(name)
+        self._recorder.record(NodeEnded(**self._recorder.stamp(), node=name, code=code, asked=None))
+        raise NotRecovered(str(NodeFailed(name, code, self._cluster.log_end(name))))
 
 
 def _among(names: Iterable[str]) -> list[Direction]:

@@ -33,7 +33,7 @@ class ProxiedCluster(LocalCluster):
         for node in nodes:
             port = next(ports)
             self.links.add(CLIENTS, node.name, port, node.http.port)
-            self.client_urls.append(f"http://{LOOPBACK}:{port}")
+            self.client_urls.append(f"{node.http_url.rpartition(':')[0]}:{port}")
         text = config.read_text("utf-8")
         shown = {node.name: text for node in nodes}
         for one, other in itertools.permutations(nodes, 2):

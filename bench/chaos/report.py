@@ -12,6 +12,7 @@ from rich.table import Table
 
 from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.plan import KINDS
+from timeball.bench.chaos.pressure import MemoryReport
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.verify.metrics import rank
 
@@ -46,6 +47,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Number of items that each checker examined."""
     counts: dict[str, int]
     """Recorded events by kind, and executions."""
+    drain_s: float | None
+    """The longest time from the end of a load to the end of its work; None if one did not end."""
+    memory: MemoryReport | None
 
 
 def spread(values: Sequence[float]) -> Spread | None:
@@ -67,6 +71,7 @@ def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
         for rule, finding in each.findings.items():
             broken[rule] += len(finding.violations)
             examined[rule] += finding.examined
+    drains = [each.drain_s for each in rounds if each.drain_s is not None]
     return Report(
         seed=seed,
         rounds=len(rounds),
@@ -82,6 +87,8 @@ def summarise(seed: int, rounds: Sequence[RoundResult]) -> Report:
         broken=dict(broken),
         examined=dict(examined),
         counts=dict(counts),
+        drain_s=max(drains) if len(drains) == len(rounds) else None,
+        memory=rounds[-1].memory,
     )
 
 
@@ -115,7 +122,26 @@ def render(report: Report, rounds: Sequence[RoundResult], console: Console) -> N
             f" p99 {over.p99_ms:.0f} ms, max {over.max_ms:.0f} ms"
             f" (goal: p99 ≤ {report.failover_goal_ms} ms, {met})"
         )
+    if report.memory is not None:
+        console.print(_memory_lines(report.memory), soft_wrap=True)
+    if report.drain_s is not None:
+        console.print(f"all work ended within {report.drain_s:g} s after the load")
     print_violations(rounds, console)
+
+
+def _memory_lines(memory: MemoryReport) -> str:
+    peaks = ", ".join(f"{name} {mib:.0f} MiB" for name, mib in memory.peak_node_mib.items())
+    return (
+        f"state: at most {memory.peak_state_mib:g} MiB of a budget of {memory.budget_mib:g} MiB\n"
+        f"peak resident memory: {peaks}\n"
+        f"filling queue: {memory.accepted} jobs accepted, {memory.refused} refused for memory\n"
+        f"slow readers: {memory.pages_begun} pages begun, {memory.pages_refused} refused,"
+        f" {memory.readers_dropped} connections failed\n"
+        f"other queue: {memory.other_accepted} jobs accepted, {memory.other_refused} not;"
+        f" slowest create {memory.other_create_max_ms:.0f} ms;"
+        f" fire lag p50 {memory.other_lag_p50_ms:.0f} ms, p99 {memory.other_lag_p99_ms:.0f} ms,"
+        f" max {memory.other_lag_max_ms:.0f} ms"
+    )
 
 
 def print_violations(rounds: Sequence[RoundResult], console: Console) -> None:

@@ -6,22 +6,31 @@ The round's `Trial` defines the load, the faults and the rules to check.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
 
+from timeball.bench.chaos.audit import READERS
 from timeball.bench.chaos.checkers import check_nodes
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.chaos.load import WorkerPool
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
+from timeball.bench.chaos.pressure import MemoryReport
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.harness.polling import Nodes, node_observer, read_final_state
+from timeball.bench.harness.polling import (
+    PAGE_SIZE,
+    Nodes,
+    client_credentials,
+    node_observer,
+    read_final_state,
+)
 from timeball.bench.harness.recording_client import RecordingClient
-from timeball.bench.verify.checkers import Finding, Violation
+from timeball.bench.verify.checkers import Case, Finding, Violation
 from timeball.bench.verify.history import (
     FinalState,
     NodeLoggedError,
@@ -30,19 +39,16 @@ from timeball.bench.verify.history import (
     wall_clock_us,
 )
 from timeball.bench.verify.run import Run
+from timeball.client import Client, NotFound, TimeballError
 from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
 
 IDLE_S = 60.0
-"""How long the last executions may take after all faults are healed."""
+"""How long the last executions may take after all faults are healed, unless memory is full."""
 AGREE_S = 10.0
 END_S = 90.0
 """How long the load may take to end after the last fault."""
 CLIENT = "client"
-LIMITS = {
-    "keep_finished": 1_000_000,
-    "keep_dead": 1_000_000,
-}
-"""Retain everything, because the checkers read it all at the end."""
+RECORDED_QUEUE = "default"
 LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
 
 
@@ -56,6 +62,9 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     gaps: list[Gap]
     counts: Counter[str]
     """Events of the history, by kind, and the final executions."""
+    drain_s: float | None = None
+    """From the end of the load to the end of all work; None if it did not end."""
+    memory: MemoryReport | None = None
 
     @property
     def violations(self) -> list[Violation]:
@@ -68,17 +77,26 @@ class Load(Protocol):
 
     workers: WorkerPool
 
-    async def start(self) -> None:
-        """Start all clients before the first fault. Raises `WaitTimedOut`."""
+    async def start(self, stack: AsyncExitStack) -> None:
+        """Start all clients, and leave their end to `stack`. Raises `WaitTimedOut`."""
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines to run until `stop`. `stack` closes their resources."""
 
+    async def settle(self, nodes: Nodes) -> None:
+        """Wait until all work has ended. Raises `WaitTimedOut`."""
+
+    async def audit(self, nodes: Nodes) -> None:
+        """Make the checks that need the running cluster."""
+
 
 class Trial(Protocol):
     """Defines a round: its load, its faults and its rules."""
+
+    def cluster(self, directory: Path) -> ProxiedCluster:
+        """Configure the round's cluster."""
 
     def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Load:
         """Create the round's clients."""
@@ -98,6 +116,8 @@ class RoundRunner:
         self._trial = trial
         self._show = show
         self._history = directory / f"{CLIENT}.history.jsonl"
+        self._drained = Case("drained")
+        self._drain_s: float | None = None
         self.run: Run | None = None
         """The recorded run, available after the round for further measurements."""
 
@@ -108,8 +128,8 @@ class RoundRunner:
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with AsyncExitStack() as stack:
             recorder = stack.enter_context(Recorder(self._history, CLIENT))
-            cluster = ProxiedCluster.in_directory(self._directory, cluster="chaos", limits=LIMITS)
-            await stack.enter_async_context(cluster)
+            cluster = await stack.enter_async_context(self._trial.cluster(self._directory))
+            stack.enter_context(client_credentials(cluster))
             urls = {name: cluster.url(name) for name in cluster.names}
             nodes = await stack.enter_async_context(node_observer(urls, recorder))
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
@@ -117,14 +137,18 @@ class RoundRunner:
             stack.push_async_callback(load.workers.end)
             nemesis = Nemesis(cluster, nodes, recorder, self._show)
             try:
-                await load.start()
+                await load.start(stack)
                 await self._inject_faults(nemesis, load)
-                await self._settle(nodes)
+                await self._settle(load, nodes)
+                await nemesis.check_nodes()
+                await load.audit(nodes)
                 await load.workers.end()
                 final = await read_final_state(
                     client, nodes, len(urls), recorder.clock_us(), AGREE_S
                 )
-            except (NotRecovered, WaitTimedOut) as error:
+                final = await _recorded_part(final, client)
+                await nemesis.check_nodes()
+            except (NotRecovered, WaitTimedOut, TimeballError) as error:
                 stuck = str(error)
         return self._judge(number, load.workers.histories, final, stuck, wall_clock_us() - began)
 
@@ -147,12 +171,17 @@ class RoundRunner:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _settle(self, nodes: Nodes) -> None:
+    async def _settle(self, load: Load, nodes: Nodes) -> None:
         self._show("waiting for the last executions")
+        began = time.monotonic()
+        self._drained.examined += 1
         try:
-            await nodes.idle(IDLE_S)
+            await load.settle(nodes)
+            self._drain_s = round(time.monotonic() - began, 1)
         except WaitTimedOut as error:
-            self._show(str(error))  # the checkers report the unfinished work
+            queues = (await nodes.leader()).queues
+            left = {one.name: count for one in queues if (count := one.scheduled + one.leased)}
+            self._drained.violated("run", f"{error}; unfinished by queue: {left}")
 
     def _judge(
         self,
@@ -186,7 +215,26 @@ class RoundRunner:
             number=number,
             directory=self._directory,
             seconds=round(took_us / 1e6, 1),
-            findings=findings,
+            findings=findings | {"drained": self._drained.finding()},
             gaps=gaps(run),
             counts=counts,
+            drain_s=self._drain_s,
         )
+
+
+async def _recorded_part(final: FinalState, client: Client) -> FinalState:
+    """Keep only the queue whose clients record what they see, and add its archived records."""
+    jobs = {job.job_id: job for job in final.jobs if job.queue == RECORDED_QUEUE}
+    executions = [one for one in final.executions if one.queue == RECORDED_QUEUE]
+    listed = {one.execution_id for one in executions}
+    found = client.search_executions(queue=RECORDED_QUEUE, page_size=PAGE_SIZE)
+    executions += [one async for one in found if one.execution_id not in listed]
+    archived = iter({one.job_id for one in executions} - jobs.keys())
+
+    async def read() -> None:
+        for job_id in archived:
+            with suppress(NotFound):  # the rule `lost` reports it
+                jobs[job_id] = await client.job(job_id)
+
+    await asyncio.gather(*(read() for _ in range(READERS)))
+    return msgspec.structs.replace(final, jobs=list(jobs.values()), executions=executions)

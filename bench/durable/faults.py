@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil
+from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil, read_events
 from timeball.bench.harness.polling import POLL_S
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.client import Client, TaskFailed
@@ -54,7 +54,7 @@ def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Faul
     violations = [
         f"order {order}: {violation}"
         for order, result in results.items()
-        for violation in _violations(order, result, by_order[order])
+        for violation in order_violations(order, result, by_order[order])
     ]
     ran = [(event.order, event.name) for event in events if event.action == "ran"]
     repeated = len(ran) - len(set(ran))
@@ -70,7 +70,9 @@ def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Faul
     return Report(len(results), faults, repeated, resumed, violations)
 
 
-def _violations(order: int, result: str, events: list[Event]) -> list[str]:
+def order_violations(order: int, result: str, events: list[Event]) -> list[str]:
+    """Check one order's result and events."""
+
     def those(action: str, name: str = "") -> list[Event]:
         return [event for event in events if (event.action, event.name) == (action, name)]
 
@@ -141,9 +143,7 @@ class _Trial:
         await asyncio.gather(*(worker.end() for worker in self._workers.values()))
 
     def events(self) -> list[Event]:
-        decode = msgspec.json.Decoder(Event).decode
-        files = [worker.history for worker in self._workers.values() if worker.history.exists()]
-        return [decode(line) for file in files for line in file.read_bytes().split(b"\n")[:-1]]
+        return read_events(worker.history for worker in self._workers.values())
 
     async def _order(self, order: int, delay_s: float, gate: str = "") -> None:
         """Some approvals arrive before their `receive`. Order 0 waits for the new code."""

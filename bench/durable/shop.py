@@ -9,6 +9,8 @@ import asyncio
 import logging
 import time
 import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -19,6 +21,7 @@ import msgspec
 
 from timeball.client import Retry, Worker, current_execution, task
 
+QUEUE = "orders"
 SLEEP_MS = 500
 LEASE_MS = 2_000
 RETRY = Retry(max_attempts=20, initial_ms=100, max_ms=500)
@@ -63,6 +66,21 @@ class _Process:
 _process: _Process
 
 
+@contextmanager
+def recording(name: str, history: Path, release: int = 1) -> Iterator[None]:
+    """Make this process's tasks append their events to `history`."""
+    global _process
+    with history.open("ab", buffering=0) as file:
+        _process = _Process(name, release, file)
+        yield
+
+
+def read_events(histories: Iterable[Path]) -> list[Event]:
+    """Read the events so far. A line that is not complete is left out."""
+    lines = (one.read_bytes().split(b"\n")[:-1] for one in histories if one.exists())
+    return [msgspec.json.decode(line, type=Event) for own in lines for line in own]
+
+
 def _record(action: Action, order: int, name: str = "", value: str = "") -> None:
     token, now_ms = current_execution().token, time.time_ns() // 1_000_000
     event = Event(action, order, name, value, token, now_ms, _process.name, _process.release)
@@ -78,14 +96,14 @@ async def _charge(order: int, name: str, gate: str) -> Charge:
     return charge
 
 
-@task(retry=RETRY)
+@task(queue=QUEUE, retry=RETRY)
 async def ship(order: int, charge_id: str) -> str:
     """The child of an order."""
     _record("shipped", order, value=current_execution().execution_id)
     return f"parcel {order}, paid by {charge_id}"
 
 
-@task(retry=RETRY)
+@task(queue=QUEUE, retry=RETRY)
 async def fulfil(order: int, gate: str) -> str:
     """Fulfil an order. The charge does not end before the file `gate`, if named, exists."""
     run = current_execution()
@@ -115,11 +133,9 @@ async def hibernate(duration_ms: int) -> None:
 @click.argument("lease_ms", type=int)
 def main(urls: str, name: str, history: Path, release: int, lease_ms: int) -> None:
     """Work until SIGTERM. Release 2 has one more checkpoint than release 1."""
-    global _process
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     worker = Worker(
         urls=urls, name=name, tasks=[fulfil, ship, hibernate], concurrency=200, lease_ms=lease_ms
     )
-    with history.open("ab", buffering=0) as file:
-        _process = _Process(name, release, file)
+    with recording(name, history, release):
         asyncio.run(worker.run(grace_ms=100))

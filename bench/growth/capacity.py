@@ -13,7 +13,7 @@ import msgspec
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS, ITEMS, ByteLoad
 from timeball.bench.growth.session import Refused, WorkloadFailed
 from timeball.bench.growth.trial import session_with
-from timeball.bench.harness.probes import scrape
+from timeball.bench.harness.probes import memory_cap, read_peak_mib, scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 from timeball.cluster.dev.time_limits import waiting_for
 
@@ -56,7 +56,7 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
     """
     with tempfile.TemporaryDirectory(prefix="timeball-capacity-") as directory:
         cluster = LocalCluster.in_directory(Path(directory))
-        cluster.launcher = ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
+        cluster.launcher = memory_cap(memory_mib)
         async with cluster, aiohttp.ClientSession() as http:
             try:
                 async with waiting_for("the nodes to fill, restart and drain", _LIMIT_S):
@@ -118,10 +118,7 @@ async def _snapshot(http: aiohttp.ClientSession, url: str) -> None:
 
 def _peak_mib(cluster: LocalCluster) -> float:
     """Return the highest resident memory that a node has had. Raises NodeFailed."""
-    peak_kib = 0
     for name in cluster.names:
         if not cluster.running(name):
             raise NodeFailed(name, None, cluster.log_end(name))
-        status = Path(f"/proc/{cluster.pid(name)}/status").read_text("utf-8")
-        peak_kib = max(peak_kib, int(status.partition("VmHWM:")[2].split()[0]))
-    return round(peak_kib / 1024, 1)
+    return max(read_peak_mib(cluster.pid(name)) for name in cluster.names)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping
+import os
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +21,7 @@ from timeball.bench.verify.history import (
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
+from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time, waiting_for
 
 POLL_S = 0.02
@@ -151,6 +153,19 @@ class Nodes:
                 await asyncio.sleep(IDLE_POLL_S)
 
         await in_time("all executions to finish", look(), timeout_s)
+
+
+@contextlib.contextmanager
+def client_credentials(cluster: LocalCluster) -> Iterator[None]:
+    """Give the clients of this process and of its children the cluster's URLs, CA and key."""
+    before = dict(os.environ)
+    os.environ.pop("TIMEBALL_API_KEY_FILE", None)
+    os.environ.update(cluster.client_environment, TIMEBALL_URLS=",".join(cluster.urls))
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
 
 
 @asynccontextmanager

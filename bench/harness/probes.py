@@ -48,6 +48,19 @@ def read_usage(pid: int) -> Usage | None:
     return Usage(ticks / TICKS_S, round(rss_kb / 1024, 1))
 
 
+def read_peak_mib(pid: int) -> float:
+    """Return the highest resident memory that a process has had; 0 if it has exited."""
+    with contextlib.suppress(OSError, IndexError):
+        status = Path(f"/proc/{pid}/status").read_text("utf-8")
+        return round(int(status.partition("VmHWM:")[2].split()[0]) / 1024, 1)
+    return 0.0
+
+
+def memory_cap(memory_mib: int) -> tuple[str, ...]:
+    """Return a `LocalCluster.launcher` that limits each node's address space."""
+    return ("sh", "-c", f'ulimit -v {memory_mib * 1024} && exec "$@"', "sh")
+
+
 def children_of(pid: int) -> list[int]:
     """Return the children of a process, such as the one that writes a node's archive."""
     children = []

@@ -26,6 +26,10 @@ QUICK = Backoff(base_ms=20, cap_ms=150)
 """Short retry delays, so that the demo finds the next leader quickly."""
 
 
+class JobRefused(RuntimeError):
+    """The cluster refused a job of a batch."""
+
+
 class RecordingClient(Client):
     """The public client, with every call recorded.
 
@@ -72,7 +76,7 @@ class RecordingClient(Client):
     ) -> list[messages.JobCreated]:
         """Create jobs in one request and record the response. `single` uses the one-job endpoint.
 
-        Raises RuntimeError if the cluster rejects a job, in addition to the errors of `Client`.
+        Raises JobRefused if the cluster rejects a job, in addition to the errors of `Client`.
         """
         assert 1 <= len(jobs) <= messages.MAX_BATCH
         request_id = request_id or self.name_request()
@@ -90,9 +94,11 @@ class RecordingClient(Client):
             body = encode_request({"jobs": jobs, "request_id": request_id})
             batch = Call("POST", "/v1/jobs/batch", messages.JobsCreated, body)
             results = (await self._call(batch)).results
+        refusal = ""
         for position, (job, created) in enumerate(zip(jobs, results, strict=True)):
             if created.status == "refused":
-                raise RuntimeError(f"{label}: job {position} was refused: {created.problem}")
+                refusal = f"{label}: job {position} was refused: {created.problem}"
+                continue
             self.recorder.record(
                 JobAcknowledged(
                     **self.recorder.stamp(),
@@ -107,6 +113,8 @@ class RecordingClient(Client):
                     next_fires=created.next_fires,
                 )
             )
+        if refusal:
+            raise JobRefused(refusal)
         return results
 
     async def cancel(self, job_id: str) -> messages.JobCancelled:

@@ -11,9 +11,12 @@ from typing import Any
 
 from timeball.bench.chaos import load
 from timeball.bench.chaos.checkers import check_ended, check_logged_errors, check_recovery
+from timeball.bench.chaos.feature_worker import RETRY
 from timeball.bench.chaos.nemesis import Nemesis
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
+from timeball.bench.chaos.round import IDLE_S
 from timeball.bench.harness import workload
+from timeball.bench.harness.polling import Nodes
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.timetables.checkers import check_occurrences
 from timeball.bench.timetables.fault_plan import plan_faults
@@ -46,7 +49,7 @@ class Timetables:
         self._seconds = seconds
         self.workers = load.WorkerPool(self._urls, directory, recorder, random.Random(0))
 
-    async def start(self) -> None:
+    async def start(self, stack: AsyncExitStack) -> None:
         """Start the workers and create the timetables; raises WaitTimedOut.
 
         They end halfway between two full seconds, so the last nominal time is unambiguous.
@@ -55,20 +58,27 @@ class Timetables:
         await self.workers.start()
         now_ms = self._recorder.clock_us() // 1000
         until_ms = (now_ms + round(self._seconds * 1000)) // 1000 * 1000 + 500
-        async with RecordingClient(self._urls, self._recorder) as client:
-            for label, count in self._counts.items():
-                jobs = [
-                    workload.job(label, schedule, load.RETRY)
-                    for schedule in timetables(label, count, until_ms)
-                ]
-                if jobs and fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
-                    await client.submit(label, jobs)
+        client = await stack.enter_async_context(RecordingClient(self._urls, self._recorder))
+        for label, count in self._counts.items():
+            jobs = [
+                workload.job(label, schedule, RETRY)
+                for schedule in timetables(label, count, until_ms)
+            ]
+            if jobs and fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
+                await client.submit(label, jobs)
 
     async def parts(
         self, stop: asyncio.Event, stack: AsyncExitStack
     ) -> list[Coroutine[Any, Any, None]]:
         """Return the sidecars. The workers are processes and need no task."""
         return await load.sidecars(self._by_name, self._recorder, stop, stack)
+
+    async def settle(self, nodes: Nodes) -> None:
+        """Wait for the last occurrences."""
+        await nodes.idle(IDLE_S)
+
+    async def audit(self, nodes: Nodes) -> None:
+        """Do nothing: the history and the final state show everything."""
 
 
 class TimetablesTrial:
@@ -83,6 +93,11 @@ class TimetablesTrial:
         self._counts = counts
         self._spacing_s = spacing_s
         self._pause_s = pause_s
+
+    def cluster(self, directory: Path) -> ProxiedCluster:
+        """Keep everything in memory."""
+        limits = {"keep_finished": 1_000_000, "keep_dead": 1_000_000}
+        return ProxiedCluster.in_directory(directory, cluster="chaos", limits=limits)
 
     def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Timetables:
         """Build the schedules and their workers."""

@@ -86,12 +86,13 @@ def write_config(
     process: Mapping[str, str | int | Sequence[str]] | None = None,
     archive: Mapping[str, int] | None = None,
     tls: Mapping[str, str] | None = None,
+    auth: bool = False,
     secure: bool = False,
 ) -> None:
     """Write a configuration for nodes on loopback, with a random secret.
 
     With `tls`, the keys of the `[tls]` table, it also writes a CA and the nodes' certificates.
-    `secure` turns on TLS and API keys, and writes an admin key to `admin.key`.
+    `auth` turns on API keys, and writes an admin key to `admin.key`. `secure` turns on both.
     """
     if secure:
         tls = tls or {}
@@ -111,7 +112,7 @@ def write_config(
             lines += ["", f"[{table}]"]
             lines += [f"{key} = {_toml(value)}" for key, value in values.items()]
     path.parent.mkdir(parents=True, exist_ok=True)
-    if secure:
+    if auth or secure:
         key = secrets.token_urlsafe(32)
         _write_private(path.with_name(ADMIN_KEY_FILE), [key])
         lines += ["", "[[auth.keys]]", 'name = "admin"', 'role = "admin"']

@@ -15,6 +15,7 @@ from timeball.bench.harness.console import run_or_exit
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parents[3]
+LIMIT = r"asyncio\.(timeout|wait_for)"
 
 
 @pytest.mark.parametrize("command", ["fire-lag", "bulk", "chaos"])
@@ -45,7 +46,7 @@ def unhandled_limits(node: ast.AST) -> list[int]:
     guards = [one.type for one in getattr(node, "handlers", [])] + getattr(node, "items", [])
     if any(guard and "TimeoutError" in ast.unparse(guard) for guard in guards):
         return []
-    if isinstance(node, ast.Call) and re.match(r"asyncio\.(timeout|wait_for)", ast.unparse(node)):
+    if isinstance(node, ast.Call) and re.match(LIMIT, ast.unparse(node.func)):
         return [node.lineno]
     return [line for child in ast.iter_child_nodes(node) for line in unhandled_limits(child)]
 
@@ -55,7 +56,7 @@ def test_no_tool_lets_a_timeout_without_a_message_escape() -> None:
         f"{path.relative_to(ROOT)}:{line}"
         for folder in ("bench", "cluster/dev", "cluster/provisioning", "client/cli")
         for path in (ROOT / folder).rglob("*.py")
-        if path.name != "time_limits.py"
+        if path.name != "time_limits.py" and re.search(LIMIT, path.read_text())
         for line in unhandled_limits(ast.parse(path.read_text()))
     ]
     assert not found, "use `waiting_for` or `in_time`"

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans
 from timeball.bench.chaos.checkers import RULES, check_nodes
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.verify.history import (
@@ -22,7 +24,7 @@ from timeball.bench.verify.history import (
     StatusRead,
 )
 from timeball.bench.verify.run import Run
-from timeball.client.messages import ClusterView
+from timeball.client.messages import ClusterView, FoundExecution
 
 T0 = 1_764_480_000_000
 """Epoch milliseconds. The times below are relative to it."""
@@ -122,6 +124,11 @@ def test_nonzero_exit_after_terminate_is_a_violation(story: Story) -> None:
     assert broken(story) == {"ended"}
 
 
+def test_exit_just_before_a_kill_is_a_violation(story: Story) -> None:
+    story.add(NodeEnded, 2_500, node="c", code=-11, asked="kill")
+    assert broken(story) == {"ended"}
+
+
 def test_error_in_a_node_log_is_a_violation(story: Story) -> None:
     story.add(NodeLoggedError, 0, node="c", line="ERROR apply raised")
     assert broken(story) == {"complaints"}
@@ -184,3 +191,49 @@ def test_retried_create_is_dated_from_its_first_send() -> None:
     sent_us = T0 * 1000 + 700_000
     story.add(JobAcknowledged, 710, request_id="r", job_id="1", status="created", sent_us=sent_us)
     assert story.run().creations["1"].sent_us == T0 * 1000 + 100_000
+
+
+def found(name: str, queue: str, state: str, **payload: Any) -> FoundExecution:
+    blank = {one.name: None for one in msgspec.structs.fields(FoundExecution) if one.required}
+    own = {"execution_id": name, "queue": queue, "state": state, "payload": payload}
+    return FoundExecution(**blank | own)
+
+
+SCAN = [
+    found("1", "items", "succeeded", item="step"),
+    found("2", "history", "dead", number=50),
+    found("3", "notifications", "succeeded", notification={"count": 1}),
+]
+
+
+def audited(first: list[FoundExecution], second: list[FoundExecution]) -> set[str]:
+    """Return the rules that these histories of two nodes break."""
+    expected = Expected()
+    expected.items = {"step": ("workflows", "succeeded"), "rolled back": ("outbox", None)}
+    compare_scans({"a": first, "b": second}, expected)
+    check_outcomes(first, [], 0, expected)
+    return {rule for rule, finding in expected.findings().items() if finding.violations}
+
+
+@pytest.mark.parametrize(
+    ("scan", "rules"),
+    [
+        (SCAN, set()),
+        (SCAN[1:], {"workflows"}),
+        ([*SCAN, found("4", "items", "succeeded", item="step")], {"workflows"}),
+        ([*SCAN, found("4", "relayed", "succeeded", args={"item": "rolled back"})], {"outbox"}),
+        (SCAN[:2], {"notifications"}),
+        ([*SCAN, msgspec.structs.replace(SCAN[2], execution_id="4")], {"notifications"}),
+    ],
+)
+def test_audit_names_the_feature_that_lost_or_repeated_work(
+    scan: list[FoundExecution], rules: set[str]
+) -> None:
+    assert audited(scan, scan) == rules
+
+
+@pytest.mark.parametrize(
+    "other", [SCAN[1:], [*SCAN, SCAN[0]], [found("1", "items", "dead", item="step"), *SCAN[1:]]]
+)
+def test_history_that_differs_between_nodes_is_a_violation(other: list[FoundExecution]) -> None:
+    assert audited(SCAN, other) == {"readable"}

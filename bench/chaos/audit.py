@@ -1,0 +1,158 @@
+"""Reads every node's history once all work has ended, and compares it with what was submitted.
+
+A round is too short for the archive's retention to remove anything, so nothing may be missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from timeball.bench.durable import faults, shop
+from timeball.bench.history import checks
+from timeball.bench.verify.checkers import Case, Finding
+from timeball.client import Client, NotFound
+from timeball.client.messages import FoundExecution
+from timeball.client.messages.notifications import NOTIFICATION_QUEUE
+
+COMPLETE_S = 60.0
+"""How long a node may take to fetch the history that it has missed."""
+READERS = 8
+_SEARCHED_ITEMS = 20
+
+
+class Expected:
+    """What the load has been promised, and the violations so far."""
+
+    def __init__(self) -> None:
+        self.items: dict[str, tuple[str, str | None]] = {}
+        """The rule of each item, and the state of its only execution; None if it has none."""
+        self.orders: dict[int, str] = {}
+        self.history: dict[int, str] = {}
+        """Like `orders`, execution ids by number."""
+        self.hoarded: list[str] = []
+        """Executions that are too large to scan, and are read by id."""
+        self._cases: dict[str, Case] = {}
+
+    def case(self, rule: str) -> Case:
+        """Return the case of a rule."""
+        return self._cases.setdefault(rule, Case(rule))
+
+    def findings(self) -> dict[str, Finding]:
+        """Return the findings by rule."""
+        return {rule: case.finding() for rule, case in sorted(self._cases.items())}
+
+
+async def search(node: Client, **filters: Any) -> tuple[list[FoundExecution], str]:
+    """Return all that matches, and the state of the history unless every page was complete."""
+    found: list[FoundExecution] = []
+    cursor, history = None, "complete"
+    while True:
+        page = await node.search_page(
+            cursor=cursor, limit=500, consistency="strong", **{"state": "any", **filters}
+        )
+        found += page.executions
+        history = history if page.history.state == "complete" else page.history.state
+        if (cursor := page.cursor) is None:
+            return found, history
+
+
+async def scan_node(
+    name: str, node: Client, queues: Sequence[str], expected: Expected, since_ms: int
+) -> list[FoundExecution]:
+    """Check that a node can read and search its history, and return that of `queues`."""
+    case = expected.case("readable")
+    report = await checks.check_node(node, expected.history, since_ms, COMPLETE_S)
+    case.examined += len(expected.history)
+    if report.history != "complete":
+        case.violated(name, f"its history is {report.history} after {COMPLETE_S:g} s")
+    for wrong in report.wrong:
+        case.violated(name, wrong)
+    rest = iter(expected.hoarded)
+    await asyncio.gather(*(_read_each(name, node, rest, case) for _ in range(READERS)))
+    scan = [one for queue in queues for one in (await search(node, queue=queue))[0]]
+    for filters, matches in _searches(scan):
+        found = {one.execution_id for one in (await search(node, **filters))[0]}
+        expected.case("search").examined += 1
+        if differing := found ^ {one.execution_id for one in scan if matches(one)}:
+            detail = f"{filters} and a scan differ in {len(differing)}, such as {min(differing)}"
+            expected.case("search").violated(name, detail)
+    return scan
+
+
+async def _read_each(name: str, node: Client, execution_ids: Iterator[str], case: Case) -> None:
+    for execution_id in execution_ids:
+        case.examined += 1
+        try:
+            if (state := (await node.execution(execution_id)).state) != "succeeded":
+                case.violated(name, f"{execution_id} is {state}")
+        except NotFound:
+            case.violated(name, f"{execution_id} is not found")
+
+
+def _searches(
+    scan: Sequence[FoundExecution],
+) -> Iterator[tuple[dict[str, Any], Callable[[FoundExecution], bool]]]:
+    """Yield the filters of a search, and the same as a predicate."""
+    yield {"task": shop.ship.name}, lambda one: one.task == shop.ship.name
+    yield {"args": {"label": "flaky"}}, lambda one: _arguments(one).get("label") == "flaky"
+    yield {"text": "fiftieth"}, lambda one: one.queue == checks.QUEUE and one.state == "dead"
+    items = [item for one in scan if (item := _arguments(one).get("item"))]
+    for item in items[:: len(items) // _SEARCHED_ITEMS + 1]:
+        yield {"args": {"item": item}}, _has_item(item)
+
+
+def _has_item(item: str) -> Callable[[FoundExecution], bool]:
+    return lambda one: _arguments(one).get("item") == item
+
+
+def _arguments(execution: FoundExecution) -> dict[str, Any]:
+    arguments: dict[str, Any] = execution.payload.get("args", execution.payload)
+    return arguments
+
+
+def compare_scans(scans: dict[str, list[FoundExecution]], expected: Expected) -> None:
+    """Each node has every execution that any node has, once and with the same outcome."""
+    case = expected.case("readable")
+    outcomes = {one.execution_id: (one.state, one.result) for s in scans.values() for one in s}
+    for name, scan in scans.items():
+        own = defaultdict(list)
+        for one in scan:
+            own[one.execution_id].append((one.state, one.result))
+        for execution_id, outcome in outcomes.items():
+            case.examined += 1
+            if own[execution_id] != [outcome]:
+                case.violated(name, f"{execution_id} is {own[execution_id]}, not {outcome}")
+
+
+def check_outcomes(
+    scan: Sequence[FoundExecution],
+    events: Sequence[shop.Event],
+    unreported: int,
+    expected: Expected,
+) -> None:
+    """Check the items and the orders, and that every dead letter was notified once."""
+    states = defaultdict(list)
+    for one in scan:
+        states[_arguments(one).get("item")].append(one.state)
+    for item, (rule, state) in expected.items.items():
+        case, wanted = expected.case(rule), [state] if state else []
+        case.examined += 1
+        if states[item] != wanted:
+            case.violated(item, f"its executions are {states[item]}, not {wanted}")
+
+    case, results = expected.case("durable"), {one.execution_id: one.result for one in scan}
+    for order, execution_id in expected.orders.items():
+        case.examined += 1
+        own = [event for event in events if event.order == order]
+        for violation in faults.order_violations(order, str(results.get(execution_id)), own):
+            case.violated(execution_id, violation)
+
+    case = expected.case("notifications")
+    case.examined = dead = sum(one.queue == checks.QUEUE and one.state == "dead" for one in scan)
+    sent = [_arguments(one)["notification"] for one in scan if one.queue == NOTIFICATION_QUEUE]
+    notified = sum(one.get("count", 0) for one in sent)
+    if not notified <= dead <= notified + unreported:
+        case.violated("rule", f"{dead} jobs died: {notified} notified, {unreported} unreported")
