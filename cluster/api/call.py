@@ -18,9 +18,14 @@ from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.byte_semaphore import ByteSemaphore
+from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.indexes.sorted_names import SortedNames
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import QueuePredicate, is_visible
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.durable import Checkpoint
+from timeball.cluster.state.schema.operations import AnyOperation, Scoped
 
 _NO_QUERY: Final[dict[str, str]] = {}
 DECODED_BODY_BYTES: Final = 1024 * 1024
@@ -124,6 +129,30 @@ class Call:
         if job is None or self.scope is None or is_visible(job, self.scope.allows):
             return job
         return None
+
+    def may_see_relative(self, table: Table, job_id: int) -> bool:
+        """Return whether the caller may see the parent or a child of the execution with `table`."""
+        if self.scope is None:
+            return True
+        job = self.services.state.job(job_id)
+        return self.scope.allows(table.last_queue(job_id) if job is None else job.queue)
+
+    def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool:
+        """Return whether a worker gets a checkpoint. It gets the calls that it could have made."""
+        table = execution.table
+        if self.scope is None or checkpoint.child is None or table is None:
+            return True
+        job_id = checkpoint.child[0]
+        if job_id in table.queues:
+            return any(map(self.scope.allows, table.queues[job_id]))
+        job = self.services.state.job(job_id)  # a call from before feature level 9
+        return job is None or self.scope.allows(job.queue)
+
+    def propose(self, operation: AnyOperation) -> Promise[Any]:
+        """Propose an operation on existing jobs. Its effects stay within the caller's queues."""
+        if self.scope is not None and self.services.state.level >= feature_levels.SCOPED_OPERATIONS:
+            operation = Scoped(self.scope.patterns, operation)
+        return self.services.propose(operation)
 
     def accessible_id(self, job_id: int) -> int:
         """Return the job id to use in an operation: `NO_JOB` unless the caller can see the job.

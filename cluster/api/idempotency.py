@@ -90,10 +90,10 @@ class Write(Generic[T]):
         """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
         operation = audited(self._call, operation)
         if not self._request_id:
-            result: T = await self._services.propose(operation)
+            result: T = await self._call.propose(operation)
             return result
         once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
-        return self._read(await self._services.propose(once))
+        return self._read(await self._call.propose(once))
 
     async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt`, which checks the state and then proposes, unless the outcome is known.

@@ -292,7 +292,7 @@ def _put_back(
         return ItemResult.UNKNOWN  # a damaged archive: this is not that job's letter
     if job.id in store.workflows.steps_by_job and not with_workflow:
         return ItemResult.IN_WORKFLOW
-    if not replays.has_checkpoint(execution, from_checkpoint):
+    if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT
     if job.state is JobState.CANCELLED:
         return ItemResult.JOB_CANCELLED

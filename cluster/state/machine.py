@@ -125,6 +125,13 @@ def _apply_audited(store: Store, operation: operations.Audited) -> object:
     return audit.apply_audited(store, operation, _RULES)
 
 
+def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
+    store.scope = scoped.scope
+    result = _RULES[type(scoped.operation)](store, scoped.operation)
+    store.scope = ()
+    return result
+
+
 _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.CreateJobs: jobs.create_jobs,
     operations.CancelJobs: jobs.cancel_jobs,
@@ -154,6 +161,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.RewindLogTime: rewind.rewind_log_time,
     operations.Idempotent: _apply_once,
     operations.Audited: _apply_audited,
+    operations.Scoped: _apply_scoped,
     operations.DeclareJob: declare_job,
     operations.CreateApiKey: api_keys.create_api_key,
     operations.RevokeApiKey: api_keys.revoke_api_key,

@@ -37,6 +37,7 @@ from timeball.cluster.state.model.records import Execution, ExecutionState, Job,
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
@@ -130,6 +131,11 @@ class Store:
         self.notification_rules: dict[str, NotificationRule] = {}
         self.staged_letter: tuple[bytes, ...] = ()
         """The parts of a dead letter that is about to be replayed from the archive."""
+        self.scope: Scope = ()
+        """The queues of the API key whose request is being applied. Other jobs cannot be changed.
+
+        Tables and workflows store it for the effects that follow later. It is empty otherwise.
+        """
         self.memory = MemoryAccount()
         self.workflows = Workflows(self.memory)
         # Derived from the records:
@@ -363,15 +369,19 @@ class Store:
         return executions.get(nominal_ms)
 
     def job_to_change(self, job_id: int) -> Job | None:
-        """Look up a job whose own record is about to change."""
+        """Look up a job in `scope` whose own record is about to change."""
         job = self.jobs.get(job_id)
+        if self.scope and job is not None and not in_scope(self.scope)(job.queue):
+            return None
         if self.dump is not None and job is not None:
             self.dump.keep_job(job)
         return job
 
     def execution_to_change(self, job_id: int, nominal_ms: int) -> Execution | None:
-        """Look up an execution that is about to change, together with its job."""
+        """Look up an execution in `scope` that is about to change, together with its job."""
         execution = self.execution(job_id, nominal_ms)
+        if self.scope and execution is not None and not in_scope(self.scope)(execution.job.queue):
+            return None
         if self.dump is not None and execution is not None:
             self.dump.keep_execution(execution)
         return execution

@@ -15,6 +15,7 @@ from mutants.api import (
     prefetch_rules,
     rerun_rules,
     schedule_file_rules,
+    scope_rules,
     testing_rules,
 )
 from mutants.dispatch import (
@@ -126,4 +127,5 @@ MUTANTS = (
     *auth_rules.RULES,
     *rerun_rules.RULES,
     *schedule_file_rules.RULES,
+    *scope_rules.RULES,
 )

@@ -67,7 +67,7 @@ def fields(**names_by_class: str) -> set[str]:
 
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
-    " _next_job _next_token _next_occurrence",
+    " scope _next_job _next_token _next_occurrence",
     Workflows="views stopping",
     QueueCounts="leased_by_key leased_to_workflows",
     RecurringJobs="_bounds",
@@ -82,9 +82,9 @@ NOT_IN_ARCHIVE = fields(
     Execution="size",
     Table="waiting_for",
     Recurrence="live history asked begun size",
-    Workflow="agenda dropping schedule_queue queues edges size usage memory_bytes",
+    Workflow="agenda dropping scope schedule_queue queues edges size usage memory_bytes",
     Subgraph="causes failed jobs open open_steps unmet result_bytes",
-    Graph="id users requirements size job_sizes usage",
+    Graph="id users roots requirements size job_sizes usage",
     StepDefinition="job",
 )
 """What only scheduling or the memory budget needs, and what the rows of other executions hold."""

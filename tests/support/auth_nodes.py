@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from typing import Any, NamedTuple
 
 import msgspec
@@ -14,6 +15,7 @@ from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ChangeStatus
 
 ADMIN = "tb_the-key-in-the-configuration-file"
+HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
 
 def auth_table(key: str = ADMIN) -> str:
@@ -70,3 +72,52 @@ class AuthNodes(Nodes):
 
 async def read_stream(reply: Reply) -> bytes:
     return b"".join([part async for part in reply.response.stream.parts])
+
+
+def notification_rule(queue):
+    return {"condition": {"kind": "queue_stuck", "queues": [queue]}, "job": {"queue": queue}}
+
+
+def sample(endpoint, ids):
+    """Return a valid request that aims at the objects in `ids`."""
+    queue, hold = ids["queue"], {"execution_id": ids["execution_id"], "token": ids["token"]}
+    bodies = {
+        "createJob": {"queue": queue},
+        "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
+        "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
+        "sendOutboxRows": {"rows": [{"key": "k" * 32, "job": {"queue": queue}}], "seen_index": 0},
+        "releaseOutboxRows": {"keys": ["k" * 32]},
+        "putJob": {"queue": queue, "schedule": HOURLY},
+        "(check|apply)Schedules": {
+            "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
+        },
+        "declareSchedules": {
+            "jobs": [
+                {
+                    "name": f"{queue}.declared",
+                    "module": "m",
+                    "fingerprint": "1",
+                    "job": {"queue": queue, "schedule": HOURLY},
+                }
+            ]
+        },
+        "putNotificationRule": notification_rule(queue),
+        "updateJob": {"priority": 1},
+        "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
+        "previewSchedule": {"schedule": HOURLY},
+        "claimExecutions": {"queue": queue, "worker": "w", "wait_ms": 0},
+        "describeWorker": {"queues": [{"queue": queue}]},
+        "withdrawClaims": {"request_ids": [ids["request_id"]]},
+        "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
+        "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
+        "checkpointExecutions": {"items": [{**hold, "name": "a"}]},
+        "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
+        "sendMessage": {"execution_id": ids["execution_id"], "name": "a"},
+        "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
+        "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
+    }
+    matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
+    body = matching[0] if matching else {} if endpoint.body else None
+    path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), endpoint.path)
+    query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
+    return endpoint.method, path + query, body

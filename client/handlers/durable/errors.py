@@ -37,6 +37,8 @@ class StoredFailure(NonRetryable):
 class ChildFailed(StoredFailure):
     """The child of a `call` is dead, or was cancelled or skipped. Uncaught, it is not retried.
 
+    Its text has the child's id and error only if the child is in the parent's queue.
+
     Attributes:
         name: The name of the call.
         execution_id: The child's execution, which has the traceback.
@@ -53,8 +55,13 @@ class ChildFailed(StoredFailure):
         self.error_type = error.error_type
         self.message = error.message
         self._reason = error.reason
+        self._other_queue = error.other_queue
 
     def __str__(self) -> str:
+        if self._other_queue:  # an API key that is limited to the parent's queue can read this
+            return (
+                f"the child of call {self.name!r} has failed in another queue: see that checkpoint"
+            )
         text = f"the child of call {self.name!r} ({self.execution_id}) is {self.state}"
         if self._reason:
             text += f" ({self._reason})"

@@ -71,6 +71,8 @@ class ChildError(Answer, frozen=True, omit_defaults=True):
     error_type: str = ""
     message: str = ""
     backtrace: str = ""
+    other_queue: bool = False
+    """Tells a worker that the child's queue is not the parent's, whose error must not repeat it."""
 
 
 class Checkpoint(Answer, frozen=True, omit_defaults=True):

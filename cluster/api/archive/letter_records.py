@@ -82,7 +82,7 @@ async def record_of(call: Call, dead: Execution, archived: Archived | None) -> t
 
 async def children_of(call: Call, table: Table | None) -> list[Related]:
     """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
-    return await _related(call, _failed_children(table))
+    return await _related(call, _failed_children(call, table))
 
 
 async def family_of(call: Call, workflow: Workflow) -> bytes:
@@ -183,14 +183,18 @@ def _require_fitting(size: int) -> None:
         )
 
 
-def _failed_children(table: Table | None) -> list[tuple[int, int]]:
+def _failed_children(call: Call, table: Table | None) -> list[tuple[int, int]]:
     """Return the children that a replay tries again, except those that it always creates again."""
-    failed = [] if table is None else [table.checkpoints[name] for name in table.recent_failures]
-    return [
-        one.child
-        for one in failed
-        if one.child is not None and not (one.error and one.error.error_type in _NOT_RESUMED)
-    ]
+    if table is None:
+        return []
+    children = []
+    for name in table.recent_failures:
+        child, error = table.checkpoints[name].child, table.checkpoints[name].error
+        if child is not None and not call.may_see_relative(table, child[0]):
+            _warn(call, f"call {name!r} stays failed: this API key may not use its child's queue")
+        elif child is not None and not (error and error.error_type in _NOT_RESUMED):
+            children.append(child)
+    return children
 
 
 async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
@@ -204,7 +208,7 @@ async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
             if execution.table is not None:
                 related.append(Related(execution.job.id, execution.nominal_ms))
             if execution.state is ExecutionState.DEAD:
-                named += _failed_children(execution.table)
+                named += _failed_children(call, execution.table)
         async for identity, archived in _read(call, [one for one, job in jobs if job is None]):
             _check(call, identity, archived)
             if archived is None or (table := archived.execution.table) is None:
@@ -212,7 +216,7 @@ async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
             if archived.execution.state is ExecutionState.DEAD:
                 record, table = await _encoded(call, archived, None)
                 related.append(Related(*identity, record))
-                named += _failed_children(table)
+                named += _failed_children(call, table)
                 size += len(record)
             elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
                 related.append(Related(*identity, result=(table.parent, archived.execution.result)))
@@ -269,6 +273,7 @@ async def _with_ended_calls(call: Call, archived: Archived) -> tuple[JobRecord, 
     async for identity, child in _read(call, list(calls)):
         if child is not None:
             name = calls[identity]
+            table.note_end(identity[0], child.execution.job.queue)
             outcome = call_outcome(table, name, child.execution, has_memory=True)
             table.put(replace(outcome, finished_ms=child.execution.finished_ms))
             if outcome.status is CheckpointStatus.FAILED:

@@ -85,7 +85,7 @@ def render_execution(call: Call, execution: Execution, now_ms: int) -> messages.
     """Render an execution from memory or from the archive, with its workflow step."""
     job_id = execution.job.id
     step = call.services.state.workflows.steps_by_job.get(job_id)
-    view = execution_view(execution, call.request.response_format, now_ms, step)
+    view = execution_view(call, execution, call.request.response_format, now_ms, step)
     if call.archived_steps is not None and job_id in call.archived_steps:
         workflow_id, name = call.archived_steps[job_id]
         return replace(view, workflow_id=encode_workflow_id(workflow_id), step=name)

@@ -11,23 +11,20 @@ from timeball.client import messages
 from timeball.client.errors import PermissionDenied
 from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.schema.api_keys import in_scope
 
 
 class QueueScope:
     """The queues that a key is limited to: exact names, and prefixes that end in `*`."""
 
     def __init__(self, patterns: Sequence[str]) -> None:
-        self.patterns = sorted(set(patterns))
-        self._names = frozenset(one for one in patterns if not one.endswith("*"))
-        self._prefixes = tuple(one[:-1] for one in patterns if one.endswith("*"))
+        self.patterns = tuple(sorted(set(patterns)))
+        self.allows = in_scope(self.patterns)
+        """Whether a queue is in scope. Cluster-wide events have no queue, and are not."""
         digest = blake2b(" ".join(self.patterns).encode(), digest_size=12).hexdigest()
         self.request_id_prefix = f"{digest}:"
         """Puts the key's request ids into a namespace of their own. It depends on the patterns
         alone, so a retry is still recognised after the key was replaced by an equal one."""
-
-    def allows(self, queue: str) -> bool:
-        """Return whether the queue is in scope. Cluster-wide events have no queue, and are not."""
-        return queue in self._names or (queue != "" and queue.startswith(self._prefixes))
 
     def require(self, queue: str, prefix: str = "") -> None:
         """Raise PermissionDenied unless the queue is in scope, whether or not it exists."""

@@ -229,7 +229,7 @@ class CodeReconciler:
         if operation is None or self._body.dry_run:
             return result
         self._holds.confirm(result.name)  # first, so that no other request finds it abandoned
-        changed: Changed = await self._call.services.propose(operation)
+        changed: Changed = await self._call.propose(operation)
         if changed.status not in CHANGE_STATUSES:
             detail = self._refusal(changed, operation.declaration.queue)
             return DeclarationResult(result.name, "refused", detail=detail)

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, TimeballError
+from timeball.client.errors import InvalidRequest, PermissionDenied, TimeballError
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import NO_JOB, Call
 from timeball.cluster.api.durable.errors import require_level, write_error
@@ -41,6 +41,7 @@ endpoints = Endpoints("durable tasks")
 
 Item = TypeVar("Item", messages.CheckpointWrite, messages.Suspension)
 _OVERHEAD_BYTES: Final = 256
+_OTHER_QUEUE: Final = "job.queue: this API key may not use the queue of this call's child"
 _KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
 _OTHER_FIELDS: Final = {
     "value": ("delay_ms", "until_ms", "message", "timeout_ms", "job"),
@@ -145,6 +146,8 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     if kind is CheckpointKind.CALL:
         execution = call.services.state.execution(head[0], head[1])
         if execution and execution.table and item.name in execution.table.checkpoints:
+            if not call.may_resume(execution, execution.table.checkpoints[item.name]):
+                raise PermissionDenied(_OTHER_QUEUE)
             return CheckpointWrite(*head), size  # a poll, whose job must not matter any more
         child = _parse_child(call, item.job)
         return CheckpointWrite(*head, child=child), size + weight_of(child)
@@ -208,8 +211,13 @@ def _render_write(
     call: Call, item: messages.CheckpointWrite, outcome: Written | TimeballError
 ) -> messages.CheckpointResult:
     shown_id = item.execution_id[:MAX_ID_SHOWN]
+    execution = None
     if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
         outcome = write_error(call.services.state, outcome, _queue_of(call, item))
+    elif isinstance(outcome, Written) and outcome.checkpoint and outcome.checkpoint.child:
+        execution = call.services.state.execution(*_identity(call, item.execution_id))
+        if execution and not call.may_resume(execution, outcome.checkpoint):
+            outcome = PermissionDenied(_OTHER_QUEUE)  # another request has just made the call
     if isinstance(outcome, TimeballError):
         problem = outcome.problem()
         return messages.CheckpointResult(shown_id, "refused", problem.status, problem=problem)
@@ -219,7 +227,8 @@ def _render_write(
         return messages.CheckpointResult(shown_id, verdict, status)
     if _is_new_value(outcome):
         stored = replace(stored, value=b"")
-    checkpoint = worker_checkpoint(stored, call.request.response_format, outcome.remaining_ms)
+    form = call.request.response_format
+    checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms)
     return messages.CheckpointResult(shown_id, verdict, status, checkpoint, None, outcome.suspend)
 
 

@@ -39,6 +39,7 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     problems=(NOT_FOUND,),
 )
 async def list_checkpoints(call: Call) -> HandlerResult:
+    form = call.request.response_format
     order = parse_choice(call.query, "order", ("oldest", "newest")) or "oldest"
     table = await _table(call)
     matches = list(table.checkpoints.values())
@@ -49,7 +50,7 @@ async def list_checkpoints(call: Call) -> HandlerResult:
     )
     return HandlerResult(
         messages.CheckpointList(
-            checkpoints=[checkpoint_view(one, call.request.response_format) for one in found],
+            checkpoints=[checkpoint_view(call, table, one, form) for one in found],
             total=len(table.checkpoints),
             generation=table.generation,
             cursor=cursor,

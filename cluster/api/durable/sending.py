@@ -78,7 +78,7 @@ async def send_message(call: Call) -> HandlerResult:
             f"execution {execution_id} is not due yet, and a change of its schedule would remove it"
             " with its messages: send when it is due"
         )
-    written: Written = await services.propose(
+    written: Written = await call.propose(
         operations.SendMessage(
             job.id, execution.nominal_ms, body.name, message_id, value, receipt_id
         )

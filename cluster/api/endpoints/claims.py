@@ -50,11 +50,12 @@ Hold = tuple[int, int, int]
 class _PendingClaim(Deferred):
     """A claim that is waiting for its leases."""
 
-    __slots__ = ("_claim", "_format", "_request_id", "_services")
+    __slots__ = ("_call", "_claim", "_format", "_request_id", "_services")
 
     def __init__(self, call: Call, claim: ClaimRequest, request_id: str) -> None:
         """`request_id` is the claim's as the client knows it."""
         super().__init__(call.services.dispatcher.claim(claim))
+        self._call = call
         self._services = call.services
         self._request_id = request_id
         self._claim = claim
@@ -78,7 +79,7 @@ class _PendingClaim(Deferred):
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
         steps_by_job = self._services.state.workflows.steps_by_job
-        granted = deliveries(leases, self._format, steps_by_job, self._services.now_ms)
+        granted = deliveries(leases, self._format, steps_by_job, self._services.now_ms, self._call)
         counts = expiries(leases)
         return HandlerResult(
             message=_Claimed(

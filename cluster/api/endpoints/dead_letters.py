@@ -201,7 +201,11 @@ def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replaye
             reason = "it is a run or a step of a workflow: retry the workflow"
             return messages.Replayed(execution_id, "not_dead", reason)
         case ItemResult.UNKNOWN_CHECKPOINT:
-            return messages.Replayed(execution_id, "not_dead", "it has no checkpoint of that name")
+            detail = (
+                "it has no checkpoint of that name, or a call from there on has a child in a queue"
+                " that this API key may not use"
+            )
+            return messages.Replayed(execution_id, "not_dead", detail)
         case ItemResult.KEY_TAKEN:
             return messages.Replayed(execution_id, "key_taken")
         case _:  # not dead, or its job has been cancelled

@@ -98,7 +98,7 @@ async def explain_job(call: Call) -> HandlerResult:
             version=job.version,
             schedule=render_timetable(recurrence.timetable),
             timetable=timetable,
-            past=history_views(recurrence, executions, limit, now_ms, archived, before_ms),
+            past=history_views(call, recurrence, executions, limit, now_ms, archived, before_ms),
             next=upcoming,
             applied_index=services.applied_index,
             history=history,

@@ -129,7 +129,7 @@ def _schedule_view(call: Call, job: Job, fires: int, outcomes: int) -> messages.
     executions = list(state.executions_of(job))
     form = call.request.response_format
     view = job_view(job, executions, state.key_of(job), form, now_ms, fires=fires, listed=True)
-    past = history_views(recurrence, executions, outcomes + 1, now_ms) if outcomes else []
+    past = history_views(call, recurrence, executions, outcomes + 1, now_ms) if outcomes else []
     return messages.ScheduleView(
         job_id=view.job_id,
         name=recurrence.name or None,

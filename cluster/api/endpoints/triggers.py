@@ -92,7 +92,7 @@ async def trigger_job(call: Call) -> HandlerResult:
     request_id = call.scoped(parse_request_id(request))
     job_id = parse_job_id(request)
     operation = operations.TriggerJob(call.accessible_id(job_id), request_id)
-    triggered: Triggered = await services.propose(operation)
+    triggered: Triggered = await call.propose(operation)
     status = _STATUSES.get(triggered.status)
     if status is None:
         raise _trigger_error(triggered.status, request, call.job(job_id))

@@ -1,9 +1,14 @@
-"""Converts the checkpoints, messages and waits of a durable execution to API responses."""
+"""Converts the checkpoints, messages and waits of a durable execution to API responses.
+
+A caller sees nothing of a parent or a child in a queue that its API key may not use.
+"""
 
 from __future__ import annotations
 
 import heapq
-from typing import Final, Literal
+from typing import Final, Literal, Protocol
+
+from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
@@ -38,16 +43,30 @@ _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
 }
 
 
-def delivered_table(table: Table, form: Format, now_ms: int) -> messages.Durable:
-    """Render all checkpoints for the worker that gets their execution."""
+class Caller(Protocol):
+    """What the API key of a request may see; see `Call`."""
+
+    def may_see_relative(self, table: Table, job_id: int) -> bool: ...
+
+    def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool: ...
+
+
+def delivered_table(
+    execution: Execution, form: Format, now_ms: int, caller: Caller | None
+) -> messages.Durable:
+    """Render the checkpoints for the worker that gets their execution."""
+    table = execution.table
+    assert table is not None
     checkpoints = [
-        worker_checkpoint(one, form, one.remaining_ms(now_ms)) for one in table.checkpoints.values()
+        worker_checkpoint(execution, one, form, one.remaining_ms(now_ms))
+        for one in table.checkpoints.values()
+        if caller is None or caller.may_resume(execution, one)
     ]
     return messages.Durable(table.generation, checkpoints)
 
 
 def worker_checkpoint(
-    checkpoint: Checkpoint, form: Format, remaining_ms: int | None
+    execution: Execution | None, checkpoint: Checkpoint, form: Format, remaining_ms: int | None
 ) -> messages.Checkpoint:
     """Render a checkpoint for a worker, with its value exactly as it was sent."""
     return messages.Checkpoint(
@@ -58,12 +77,15 @@ def worker_checkpoint(
         remaining_ms,
         checkpoint.message,
         _child_id(checkpoint),
-        _child_error(checkpoint),
+        _child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
     )
 
 
-def checkpoint_view(checkpoint: Checkpoint, form: Format) -> messages.CheckpointView:
+def checkpoint_view(
+    caller: Caller, table: Table, checkpoint: Checkpoint, form: Format
+) -> messages.CheckpointView:
     """Render a checkpoint for a reader."""
+    checkpoint = _as_shown(caller, table, checkpoint)
     return messages.CheckpointView(
         name=checkpoint.name,
         kind=KIND_NAMES[checkpoint.kind],
@@ -88,7 +110,7 @@ def message_view(message: durable.Message, form: Format) -> messages.MessageView
     )
 
 
-def waits_of(execution: Execution) -> list[messages.Wait] | None:
+def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None:
     """Render what an execution waits for, the earliest deadline first; None unless suspended."""
     table = execution.table
     if table is None or not table.suspended:
@@ -102,16 +124,24 @@ def waits_of(execution: Execution) -> list[messages.Wait] | None:
             name=one.name,
             until_at=render_optional(one.until_ms),
             message=one.message,
-            child_id=_child_id(one),
+            child_id=_child_id(_as_shown(caller, table, one)),
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
     ]
 
 
-def parent_id(table: Table) -> str | None:
+def parent_id(caller: Caller, table: Table) -> str | None:
     """Return the id of the execution that called this one, if one did."""
     parent = table.parent
-    return None if parent is None else encode_execution_id(str(parent.job), parent.nominal_ms)
+    if parent is None or not caller.may_see_relative(table, parent.job):
+        return None
+    return encode_execution_id(str(parent.job), parent.nominal_ms)
+
+
+def _as_shown(caller: Caller, table: Table, checkpoint: Checkpoint) -> Checkpoint:
+    if checkpoint.child is None or caller.may_see_relative(table, checkpoint.child[0]):
+        return checkpoint
+    return replace(checkpoint, child=None, value=b"", error=None)
 
 
 def _deadline_ms(checkpoint: Checkpoint) -> int:
@@ -123,7 +153,13 @@ def _child_id(checkpoint: Checkpoint) -> str:
     return "" if child is None else encode_execution_id(str(child[0]), child[1])
 
 
-def _child_error(checkpoint: Checkpoint) -> messages.ChildError | None:
+def _is_in_another_queue(parent: Execution | None, checkpoint: Checkpoint) -> bool:
+    if checkpoint.child is None or parent is None or parent.table is None:
+        return False
+    return parent.table.last_queue(checkpoint.child[0]) not in ("", parent.job.queue)
+
+
+def _child_error(checkpoint: Checkpoint, other_queue: bool = False) -> messages.ChildError | None:
     error = checkpoint.error
     if error is None:
         return None
@@ -132,4 +168,5 @@ def _child_error(checkpoint: Checkpoint) -> messages.ChildError | None:
         error_type=error.error_type,
         message=error.message,
         backtrace=error.backtrace,
+        other_queue=other_queue,
     )

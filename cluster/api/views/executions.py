@@ -11,7 +11,7 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.views.durable import delivered_table, parent_id, waits_of
+from timeball.cluster.api.views.durable import Caller, delivered_table, parent_id, waits_of
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
@@ -116,7 +116,11 @@ def _attempt_view(
 
 
 def execution_view(
-    execution: Execution, form: Format, now_ms: int, step: tuple[Subgraph, int] | None = None
+    caller: Caller,
+    execution: Execution,
+    form: Format,
+    now_ms: int,
+    step: tuple[Subgraph, int] | None = None,
 ) -> messages.ExecutionView:
     """Render an execution with its attempts, and the workflow step that it runs, if any."""
     job = execution.job
@@ -146,10 +150,10 @@ def execution_view(
         expires_at=render_expiry(expires_ms(execution)),
         workflow_id=encode_workflow_id(workflow_id) if workflow_id else None,
         step=None if step is None else step[0].name_of(step[1]),
-        waiting_for=None if table is None else waits_of(execution),
+        waiting_for=None if table is None else waits_of(caller, execution),
         checkpoints=0 if table is None else len(table.checkpoints),
         unread_messages=0 if table is None else table.unread,
-        parent_id=None if table is None else parent_id(table),
+        parent_id=None if table is None else parent_id(caller, table),
     )
 
 
@@ -158,6 +162,7 @@ def deliveries(
     form: Format,
     steps_by_job: dict[int, tuple[Subgraph, int]],
     now_ms: Callable[[], int],
+    caller: Caller | None = None,
 ) -> list[messages.Delivery]:
     """Render granted leases for their worker. Consecutive ones usually share time and policy."""
     rendered: list[messages.Delivery] = []
@@ -193,7 +198,7 @@ def deliveries(
             "" if options is NO_OPTIONS else options.task,
             None if contexts is None or step is None else contexts.render(step[0], step[1]),
             policy.non_retryable_errors,
-            None if table is None else delivered_table(table, form, now_ms()),
+            None if table is None else delivered_table(execution, form, now_ms(), caller),
         )
         rendered.append(delivery)
     return rendered

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.timestamps import render_timestamp
-from timeball.cluster.api.views.durable import waits_of
+from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
@@ -51,6 +51,7 @@ _REQUESTED: dict[Origin, messages.FateName] = {
 
 
 def history_views(
+    caller: Caller,
     recurrence: Recurrence,
     executions: Sequence[Execution],
     limit: int,
@@ -70,7 +71,7 @@ def history_views(
     return [
         _outcome_view(one)
         if isinstance(one, OccurrenceOutcome)
-        else _execution_outcome_view(one, now_ms)
+        else _execution_outcome_view(caller, one, now_ms)
         for _, one in heapq.nlargest(limit, past, key=itemgetter(0))
     ]
 
@@ -122,7 +123,7 @@ def _outcome_view(fate: OccurrenceOutcome) -> messages.FateView:
     )
 
 
-def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateView:
+def _execution_outcome_view(caller: Caller, execution: Execution, now_ms: int) -> messages.FateView:
     nominal_at = render_timestamp(execution.nominal_ms)
     identity = encode_execution_id(str(execution.job.id), execution.nominal_ms)
     state = execution_state(execution)
@@ -135,7 +136,7 @@ def _execution_outcome_view(execution: Execution, now_ms: int) -> messages.FateV
         fate = (
             "planned" if waits and not execution.resumes and execution.due_ms > now_ms else "fired"
         )
-    waiting_for = waits_of(execution)
+    waiting_for = waits_of(caller, execution)
     return messages.FateView(nominal_at, nominal_at, 1, fate, reason, identity, state, waiting_for)
 
 

@@ -17,6 +17,7 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store
@@ -48,7 +49,7 @@ def _replay(
 
 def replay_dead(store: Store, execution: Execution, from_checkpoint: str = "") -> ItemResult:
     """Replay a dead execution that was looked up for a change."""
-    if not replays.has_checkpoint(execution, from_checkpoint):
+    if not replays.has_checkpoint(store, execution, from_checkpoint):
         return ItemResult.UNKNOWN_CHECKPOINT
     result = _reopen(store, execution)
     if result is ItemResult.ACCEPTED and execution.table is not None:
@@ -66,6 +67,9 @@ def _reopen(store: Store, execution: Execution) -> ItemResult:
         return ItemResult.KEY_TAKEN
     if job.state is JobState.COMPLETED and job.recurrence is not None:
         store.events.of_job(job, EventKind.JOB_REOPENED)
+    if (run := store.workflows.get(workflow_id_of(execution))) is not None:
+        store.workflows.will_change(run)
+        run.scope = store.scope  # a later entry retries it
     job.state = JobState.ACTIVE
     execution.attempts_used = 0
     execution.reason = ""

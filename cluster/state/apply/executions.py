@@ -213,9 +213,11 @@ def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
     store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
     store.touched.append(execution)
     if execution.job.options.workflow is not None:
-        store.workflows.stopping.append(execution)
-    if execution.table is not None:
-        endings.abandon(store, execution.table.children.values())
+        store.workflows.stopping.append((execution, store.scope))
+    elif execution.table is not None or store.scope:  # it may yet call a child
+        table = tables.table_of(store, execution)
+        table.scope = store.scope
+        endings.abandon(store, table.children.values(), store.scope)
 
 
 def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reason: str) -> None:

@@ -67,7 +67,8 @@ def put_job(store: Store, operation: PutJob) -> Changed:
     if named is None:
         return _create(store, new, name)
     job = store.job_to_change(named.id)
-    assert job is named
+    if job is None:
+        return Changed(ChangeStatus.OTHER_VERSION)
     if operation.only_new:
         return Changed(ChangeStatus.OTHER_VERSION, job.id, job.version)
     options = new.options or NO_OPTIONS

@@ -14,7 +14,7 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.bulk import effects, obstacles
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState
-from timeball.cluster.state.schema import bulk
+from timeball.cluster.state.schema import bulk, feature_levels
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.operations import StartBulk, StepBulk, StopBulk
 from timeball.cluster.state.schema.results import ChangeStatus
@@ -56,11 +56,14 @@ def step(store: Store, operation: StepBulk) -> ChangeStatus:
     if operation.letters and operation.moved != letters_moved(store.counters):
         return ChangeStatus.OUTDATED
     why = f"bulk:{action.id}"
+    if store.level >= feature_levels.SCOPED_OPERATIONS:
+        store.scope = action.request.scope
     outcomes = Counter(_apply(store, action, *named, why) for named in operation.executions)
     outcomes.update(
         effects.retry(store, (job_id, nominal_ms, token, record), queue)
         for job_id, nominal_ms, token, record, queue in operation.letters
     )
+    store.scope = ()
     asked_to_stop = outcomes.pop(_ASKED_TO_STOP, 0)
     action = replace(
         action,

@@ -29,6 +29,7 @@ from timeball.cluster.state.model.workflows import (
     Workflow,
     WorkflowState,
 )
+from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.workflows import StepEnd
 
 _RUNNING: Final = WorkflowState.RUNNING
@@ -91,7 +92,7 @@ class Workflows:
         """What `oldest_of` has found since a workflow last changed its state or its steps."""
         self.views: list[WorkflowsView] = []
         """Those of the snapshots in progress."""
-        self.stopping: list[Execution] = []
+        self.stopping: list[tuple[Execution, Scope]] = []
         """Within one entry: occurrences that were asked to stop while their workflows run."""
 
     def get(self, workflow_id: int) -> Workflow | None:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
+from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     MAX_MAILBOX_BYTES,
@@ -52,7 +53,9 @@ class Table:
         "mailbox_bytes",
         "overdraws",
         "parent",
+        "queues",
         "recent_failures",
+        "scope",
         "suspended",
         "unread",
         "waiting_for",
@@ -77,6 +80,13 @@ class Table:
         """It holds the overdraft (see `apply.durable.overdraft`)."""
         self.debt = 0
         """The bytes that it has stored beyond the limit of its queue."""
+        self.queues: dict[int, tuple[str, ...]] = {}
+        """The queues of the parent and the children, by job id, since those may leave memory.
+
+        A child that was moved has two: where it was called, and where it ended.
+        """
+        self.scope: Scope = ()
+        """While it is being cancelled, the queues in which its children are cancelled too."""
         self.children: dict[str, int] = {}
         """The job id of each pending call, by the name of its checkpoint."""
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
@@ -103,11 +113,14 @@ class Table:
             self.abandoned,
             self.overdraws,
             self.debt,
+            dict(self.queues),
+            self.scope,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
-        """Return the fields of `stored`, without a debt of 0, which earlier levels lack."""
-        return astuple(self.stored())[: None if self.debt else -1]
+        """Return the fields of `stored`, without those of feature level 9 while they are empty."""
+        fields = astuple(self.stored())
+        return fields if self.debt or self.queues or self.scope else fields[:-3]
 
     @staticmethod
     def from_record(record: TableRecord) -> Table:
@@ -123,6 +136,7 @@ class Table:
         table.abandoned = record.abandoned
         table.overdraws = record.overdraws
         table.debt = record.debt
+        table.queues, table.scope = dict(record.queues), record.scope
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -182,6 +196,16 @@ class Table:
             elif checkpoint.kind is CheckpointKind.RECEIVE:
                 self._receivers.setdefault(checkpoint.message, OrderedDict())[name] = None
 
+    def note_end(self, child_id: int, queue: str) -> None:
+        """Record the queue in which a child has ended."""
+        known = self.queues.get(child_id)
+        if known is not None and known[-1] != queue:
+            self.queues[child_id] = (known[0], queue)
+
+    def last_queue(self, relative_id: int) -> str:
+        """Return the last known queue of the parent or a child; "" for a call before level 9."""
+        return self.queues.get(relative_id, ("",))[-1]
+
     def first_receiver(self, message_name: str) -> Checkpoint | None:
         """Return the oldest pending receive of a message name."""
         receivers = self._receivers.get(message_name)
@@ -227,6 +251,9 @@ class Table:
     def _fill(
         self, checkpoints: list[Checkpoint], messages: list[Message], past_ids: tuple[str, ...]
     ) -> None:
+        gone = {one.child[0] for one in self.checkpoints.values() if one.child}
+        for child_id in gone - {one.child[0] for one in checkpoints if one.child}:
+            self.queues.pop(child_id, None)
         self.checkpoints, self.children, self._mailbox, self._receivers = {}, {}, {}, {}
         self.checkpoint_bytes = self.mailbox_bytes = self.unread = 0
         self._past_message_ids, self._message_ids = past_ids, set(past_ids)

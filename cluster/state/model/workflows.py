@@ -183,6 +183,8 @@ class Workflow:
         self.state = WorkflowState.RUNNING
         self.cancel = NOT_CANCELLED
         self.retries = 0
+        self.scope: tuple[str, ...] = ()
+        """The `Store.scope` of the latest cancel or retry, which the agenda carries out."""
         self.started_by: tuple[int, int] | None = None
         """The job id and nominal time of the execution that started it."""
         self.schedule_queue = ""
@@ -246,7 +248,7 @@ class Workflow:
         twin.finished_ms, twin.state, twin.cancel = self.finished_ms, self.state, self.cancel
         twin.retries, twin.started_by, twin.dropping = self.retries, self.started_by, self.dropping
         twin.subgraphs, twin.subgraphs_made = self.subgraphs.copy(), self.subgraphs_made
-        twin.schedule_queue = self.schedule_queue
+        twin.schedule_queue, twin.scope = self.schedule_queue, self.scope
         twin.agenda, twin.counts = self.agenda.copy(), self.counts.copy()
         twin.queues, twin.edges, twin.size = self.queues.copy(), self.edges, self.size
         return twin

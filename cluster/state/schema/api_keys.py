@@ -2,10 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import lru_cache
+
 import msgspec
 
 ROLES = ("submit", "work", "read", "admin")
 DIGEST_BYTES = 32
+
+Scope = tuple[str, ...]
+"""Queue names, and prefixes that end in `*`. Empty means all queues."""
+
+
+@lru_cache(maxsize=256)
+def in_scope(scope: Scope) -> Callable[[str], bool]:
+    """Return the test of whether a queue is in a scope. No limited scope has the queue ""."""
+    names = frozenset(one for one in scope if not one.endswith("*"))
+    prefixes = tuple(one[:-1] for one in scope if one.endswith("*"))
+    return lambda queue: not scope or queue in names or (queue != "" and queue.startswith(prefixes))
 
 
 class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -15,8 +29,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     """The SHA-256 hash of the key's text."""
     roles: tuple[str, ...]
-    queues: tuple[str, ...] = ()
-    """Queue names, and prefixes that end in `*`. Empty means all queues."""
+    queues: Scope = ()
     expires_ms: int = 0
     created_ms: int = 0
     """Set from log time when the key is stored."""

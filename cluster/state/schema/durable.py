@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
 
@@ -120,7 +121,9 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     parent: Parent | None = None
     abandoned: bool = False
     overdraws: bool = False
-    debt: int = 0  # feature level 9
+    debt: int = 0  # feature level 9, like the next two
+    queues: dict[int, tuple[str, ...]] = {}
+    scope: Scope = ()
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

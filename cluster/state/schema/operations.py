@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
@@ -885,6 +885,30 @@ class StageLetter(Operation, frozen=True, tag=65):
 
     number: int
     part: bytes
+
+
+class Scoped(Operation, frozen=True, tag=70):
+    """Apply `operation` for an API key that is limited to queues. Result: the operation's.
+
+    Neither it nor what follows from it changes a job in another queue; see `Store.scope`.
+    """
+
+    LEVEL = feature_levels.SCOPED_OPERATIONS
+
+    scope: Scope
+    operation: AnyOperation
+
+    def required_level(self) -> int:
+        """Return the higher of this wrapper's level and the wrapped operation's."""
+        return max(self.LEVEL, self.operation.required_level())
+
+    def item_count(self) -> int:
+        """Return the wrapped operation's count."""
+        return self.operation.item_count()
+
+    def is_new_work(self) -> bool:
+        """Return whether the wrapped operation adds work."""
+        return self.operation.is_new_work()
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

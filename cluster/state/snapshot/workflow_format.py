@@ -56,6 +56,7 @@ class WorkflowRecord(_Tagged, frozen=True, tag=4):
     dropping: bool
     subgraphs_made: int
     schedule_queue: str
+    scope: tuple[str, ...] = ()
 
 
 class SubgraphRecord(_Tagged, frozen=True, tag=5):

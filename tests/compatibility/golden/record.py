@@ -261,7 +261,13 @@ class Recorder:
             elif rng.random() < 0.01:
                 self.now_ms -= 1_000
                 chosen = [RewindLogTime(self.now_ms)]
-            self.apply(index, [self.with_id(one) for one in chosen])
+            self.apply(index, [self.with_scope(self.with_id(one)) for one in chosen])
+
+    def with_scope(self, operation: AnyOperation) -> AnyOperation:
+        """The operation, sometimes for an API key that is limited to queues."""
+        if isinstance(operation, AdminOperation | Idempotent) and self.rng.random() < 0.3:
+            return operations.Scoped(self.rng.choice([("mail",), ("é", "m*")]), operation)
+        return operation
 
     def durable_operation(self) -> AnyOperation:
         rng = self.rng

@@ -36,14 +36,21 @@ def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> C
     child = jobs.create_accepted(store, new)
     pending = replace(pending, child=(child.job.id, child.nominal_ms))
     tables.add(store, parent, pending)
+    _note_queue(store, parent, child)
     if child.state is not ExecutionState.SCHEDULED:  # it expired before it was due
         return settle_call(store, parent, pending.name, child)
     tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
+    _note_queue(store, child, parent)
     if store.level >= feature_levels.DRAINING_BUDGET:
         store.refund(child)
         overdraft.charge(store, child, child.size)
         store.charge(child)
     return pending
+
+
+def _note_queue(store: Store, execution: Execution, relative: Execution) -> None:
+    if store.level >= feature_levels.SCOPED_OPERATIONS:
+        tables.table_of(store, execution).queues[relative.job.id] = (relative.job.queue,)
 
 
 def cancel_abandoned(store: Store) -> None:
@@ -61,4 +68,6 @@ def cancel_abandoned(store: Store) -> None:
         if child.state is ExecutionState.SCHEDULED:
             child.reason = PARENT_CANCELLED
         budget -= 1 + len(child.table.children) // 10
+        store.scope, child.table.scope = child.table.scope, ()
         jobs.cancel_job(store, child.job.id)
+        store.scope = ()

@@ -18,6 +18,7 @@ from timeball.cluster.state.model.durable import Table, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import durable
+from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
 from timeball.cluster.state.store import Store
@@ -41,13 +42,15 @@ def execution_ended(store: Store, execution: Execution) -> None:
     store.durable.clear_debt(execution)
     table.abandoned = False
     if execution.cancel_requested or execution.state in _STOPPED:
-        abandon(store, table.children.values())
+        abandon(store, table.children.values(), table.scope or store.scope)
+    table.scope = ()
     link = table.parent
     if link is None:
         return
-    parent = store.execution_to_change(link.job, link.nominal_ms)
+    parent = store.execution(link.job, link.nominal_ms)  # it gets the outcome, whatever its queue
     if parent is None or parent.table is None:
         return
+    store.will_change(parent)
     has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
     if not has_ended and parent.table.children.get(link.checkpoint) == execution.job.id:
         settle_call(store, parent, link.checkpoint, execution)
@@ -57,6 +60,7 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     """Store the outcome of a child that has ended in its parent's pending checkpoint."""
     table = parent.table
     assert table is not None
+    table.note_end(child.job.id, child.job.queue)
     call = call_outcome(table, name, child, has_memory=may_grow(store, parent.job.queue, 0))
     return settle(store, parent, call)
 
@@ -93,15 +97,16 @@ def _error_of(child: Execution) -> AttemptError:
     return error
 
 
-def abandon(store: Store, job_ids: Iterable[int]) -> None:
-    """Mark unfinished children, so that `children.cancel_abandoned` cancels them."""
+def abandon(store: Store, job_ids: Iterable[int], scope: Scope) -> None:
+    """Mark the unfinished children in a scope, so that `children.cancel_abandoned` cancels them."""
+    may_cancel = in_scope(scope)
     for job_id in job_ids:
         child = child_of(store, job_id)
         if child is None or child.state in TERMINAL or child.table is None:
             continue
-        if not (child.table.abandoned or child.cancel_requested):
+        if may_cancel(child.job.queue) and not (child.table.abandoned or child.cancel_requested):
             store.will_change(child)
-            child.table.abandoned = True
+            child.table.abandoned, child.table.scope = True, scope
             heappush(store.durable.abandoned, job_id)
 
 

@@ -2,7 +2,8 @@
 
 A replay resumes. It tries again only what the task has not handled: the calls that failed, and the
 receives that timed out, after its last checkpoint was created. A child that is still a dead letter
-is replayed too, so that it resumes in turn and is not created twice.
+is replayed too, so that it resumes in turn and is not created twice. A call whose child is
+outside `Store.scope` stays as it is.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.durable.endings import abandon, child_of, settle_call
 from timeball.cluster.state.apply.durable.tables import settle, table_of
+from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import (
     CHILD_RESULT_TOO_LARGE,
@@ -38,9 +41,20 @@ _UNKNOWN: Final = AttemptError(
 )
 
 
-def has_checkpoint(execution: Execution, name: str) -> bool:
+def has_checkpoint(store: Store, execution: Execution, name: str) -> bool:
     """Return whether an execution can be replayed from this checkpoint ("": none)."""
-    return not name or (execution.table is not None and name in execution.table.checkpoints)
+    table = execution.table
+    if not name or table is None:
+        return not name
+    dropped = list(dropwhile(lambda one: one.name != name, table.checkpoints.values()))
+    return bool(dropped) and all(_may_change(store, table, one) for one in dropped)
+
+
+def _may_change(store: Store, table: Table, checkpoint: Checkpoint) -> bool:
+    if not store.scope or checkpoint.child is None:
+        return True
+    job = store.jobs.get(checkpoint.child[0])
+    return in_scope(store.scope)(job.queue if job else table.last_queue(checkpoint.child[0]))
 
 
 def children_first(executions: list[Execution | None]) -> list[int]:
@@ -86,7 +100,8 @@ def accept_result(store: Store, call: Parent, child_id: int, result: bytes) -> N
 def _drop_from(store: Store, execution: Execution, name: str) -> None:
     table = table_of(store, execution)
     dropped = set(dropwhile(lambda other: other != name, table.checkpoints))
-    abandon(store, [job_id for call, job_id in table.children.items() if call in dropped])
+    unwanted = [job_id for call, job_id in table.children.items() if call in dropped]
+    abandon(store, unwanted, store.scope)
     table.drop(dropped)
     table.generation += 1
 
@@ -94,8 +109,12 @@ def _drop_from(store: Store, execution: Execution, name: str) -> None:
 def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Execution]:
     """Make each recent failure pending again, or drop it. Return the children that it replayed."""
     table, replayed, dropped = table_of(store, parent), [], set()
-    for name in table.recent_failures:
+    failures, table.recent_failures = table.recent_failures, []
+    for name in failures:
         failed = table.checkpoints[name]
+        if not _may_change(store, table, failed):
+            table.recent_failures.append(name)
+            continue
         child = _usable_child(store, failed)
         if child is not None and child.state is ExecutionState.DEAD:
             store.will_change(child)
@@ -107,7 +126,6 @@ def _retry_failures(store: Store, parent: Execution, reopen: Reopen) -> list[Exe
             dropped.add(name)
         else:
             table.put(replace(failed, status=CheckpointStatus.PENDING, finished_ms=0, error=None))
-    table.recent_failures = []
     if dropped:
         table.drop(dropped)
     return replayed

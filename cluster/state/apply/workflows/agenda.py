@@ -57,7 +57,9 @@ def advance(store: Store) -> None:
     while busy and budget > 0:
         workflow = busy[next(iter(busy))]
         turn = min(budget, _TURN)
+        store.scope = workflow.scope
         budget -= turn - _take_turn(store, workflow, turn)
+        store.scope = ()
         if workflow.agenda:
             busy.move_to_end(workflow.id)
             continue

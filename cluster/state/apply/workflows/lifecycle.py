@@ -37,6 +37,7 @@ from timeball.cluster.state.model.workflows import (
     WorkflowState,
 )
 from timeball.cluster.state.schema import limits, workflows
+from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.operations import CancelWorkflow, CreateWorkflow, RetryWorkflow
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
@@ -124,16 +125,19 @@ def cancel_workflow(store: Store, operation: CancelWorkflow) -> WorkflowResult:
     workflow = store.workflows.get(operation.workflow)
     if workflow is None:
         return WorkflowResult(ChangeStatus.UNKNOWN)
-    changed = cancel(store, workflow, CANCEL_FORCED if operation.force else CANCEL_REQUESTED)
+    degree = CANCEL_FORCED if operation.force else CANCEL_REQUESTED
+    changed = cancel(store, workflow, degree, store.scope)
     return WorkflowResult(ChangeStatus.CHANGED if changed else ChangeStatus.UNCHANGED, workflow.id)
 
 
-def cancel(store: Store, workflow: Workflow, degree: int) -> bool:
+def cancel(store: Store, workflow: Workflow, degree: int, scope: Scope) -> bool:
     """Request that a running workflow be cancelled. Return whether that is news."""
     if workflow.state is not WorkflowState.RUNNING or workflow.cancel >= degree:
         return False
+    if scope and not all(map(in_scope(scope), workflow.queues)):  # a step has added others
+        return False
     store.workflows.will_change(workflow)
-    workflow.cancel = degree
+    workflow.cancel, workflow.scope = degree, scope
     store.workflows.schedule(workflow, (CANCEL, 0, 0, 0))
     workflow_event(store.events, EventKind.WORKFLOW_CANCEL_REQUESTED, workflow)
     return True

@@ -151,10 +151,10 @@ def _fail(
 def cancel_runs(store: Store) -> None:
     """Cancel the workflows of the occurrences that this entry asked to stop."""
     stopping = store.workflows.stopping
-    for execution in stopping:
+    for execution, scope in stopping:
         workflow = store.workflows.get(workflow_id_of(execution))
         if workflow is not None:
-            lifecycle.cancel(store, workflow, CANCEL_REQUESTED)
+            lifecycle.cancel(store, workflow, CANCEL_REQUESTED, scope)
     stopping.clear()
 
 
@@ -167,8 +167,10 @@ def retry_workflow(store: Store, operation: operations.RetryWorkflow) -> Workflo
     if retriable and _would_overlap(store, workflow):
         return WorkflowResult(ChangeStatus.BEGUN, workflow.id, OVERLAP)
     result = lifecycle.retry_workflow(store, operation)
-    execution = _occurrence_of(store, workflow)
-    if result.status is ChangeStatus.CHANGED and execution is not None:
+    if result.status is not ChangeStatus.CHANGED:
+        return result
+    workflow.scope = store.scope
+    if (execution := _occurrence_of(store, workflow)) is not None:
         store.will_change(execution)
         dead = execution.state is ExecutionState.DEAD
         if dead and replay_dead(store, execution) is ItemResult.ACCEPTED:

@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from support.auth_nodes import ADMIN, AuthNodes, read_stream
+from support.auth_nodes import ADMIN, HOURLY, AuthNodes, notification_rule, read_stream, sample
 from support.raft_harness import virtual
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
@@ -43,14 +43,9 @@ FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
 FILTERED |= {"listNotificationRules"}
 SECRET = "classified"
 """Part of the name of the foreign queue, and of its payloads, workers and errors."""
-HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
 build_once = functools.cache(build)
 each_endpoint = pytest.mark.parametrize("endpoint", ENDPOINTS, ids=lambda endpoint: endpoint.id)
-
-
-def notification_rule(queue):
-    return {"condition": {"kind": "queue_stuck", "queues": [queue]}, "job": {"queue": queue}}
 
 
 async def populate(nodes: AuthNodes) -> dict[str, str]:
@@ -88,51 +83,6 @@ async def populate(nodes: AuthNodes) -> dict[str, str]:
         "queue": SECRET,
         "worker": SECRET,
     }
-
-
-def sample(endpoint, ids):
-    """Return a valid request that aims at the objects in `ids`."""
-    queue, hold = ids["queue"], {"execution_id": ids["execution_id"], "token": ids["token"]}
-    bodies = {
-        "createJob": {"queue": queue},
-        "createJobs": {"jobs": [{"queue": "mine"}, {"queue": queue}]},
-        "createWorkflow": {"steps": {"a": {"queue": "mine"}, "b": {"queue": queue}}},
-        "sendOutboxRows": {"rows": [{"key": "k" * 32, "job": {"queue": queue}}], "seen_index": 0},
-        "releaseOutboxRows": {"keys": ["k" * 32]},
-        "putJob": {"queue": queue, "schedule": HOURLY},
-        "(check|apply)Schedules": {
-            "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
-        },
-        "declareSchedules": {
-            "jobs": [
-                {
-                    "name": f"{queue}.declared",
-                    "module": "m",
-                    "fingerprint": "1",
-                    "job": {"queue": queue, "schedule": HOURLY},
-                }
-            ]
-        },
-        "putNotificationRule": notification_rule(queue),
-        "updateJob": {"priority": 1},
-        "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
-        "previewSchedule": {"schedule": HOURLY},
-        "claimExecutions": {"queue": queue, "worker": "w", "wait_ms": 0},
-        "describeWorker": {"queues": [{"queue": queue}]},
-        "withdrawClaims": {"request_ids": [ids["request_id"]]},
-        "(start|heartbeat|complete|fail|release)Execution": {"token": ids["token"]},
-        "(start|heartbeat|complete|fail|release)Executions": {"items": [hold]},
-        "checkpointExecutions": {"items": [{**hold, "name": "a"}]},
-        "suspendExecutions": {"items": [{**hold, "delay_ms": 1}]},
-        "sendMessage": {"execution_id": ids["execution_id"], "name": "a"},
-        "(replay|purge)Dead": {"execution_ids": [ids["dead"]]},
-        "(preview|start)Bulk": {"action": "cancel", "filter": {"queue": queue}},
-    }
-    matching = [body for pattern, body in bodies.items() if re.fullmatch(pattern, endpoint.id)]
-    body = matching[0] if matching else {} if endpoint.body else None
-    path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), endpoint.path)
-    query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
-    return endpoint.method, path + query, body
 
 
 @each_endpoint
