@@ -24,9 +24,10 @@ if __name__ == "__main__":
 from msgspec.structs import replace
 
 from support.sim import run
-from support.sim.clients import durable, members, reader, timekeeper
+from support.sim.clients import durable, members, reader, tasks, timekeeper
 from support.sim.clients.base import Worker
 from support.sim.clients.durable_worker import DurableWorker, Program, Step
+from support.sim.clients.task_programs import filling_program
 from support.sim.faults import INTERRUPT, LEADER, QUIET_MS, Fault
 from support.sim.limits import Limits
 from support.sim.plans import Plan
@@ -143,6 +144,17 @@ DEATHS = Scenario(8, patches=[misbehaving(1.0)], workers=3, submitters=6, notifi
 SMALL_BUFFER = Scenario(
     4, workers=1, submitters=3, archive=True, limits=Limits(keep_finished=0, archive_buffer_bytes=1)
 )
+FULL_BUDGET = Scenario(
+    3,
+    patches=[
+        (tasks, "LARGE_BYTES", (8_000,)),
+        (tasks, "WAVES", (filling_program,)),
+        (tasks, "STALL_S", 8.0),
+        (run, "SETTLE_S", 5.0),
+    ],
+    real_worker=True,
+    limits=Limits(max_state_bytes=60_000),
+)
 DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
@@ -214,6 +226,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "deadlines-are-rounded": (STEPS, {"sleep_early"}),
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
     "call-creates-two-children": (CALLS, {"child_once"}),
+    "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
     "index-reads-a-deleted-job": (SEARCHES, {"derived"}),
     "failed-view-halts-the-node": (SEARCHES, {"halt"}),
     "index-misses-changes": (RETRIES, {"search"}),

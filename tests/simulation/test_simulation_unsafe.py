@@ -15,6 +15,7 @@ from support.sim.unsafe import UNSAFE
 
 RAFT_TESTS = Path(__file__).parents[1] / "raft"
 MAX_SEEDS = 25
+STUCK = {"stuck", "task_stuck"}
 
 BEYOND_RANDOM_SEEDS = {
     "any-log-may-lead": "test_candidate_with_a_shorter_log_gets_no_vote",
@@ -67,7 +68,7 @@ def test_simulation_checkers_detect_each_injected_bug(name: str, patchable: Pool
     assert any(patchable.apply(is_found, (name, seed)) for seed in range(MAX_SEEDS))
 
 
-@pytest.mark.parametrize("name", [name for name, (_, rules) in BUGS.items() if "stuck" in rules])
+@pytest.mark.parametrize("name", [name for name, (_, rules) in BUGS.items() if STUCK & rules])
 def test_scenario_is_not_stuck_without_its_bug(name: str):
     scenario, _ = BUGS[name]
     assert scenario.violations(0) == []

@@ -8,14 +8,16 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from timeball.client.worker.checkpoints import CheckpointWriter
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.durable import checkpoints, children, tables
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import Checkpoint
 
-Patch = tuple[Any, str, Callable[..., Any]]
+Patch = tuple[Any, str, Any]
 
 
 def _last_write_wins() -> list[Patch]:
@@ -102,6 +104,24 @@ def _call_creates_two_children() -> list[Patch]:
     return [(children, "call", twice)]
 
 
+def _full_budget_deadlocks() -> list[Patch]:
+    """Only the whole budget limits checkpoints, and a refused one is retried in its slot."""
+    settle = CheckpointWriter._settle
+
+    def retry_in_slot(self: CheckpointWriter, batch: list[Any], results: list[Any]) -> None:
+        for write, result in zip(batch, results, strict=True):
+            if result.status == 429 and write.item.kind != "call":
+                self._retry([write], "no room")
+            else:
+                settle(self, [write], [result])
+
+    never = feature_levels.SUPPORTED_LEVEL + 1
+    return [
+        (feature_levels, "DRAINING_BUDGET", never),
+        (CheckpointWriter, "_settle", retry_in_slot),
+    ]
+
+
 DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "last-checkpoint-write-wins": _last_write_wins,
     "delivery-lacks-a-checkpoint": _delivery_lacks_a_checkpoint,
@@ -112,4 +132,5 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "deadlines-are-rounded": _deadlines_are_rounded,
     "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],
     "call-creates-two-children": _call_creates_two_children,
+    "full-budget-deadlocks": _full_budget_deadlocks,
 }

@@ -29,6 +29,9 @@ PROBE_S = 3.0
 """The time between two jobs of the plain queue."""
 PLAIN_S = 20.0
 """Once faults have ended, a job of the plain queue must end within this time."""
+WAVES = (programs.filling_program, programs.filling_program, programs.aligned_program)
+LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
+"""Each run has one of these as the size of its large values."""
 SMALL_BYTES = 10_000
 """More than a program stores beside its large values."""
 _TEMPORARY = (Overloaded, OutcomeUnknown, Unavailable)
@@ -44,7 +47,7 @@ class TaskWorkload:
         self.urls = urls = [f"http://{one.settings.node(one.name).http}" for one in places]
         self.rng = rng = random.Random(f"{seed}/tasks")
         self.ended = asyncio.Event()
-        self._large_bytes = rng.choice([4_000, 8_000, 8_000, 20_000, 60_000])
+        self._large_bytes = rng.choice(LARGE_BYTES)
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
@@ -106,7 +109,7 @@ class TaskWorkload:
         if self._left_s() <= 0:
             return
         await asyncio.sleep(rng.uniform(0, self._left_s()))
-        shape = rng.choice([programs.filling_program] * 2 + [programs.aligned_program])
+        shape = rng.choice(WAVES)
         count = rng.choice([6, 8] if self._large_bytes > SMALL_BYTES else [8, 12, 20])
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
