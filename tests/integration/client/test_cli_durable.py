@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from timeball.client import Failure, SyncClient
 from timeball.client.cli import main
-from timeball.client.messages import CheckpointWrite, Suspension
+from timeball.client.messages import CheckpointWrite, NewStep, Suspension
 
 
 @pytest.fixture
@@ -97,3 +97,17 @@ def test_cli_suggests_a_search_and_calls_a_queue_without_workers_stuck(urls, cli
         time.sleep(0.2)
     assert re.search(r"(?m)^state +stuck$", shown)
     assert re.search(r"(?m)^cli-stuck +stuck ", cli("queue", "list"))
+
+
+def test_cli_does_not_count_a_suspended_step_as_scheduled(urls, cli):
+    with SyncClient(urls) as client:
+        steps = {name: NewStep(queue="cli-steps") for name in "ab"}
+        workflow = client.create_workflow(steps).workflow_id
+        claim = {"worker": "w", "queue": "cli-steps", "max_executions": 1, "wait_ms": 20_000}
+        [held] = client.claim(**claim).executions
+        client.suspend([Suspension(held.execution_id, held.token, delay_ms=86_400_000)])
+    shown = cli("workflow", "get", workflow, "--consistency", "strong")
+    assert sorted(re.findall(r"(scheduled|suspended) 1\b", shown)) == ["scheduled", "suspended"]
+    assert "scheduled or suspended 2" in cli(
+        "workflow", "list", "--queue", "cli-steps", "--consistency", "strong"
+    )
