@@ -97,13 +97,12 @@ def chaos(
     if not kinds:
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
     kinds = [kind for kind in kinds if kind in KINDS]
+    mix = Mix(rate, memory_mib, slow_readers, tls, proxied=bool(kinds))
     keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)
     with progress_printer() as show:
-        running = _rounds(
-            minutes * 60, chosen, Mix(rate, memory_mib, slow_readers, tls), kinds, keep, show
-        )
+        running = _rounds(minutes * 60, chosen, mix, kinds, keep, show)
         rounds = run_or_exit(running, (NodeFailed, TimeoutError))
     report = summarise(chosen, rounds)
     if as_json:

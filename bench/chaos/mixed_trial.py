@@ -49,6 +49,8 @@ class Mix(NamedTuple):
     """Each node's memory. With it, one queue fills the budget."""
     slow_readers: int = 0
     tls: bool = False
+    proxied: bool = True
+    """Only faults need the proxies, which take much of this process's time."""
 
     @property
     def presses(self) -> bool:
@@ -183,6 +185,8 @@ class MixedTrial:
         )
         if self._mix.memory_mib:
             cluster.launcher = memory_cap(self._mix.memory_mib)
+        if not self._mix.proxied:
+            cluster.bypass_proxies()
         return cluster
 
     def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> MixedLoad:

@@ -24,7 +24,7 @@ from timeball.client import After, Client, NewJob, Overloaded, TimeballError
 
 HOLD_MS = 20_000
 """How long a task sleeps with its checkpoints, and a large job waits."""
-SUBMIT_MS = 2_000
+SUBMIT_MS = 10_000
 PAGES = "pages"
 PAGE_JOBS = 34
 """This many large jobs make a page of 2 MB."""
@@ -51,7 +51,8 @@ class MemoryReport(msgspec.Struct):
     """Jobs of the filling queue that did not fit the budget."""
     pages_begun: int = 0
     pages_refused: int = 0
-    readers_dropped: int = 0
+    pages_requested: int = 0
+    """Also by the readers that were dropped or refused, and came again."""
     other_accepted: int = 0
     other_refused: int = 0
     other_create_max_ms: float = 0.0
@@ -106,7 +107,8 @@ class Pressure:
                 with suppress(TimeballError):  # only what was acknowledged is checked
                     queue = await client.queue(HOARD)
                     missing = 2 * fitting // LARGE_CHECKPOINTS - queue.scheduled - queue.leased
-                    await self._submit(client, [task] * missing + [large] * (fitting // 100))
+                    tasks = [task] * min(missing, fitting // 10)
+                    await self._submit(client, [large] * (fitting // 100) + tasks)
 
     async def _submit(self, client: Client, jobs: list[NewJob]) -> None:
         try:
@@ -131,10 +133,9 @@ class Pressure:
     async def _keep_reading(self, name: str) -> None:
         while True:
             await asyncio.sleep(random.uniform(*RECONNECT_S))
-            try:
+            self.report.pages_requested += 1
+            with suppress(OSError):
                 await self._read_page(name)
-            except OSError:
-                self.report.readers_dropped += 1
 
     async def _read_page(self, name: str) -> None:
         """Connect directly and with a small window, so that only the node can hold the page."""

@@ -46,6 +46,12 @@ class ProxiedCluster(LocalCluster):
             with os.fdopen(descriptor, "w", encoding="utf-8") as file:
                 file.write(own)
 
+    def bypass_proxies(self) -> None:
+        """Connect everything directly. Call it before `start`, if no link will be broken."""
+        self.client_urls = self.urls
+        for name in self.names:
+            self.config_of(name).write_bytes(self.config.read_bytes())
+
     def config_of(self, name: str) -> Path:
         """The node's own configuration."""
         return self.config.with_name(f"{self.config.stem}-{name}.toml")

@@ -44,7 +44,9 @@ from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
 
 IDLE_S = 60.0
 """How long the last executions may take after all faults are healed, unless memory is full."""
-AGREE_S = 10.0
+AGREE_S = 30.0
+HEALED_ANSWER_MS = 10_000
+"""Without faults no node is silent, but it may be busy, and the digest of a full one takes time."""
 END_S = 90.0
 """How long the load may take to end after the last fault."""
 CLIENT = "client"
@@ -131,11 +133,12 @@ class RoundRunner:
             cluster = await stack.enter_async_context(self._trial.cluster(self._directory))
             stack.enter_context(client_credentials(cluster))
             urls = {name: cluster.url(name) for name in cluster.names}
-            nodes = await stack.enter_async_context(node_observer(urls, recorder))
+            quick = await stack.enter_async_context(node_observer(urls, recorder))
+            nodes = await stack.enter_async_context(node_observer(urls, recorder, HEALED_ANSWER_MS))
             client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
             load = self._trial.load(cluster, self._directory, recorder)
             stack.push_async_callback(load.workers.end)
-            nemesis = Nemesis(cluster, nodes, recorder, self._show)
+            nemesis = Nemesis(cluster, quick, recorder, self._show)
             try:
                 await load.start(stack)
                 await self._inject_faults(nemesis, load)

@@ -169,12 +169,14 @@ def client_credentials(cluster: LocalCluster) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def node_observer(urls: Mapping[str, str], recorder: Recorder) -> AsyncIterator[Nodes]:
+async def node_observer(
+    urls: Mapping[str, str], recorder: Recorder, answer_ms: int = ANSWER_MS
+) -> AsyncIterator[Nodes]:
     """Open a client for each node, given by name."""
     async with AsyncExitStack() as stack:
         clients = {
             name: await stack.enter_async_context(
-                Client([url], timeout_ms=ANSWER_MS, read_your_writes=False)
+                Client([url], timeout_ms=answer_ms, read_your_writes=False)
             )
             for name, url in urls.items()
         }
