@@ -48,7 +48,9 @@ def problems(view: ClusterView) -> list[str]:
         elif node.standing in ("blank", "joining"):
             found.append(f"node {node.name} is not a voter yet (status: {node.standing})")
         elif not node.votes:
-            found.append(f"node {node.name} is not a voter yet (it is catching up)")
+            is_held = any((p.node, p.kind) == (node.name, "http_address") for p in view.problems)
+            why = "its HTTP address does not work" if is_held else "it is catching up"
+            found.append(f"node {node.name} is not a voter yet ({why})")
     moved = {(node.name, "http_address") for node in view.nodes if node.uses_old_addresses}
     found += [
         f"node {problem.node}: {problem.text}"

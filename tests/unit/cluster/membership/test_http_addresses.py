@@ -30,6 +30,8 @@ async def test_new_node_has_no_vote_while_its_http_address_is_wrong(growing, ans
         reason = f"cannot reach node d at http://d.test:7001: {why}"
         assert reason in _join_status(await client.members(), "d")
         assert any(reason in one.detail for one in (await client.findings()).findings)
+        (degraded,) = health.problems(await client.cluster())
+        assert degraded == "node d is not a voter yet (its HTTP address does not work)"
         assert "d.test" not in nodes.web.given_a_key
 
         del nodes.web.routes["d.test:7001"]
