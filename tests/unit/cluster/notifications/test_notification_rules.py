@@ -437,7 +437,9 @@ async def test_rule_that_could_not_work_is_refused(history_nodes, monkeypatch):
 
 
 @virtual
-async def test_error_in_one_rule_does_not_silence_the_others(history_nodes, monkeypatch, caplog):
+async def test_error_in_one_rule_does_not_silence_the_others(
+    history_nodes, monkeypatch, view_failures
+):
     def decide(services, rule, original=notifier.decide_events):
         if rule.definition.name == "broken":
             raise ValueError
@@ -449,4 +451,4 @@ async def test_error_in_one_rule_does_not_silence_the_others(history_nodes, monk
     await put(client, name="working")
     await kill(client)
     assert [one.rule for one in await receive(client)] == ["working"]
-    assert "could not check the notification rule 'broken'" in caplog.text
+    assert "will be rebuilt: notifications" in view_failures.pop()
