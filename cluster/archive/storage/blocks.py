@@ -24,9 +24,10 @@ from timeball.cluster.archive.rows import DEAD, SKIPPED, STEPS, WORKFLOW, Row, d
 from timeball.cluster.archive.storage import contents, outlines, workflows
 from timeball.cluster.archive.storage.database import scalar
 from timeball.cluster.archive.storage.spare_time import SpareTime
-from timeball.cluster.archive.storage.terms import job_range_term, terms_of
+from timeball.cluster.archive.storage.terms import job_range_term, recurring_term, term, terms_of
 from timeball.cluster.archive.storage.value_index import ValueIndex
 
+_DEAD_TERM = term(f"state:{DEAD}")
 ERA_POSTINGS = 50_000
 _POSTING_BYTES, _RUN_BYTES, _BLOCK_BYTES = 30, 40, 200
 """Estimates of the space that a block takes outside its own row."""
@@ -123,6 +124,27 @@ class Blocks:
         else:
             run = scalar(self.db, f"{sql} AND nominal_ms = ?", job, nominal_ms)
         return [run] if run else self.holding_one_shot(job)
+
+    def holding_removed(self, removals: list[Row]) -> set[int]:
+        """Return the blocks that may hold the dead letters that were replayed or purged.
+
+        `runs` lists only the latest row of a run, which may have ended again since its replay.
+        """
+        found: set[int] = set()
+        ended_again: set[tuple[int, int]] = set()
+        sql = "SELECT position FROM runs WHERE job = ? AND nominal_ms = ?"
+        for row in removals:
+            found.update(self.holding(row.job, row.nominal_ms))
+            if scalar(self.db, sql, row.job, row.nominal_ms) > row.position:
+                ended_again.add((row.job, row.nominal_ms))
+        for job in {job for job, _ in ended_again}:
+            for block in map(
+                self.get, list(self.posted(recurring_term(job), removals[-1].position))
+            ):
+                rows = self.rows(block) if self.has_terms(block.id, [_DEAD_TERM]) else []
+                if any((row.job, row.nominal_ms) in ended_again for row in rows):
+                    found.add(block.id)
+        return found
 
     def holding_one_shot(self, job: int) -> list[int]:
         """Return the blocks that may hold a one-shot job, newest first."""

@@ -297,7 +297,7 @@ class Writer:
     def _remove(self, removals: list[Row]) -> None:
         before = {(row.job, row.nominal_ms): row.position for row in removals}
         replays = {_identity(row): row for row in reversed(removals) if row.state == REPLAYED}
-        for block_id in {found for key in before for found in self._blocks.holding(*key)}:
+        for block_id in self._blocks.holding_removed(removals):
             block = self._blocks.get(block_id)
             rows = self._blocks.take(block)
             kept = [row for row in rows if row.position > before.get((row.job, row.nominal_ms), 0)]

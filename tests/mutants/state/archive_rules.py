@@ -195,6 +195,14 @@ RULES = (
         ["test_backfill_does_not_repeat_runs_that_only_the_archive_has"],
     ),
     Mutant(
+        "replayed-run-stays-dead",
+        "A replay removes a run's dead letter, also if the run has ended again.",
+        "cluster/archive/storage/blocks.py::Blocks.holding_removed",
+        "ended_again.add((row.job, row.nominal_ms))",
+        "pass",
+        ["test_replayed_run_that_succeeds_before_the_next_write_is_no_dead_letter"],
+    ),
+    Mutant(
         "wrong-clock-erases-the-archive",
         "Records age at a bounded rate when the clock jumps ahead.",
         f"{SERVICE}._expiry_time",

@@ -3,6 +3,7 @@
 from support.archive.history_nodes import history_nodes  # noqa: F401
 from support.raft_harness import virtual
 from timeball.client import Cron, Failure
+from timeball.cluster.state.schema.operations import Replay
 
 DAY_MS = 86_400_000
 
@@ -45,3 +46,18 @@ async def test_repeat_of_a_skipped_trigger_says_so_when_only_the_archive_has_it(
     await client.trigger_job(job_id)
     for _ in range(2):
         assert (await client.trigger_job(job_id, request_id="r")).status == "skipped"
+
+
+@virtual
+async def test_replayed_run_that_succeeds_before_the_next_write_is_no_dead_letter(history_nodes):  # noqa: F811
+    nodes = history_nodes()
+    client = await nodes.ready()
+    await client.trigger_job(await nightly(client))
+    (dead,) = await nodes.finish(error="Boom")
+    await nodes.archive().caught_up()
+    nodes.links["a"].gate.clear()
+    await nodes.apply(Replay([(*map(int, dead.split("-")), 0)]))
+    await nodes.finish()
+    nodes.links["a"].gate.set()
+    found = [one async for one in client.search_executions(state="finished")]
+    assert [one.state for one in found] == ["succeeded"]
