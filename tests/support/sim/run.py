@@ -334,7 +334,9 @@ class Simulation:
         if final is None:
             self._consensus_checker.violated(f"stuck: {self._standing()}")
         else:
-            self._consensus_checker.violations += judge(self.events, final)
+            self._consensus_checker.violations += judge(
+                self.events, final, sheds_attempts=self.plan.limits.refuses
+            )
             self._consensus_checker.violations += self._around.demands.judge(final)
             self._consensus_checker.violations += judge_timetables(
                 self.events, final, skewed=self._skewed, forgets=self.plan.limits.forgets

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from support.sim.checks.timetable_events import QUEUE
 from timeball.bench.verify.checkers import check
-from timeball.bench.verify.history import AnyEvent, FinalState
+from timeball.bench.verify.history import AnyEvent, FinalState, ReportAnswered
 from timeball.bench.verify.run import Run
 
 
@@ -94,8 +94,22 @@ class CheckerClock:
         return self._highest_us
 
 
-def judge(events: list[AnyEvent], final: FinalState) -> list[str]:
-    """Compare what clients observed with the cluster's final state."""
+def judge(events: list[AnyEvent], final: FinalState, *, sheds_attempts: bool) -> list[str]:
+    """Compare what clients observed with the cluster's final state.
+
+    With `sheds_attempts`, an execution that waited for a retry may have lost its earlier attempts.
+    """
+    if sheds_attempts:
+        first = {
+            one.execution_id: one.attempts[0].token for one in final.executions if one.attempts
+        }
+        events = [
+            one
+            for one in events
+            if not isinstance(one, ReportAnswered)
+            or one.kind == "complete"
+            or one.token >= first.get(one.execution_id, 0)
+        ]
     # The timetable checkers cover these jobs, so they do not count as unrequested.
     others = [job for job in final.jobs if job.queue != QUEUE]
     findings = check(Run(events, replace(final, jobs=others)))
