@@ -35,6 +35,15 @@ _RECORD_BYTES = 1_000
 """More than retention frees with a record, beyond the sizes that the record gives."""
 
 
+class _UnlimitedKey:
+    """The caller of a view, who may see every queue."""
+
+    def may_see_relative(self, *_: object) -> bool:
+        return True
+
+    may_resume = may_see_relative
+
+
 class Facts(NamedTuple):
     """What a search can ask of an execution."""
 
@@ -160,7 +169,7 @@ class History:
         self._jobs[job.id] = job
         self._largest = max(self._largest, job.size + execution.size)
         if execution.finished_ms:
-            rendered = execution_view(execution, "msgpack", state.log_time_ms)
+            rendered = execution_view(_UnlimitedKey(), execution, "msgpack", state.log_time_ms)
             view = msgspec.msgpack.decode(msgspec.msgpack.encode(rendered), type=type(rendered))
             view = view if origin is None else replace(view, origin=origin.name.lower())
         errors = [one.error for one in execution.attempts if one.error is not None]
