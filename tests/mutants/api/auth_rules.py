@@ -92,9 +92,9 @@ RULES = (
     Mutant(
         "auth-name-is-a-prefix",
         "A pattern without a star matches one queue only.",
-        f"{PRINCIPAL}::QueueScope.allows",
-        "queue in self._names",
-        "queue.startswith(tuple(self._names))",
+        "cluster/state/schema/api_keys.py::in_scope",
+        "queue in names",
+        "queue.startswith(tuple(names))",
         HIDDEN,
     ),
     Mutant(

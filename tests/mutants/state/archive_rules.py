@@ -56,7 +56,7 @@ RULES = (
         f"{SERVICE}.may_apply",
         "if not self._is_down():",
         "if False:",
-        ["test_large_executions_that_end_in_one_report_are_all_readable"],
+        ["test_a_node_waits_for_a_slow_archive_within_its_buffer"],
     ),
     Mutant(
         "hung-archive-stops-the-node",

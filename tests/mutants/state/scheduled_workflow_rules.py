@@ -53,7 +53,7 @@ RULES = (
         "run-ignores-a-cancel",
         "Cancelling or superseding an occurrence cancels its workflow.",
         "cluster/state/apply/executions.py::request_cancel",
-        "store.workflows.stopping.append(execution)",
+        "store.workflows.stopping.append((execution, store.scope))",
         "pass",
         OVERLAP,
     ),

@@ -50,6 +50,7 @@ async def test_large_executions_that_end_in_one_report_are_all_readable(history_
         await client.fail([Failure(*run.hold, "Boom", "it broke") for run in runs])
     else:
         await client.complete([Success(*run.hold) for run in runs])
+    await client.create(queue="mail")
     await nodes.complete()
     for name in "abc":
         assert [(await nodes.client(name).execution(run.id)).state for run in runs] == [state] * 6
