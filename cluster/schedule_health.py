@@ -131,6 +131,8 @@ class ScheduleJudge:
         job, dispatcher = run.job, self._dispatcher
         if dispatcher is None:
             return ""
+        if dispatcher.waiting_for_room(job.queue):
+            return f": queue {job.queue} has filled its quota or its share of the memory budget"
         if limits := dispatcher.held_back_by(job.queue):
             return f": queue {job.queue} is at its limit {limits[0]}"
         if job.options.requires and dispatcher.waiting_claims(job.queue):

@@ -60,7 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "The state of {{ $labels.job }} takes over 60 % of its memory budget."
-          description: "New work will soon get 429. Add workers, cancel jobs, or give the nodes more memory."
+          description: "New work will soon get 429. Let jobs finish, cancel them, or give the nodes more memory."
       - alert: TimeballSnapshotsFailing
         expr: increase(timeball_raft_snapshot_failures_total[15m]) > 0
         labels:

@@ -57,7 +57,7 @@ def problems(view: ClusterView) -> list[str]:
         for problem in view.problems
         if problem.severity == "critical" and (problem.node, problem.kind) not in moved
     ]
-    found += filter(None, (view.obstacle, view.clock_warning))
+    found += filter(None, (view.obstacle, view.clock_warning, view.memory_problem))
     return found
 
 

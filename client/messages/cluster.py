@@ -204,6 +204,8 @@ class ClusterView(Answer, frozen=True, kw_only=True):
     """Its budget, if it has one."""
     memory_warning: str | None = None
     """Says that the state is close to its budget."""
+    memory_problem: str | None = None
+    """Says that the budget is full; on the leader, also that executions wait for room."""
     cluster_id: str | None = None
     """Stays the same when the members change."""
     members_index: int = 0

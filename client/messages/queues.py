@@ -110,6 +110,8 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     wait_reason: WaitReason | None = None
     suspended: int = 0
     """How many of the `scheduled` executions are suspended."""
+    waiting_for_room: int = 0
+    """How many of the `ready` executions wait because the queue has no room for what they store."""
 
 
 class QueueList(Answer, frozen=True):

@@ -35,12 +35,12 @@ _NO_ROOM = {
         " hold jobs: let workers catch up, raise `max_pending`, or use an existing queue"
     ),
     ChangeStatus.NO_MEMORY: (
-        "the cluster's memory budget has no room for new work: let workers catch up, cancel jobs,"
+        "the cluster's memory budget has no room for new work: let jobs finish, cancel some,"
         " or give the nodes more memory"
     ),
     ChangeStatus.OVER_QUOTA: (
-        "{} has reached its quota (its `max_pending` or `max_bytes`): let workers catch up,"
-        " cancel jobs, or raise the quota"
+        "{} has reached its quota (its `max_pending` or `max_bytes`): let jobs finish,"
+        " cancel some, or raise the quota"
     ),
     ChangeStatus.OVER_PENDING_SHARE: (
         "{} has reached its share of the cluster's limit of pending executions"
@@ -49,7 +49,7 @@ _NO_ROOM = {
     ),
     ChangeStatus.OVER_MEMORY_SHARE: (
         "{} has reached its share of the cluster's memory budget, and the rest is kept for"
-        " other queues: let workers catch up, cancel jobs, or give the nodes more memory"
+        " other queues: let jobs finish, cancel some, or give the nodes more memory"
     ),
 }
 MAY_BE_GONE = "check it for typos, and note that finished work is kept for a limited time"

@@ -157,12 +157,14 @@ class Dispatcher:
         """Due executions of a queue that no claim has taken."""
         return 0 if self._scheduler is None else self._scheduler.ready.depth(queue)
 
-    def waiting_for_room(self) -> dict[str, int]:
-        """Return how many due executions wait for room, for each queue that has any."""
-        if self._scheduler is None:
-            return {}
-        blocked = self._scheduler.ready.without_room
-        return {queue: depth for queue in blocked.gates if (depth := blocked.depth(queue))}
+    def waiting_for_room(self, queue: str) -> int:
+        """Return how many due executions of a queue wait for room."""
+        return 0 if self._scheduler is None else self._scheduler.ready.without_room.depth(queue)
+
+    def queues_without_room(self) -> list[str]:
+        """Return the queues in which executions wait for room, by name."""
+        gates = () if self._scheduler is None else self._scheduler.ready.without_room.gates
+        return sorted(filter(self.waiting_for_room, gates))
 
     def held_back_by(self, queue: str) -> list[str]:
         """Return the settings that currently keep a queue's due executions from claims."""

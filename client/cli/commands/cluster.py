@@ -61,10 +61,14 @@ def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
-    cli.show(
-        view, lambda: _text(_with_progress(cli, view), _leader_counts(cli, view, read_options))
-    )
-    if problems := health.problems(view):
+    counts = _leader_counts(cli, view, read_options)
+    cli.show(view, lambda: _text(_with_progress(cli, view), counts))
+    full = [  # a follower's own view does not know them
+        f"queue {queue.name} is full. {queue.wait_reason.text}"
+        for queue in counts.values()
+        if queue.waiting_for_room and queue.wait_reason
+    ]
+    if problems := health.problems(view) + full:
         for problem in problems:
             _report(f"Degraded: {printable(problem)}")
         raise click.exceptions.Exit(health.EXIT_DEGRADED)

@@ -24,7 +24,7 @@ from timeball.client.tasks.durable.writers import Writer
 
 log = logging.getLogger("timeball.worker")
 
-_MAX_UNSTORED = 1_024
+_MAX_UNSTORED = 256
 
 
 class Table:

@@ -106,7 +106,9 @@ def _check_node(view: ClusterView) -> Iterator[Finding]:
     if archive is not None and archive.state in ("incomplete", "degraded"):
         title = f"The archive of node {name} is {archive.state}"
         yield _of_cluster("warning", title, archive.detail)
-    if view.memory_warning:
+    if view.memory_problem:
+        yield _of_cluster("critical", "Work waits for memory", view.memory_problem)
+    elif view.memory_warning:
         yield _of_cluster("warning", "The cluster is low on memory", view.memory_warning)
     if view.clock_warning:
         yield _of_cluster("warning", "The clocks disagree", view.clock_warning)

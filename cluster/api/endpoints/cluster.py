@@ -18,11 +18,13 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.timestamps import render_optional
+from timeball.cluster.api.endpoints.queues import queue_details
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.query import parse_choice
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Parameter, Reply
+from timeball.cluster.api.views.waiting import describe_shortage
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
@@ -113,6 +115,7 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         state_bytes=state.memory.used if whole else None,
         state_budget_bytes=(state.memory.budget.max_bytes or None) if whole else None,
         memory_warning=memory_warning(state.memory),
+        memory_problem=_memory_problem(services) if whole else None,
         cluster_id=replica.cluster_id,
         members_index=replica.members.index,
         membership_warnings=services.roster.warnings(),
@@ -129,8 +132,19 @@ def memory_warning(memory: MemoryAccount) -> str | None:
     node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
     return (
         f"the state takes {used_pct} % of its memory budget, and new work gets 429 from"
-        f" {NEW_WORK_PCT} % at the latest: add workers, cancel jobs, or add memory{node}"
+        f" {NEW_WORK_PCT} % at the latest: let jobs finish, cancel them, or add memory{node}"
     )
+
+
+def _memory_problem(services: Services) -> str | None:
+    """Name a full budget, or the first queue whose executions wait for room."""
+    if names := services.dispatcher.queues_without_room():
+        more = f" (and {len(names) - 1:,} more)" if len(names) > 1 else ""
+        cause = describe_shortage(queue_details(services, names[0]))
+        return f"queue {names[0]}{more} is full. {cause}"
+    if services.state.memory.free > 0:
+        return None
+    return "the memory budget is full, so new work gets 429: cancel jobs, or add memory"
 
 
 def _archive_view(call: Call) -> messages.ArchiveView:

@@ -273,6 +273,7 @@ def _view(
         waiting_claims=dispatcher.waiting_claims(name) if serving else None,
         held_back_by=held_back_by if serving else None,
         waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
+        waiting_for_room=dispatcher.waiting_for_room(name),
         applied_index=services.applied_index,
     )
     return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))

@@ -14,6 +14,8 @@ def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
     """Return None if nothing waits, or if only the leader knows."""
     if not queue.ready:
         return None
+    if queue.waiting_for_room and queue.state != "paused":
+        return WaitReason(describe_shortage(queue), stuck=False)
     if queue.held_back_by:
         return WaitReason(_describe_limit(queue, queue.held_back_by[0]), stuck=False)
     if queue.oldest_due_ms is None or now_ms - queue.oldest_due_ms < _NOTICEABLE_MS:
@@ -27,6 +29,17 @@ def wait_reason(queue: QueueDetails, now_ms: int) -> WaitReason | None:
     if queue.leased:
         return WaitReason("All workers are busy", stuck=False)
     return WaitReason("No worker is claiming", stuck=True)
+
+
+def describe_shortage(queue: QueueDetails) -> str:
+    """Name the limit that a queue with executions that wait for room has reached."""
+    limit, remedy = "its share of the memory budget", "give the nodes more memory"
+    if queue.max_bytes and 2 * (queue.used_bytes or 0) >= queue.max_bytes:
+        limit, remedy = f"its quota of {queue.max_bytes:,} bytes", "raise the quota"
+    return (
+        f"Its work fills {limit}, so {queue.waiting_for_room:,} executions wait for others to end."
+        f" To speed that up, {remedy} or cancel executions"
+    )
 
 
 def _describe_limit(queue: QueueDetails, limit: str) -> str:

@@ -2,6 +2,7 @@
 
 If the follow-ups cannot be created, the completion is not accepted and the attempt fails with the
 reason. A worker could do nothing else about it, and the other reports of its batch are unaffected.
+If they only lack room, the execution first runs again later, without using an attempt.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from timeball.client import messages
 from timeball.client.errors import (
     InvalidRequest,
     NotFound,
+    Overloaded,
     PermissionDenied,
     TimeballError,
     TooLarge,
@@ -24,7 +26,8 @@ from timeball.cluster.api.services import Services
 from timeball.cluster.api.workflows.errors import refusal_error, require_level
 from timeball.cluster.api.workflows.graphs import parse_graph, parse_one_shot, upload_draft
 from timeball.cluster.state.model.records import Attempt, Outcome
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.durable import Suspension
 from timeball.cluster.state.schema.results import ItemResult
 
 ERROR_TYPE: Final = "FollowUpsRefused"
@@ -33,6 +36,9 @@ MAX_JOBS_BYTES: Final = 384 * 1024
 """With a result and the last part of a graph, the follow-up jobs must fit one log entry."""
 _PERMANENT = (InvalidRequest, NotFound, PermissionDenied, TooLarge)
 """Refusals that another attempt would meet again."""
+_FIRST_WAIT_MS: Final = 2_000
+_MAX_WAITS: Final = 11
+"""The waits for room double, so they last about an hour. Follow-ups may never fit."""
 
 Completion = messages.Success | messages.SingleSuccess
 
@@ -67,7 +73,25 @@ async def complete_with_follow_ups(
             return _earlier_refusal(services, success) or result
         specs = [*(item.jobs or ()), *(item.steps or {}).values()]
         refusal = refusal_error(services.state, result, [spec.queue for spec in specs])
+    if isinstance(refusal, Overloaded) and await _wait_for_room(services, success):
+        return ItemResult.NO_ROOM
     return await _fail(services, success, refusal)
+
+
+async def _wait_for_room(services: Services, success: operations.Success) -> bool:
+    """End the lease without using an attempt. Return False if it has waited too often."""
+    state = services.state
+    execution = state.execution(success.job, success.nominal_ms)
+    if execution is None or not execution.token or state.level < feature_levels.DRAINING_BUDGET:
+        return False
+    resumptions = 0 if execution.table is None else len(execution.table.checkpoints)
+    waits = max(execution.latest.number - execution.attempts_used - resumptions, 0)
+    if waits >= _MAX_WAITS:
+        return False
+    hold = (success.job, success.nominal_ms, success.token)
+    wait = Suspension(*hold, (), _FIRST_WAIT_MS << waits, None, success.started_ms, success.output)
+    (verdict,) = await services.propose(operations.Suspend([wait]))
+    return verdict in (ItemResult.ACCEPTED, ItemResult.DUPLICATE)
 
 
 async def _operation(

@@ -1,9 +1,9 @@
 """Keeps executions from claims while their queue has no room for what they will store.
 
 The state lists each execution that finds its queue short of room. From then on, that execution,
-and those of its task that have stored nothing yet, are delivered only as far as there is room for
-one more value of each. Other jobs, and executions that wake from a wait, are delivered as usual:
-they may end without growing. A new leader learns the shortages again.
+and those of its task that have stored nothing yet, are delivered only as far as there is room: for one
+more value, or for a table like the task's latest. Other jobs, and executions that wake from a wait,
+are delivered as usual: they may end without growing. A new leader learns the shortages again.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ class _Gate:
 
     def __init__(self) -> None:
         self.of_task: dict[str, Need] = {}
+        self.table_bytes: dict[str, int] = {}
+        """By task, the table of the latest execution that has waited or ended."""
         self.needs: dict[Execution, Need] = {}
         self.running: dict[Execution, set[str]] = {}
         """The executions that room is kept for, with the names of their refused checkpoints."""
@@ -43,9 +45,23 @@ class _Gate:
 
     def need_of(self, execution: Execution) -> Need | None:
         need = self.needs.get(execution)
-        if need is None and not _has_stored(execution):
-            return self.of_task.get(execution.job.options.task)
-        return need
+        if _has_stored(execution):
+            return need
+        task = execution.job.options.task
+        need = need or self.of_task.get(task)
+        if need is None or need.is_result:
+            return need
+        return Need(max(need.size, self.table_bytes.get(task, 0)))
+
+    def update(self, execution: Execution) -> None:
+        if execution.state not in HELD:
+            self.running.pop(execution, None)
+        table, task = execution.table, execution.job.options.task
+        if execution.state in TERMINAL or (table is not None and table.waiting_for):
+            self.needs.pop(execution, None)
+            self.returned.discard(execution)
+            if table is not None and task in self.of_task:
+                self.table_bytes[task] = table.size
 
     def block(self, execution: Execution, rank: _Line, family: _Line) -> None:
         self.blocked[execution] = rank, family
@@ -88,11 +104,7 @@ class RoomBlocked:
                 names.add(refused)
         for record in touched:
             if type(record) is Execution and (known := self.gates.get(record.job.queue)):
-                if record.state not in HELD:
-                    known.running.pop(record, None)
-                if record.state in TERMINAL or (record.table and record.table.waiting_for):
-                    known.needs.pop(record, None)
-                    known.returned.discard(record)
+                known.update(record)
 
     def admit(self, queue: str, executions: list[Execution]) -> list[Execution]:
         """Return those of a claim's executions that may run, and block the others."""

@@ -87,12 +87,20 @@ def refusal(store: Store, queue: str, jobs: int, size: int) -> ChangeStatus | No
     return refusal_of_all(store, {queue: Usage(jobs, size)})
 
 
-def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | None:
-    """Like `refusal`, for work in several queues that is accepted as a whole."""
+def refusal_of_all(
+    store: Store, demand: dict[str, Usage], with_margin: bool = False
+) -> ChangeStatus | None:
+    """Like `refusal`, for work in several queues that is accepted as a whole.
+
+    `with_margin` raises each limit by a sixteenth, for work that lets other work end.
+    """
     if store.level < feature_levels.MEMORY_BUDGET:
         return None
     memory = store.memory
     free_jobs, free = store.settings.max_pending - store.backlog, memory.free
+    if with_margin:
+        free_jobs += store.settings.max_pending // _MARGIN_PART
+        free += memory.new_work_limit // _MARGIN_PART
     for more in demand.values():
         free_jobs -= more.jobs
         free -= more.size
@@ -102,6 +110,9 @@ def refusal_of_all(store: Store, demand: dict[str, Usage]) -> ChangeStatus | Non
         jobs, size = own.jobs + more.jobs, own.size + more.size
         max_jobs = 0 if configured is None else configured.settings.max_pending
         max_bytes = 0 if configured is None else configured.settings.max_bytes
+        if with_margin:
+            max_jobs += (max_jobs + _MARGIN_PART - 1) // _MARGIN_PART
+            max_bytes += max_bytes // _MARGIN_PART
         if (more.jobs and 0 < max_jobs < jobs) or (more.size and 0 < max_bytes < size):
             return ChangeStatus.OVER_QUOTA
         if more.jobs and free_jobs < 0:

@@ -252,10 +252,14 @@ class Recorder:
         rng, active = self.rng, QueueChange("active", 0, 0, RateLimit(0, 0, 0))
         opened = [ConfigureQueue(queue, -1, active) for queue in ("mail", "é")]
         self.apply(self.entries[-1][0] + 1, opened)
-        for _ in range(count):
+        for done in range(count):
             index = self.entries[-1][0] + 1
             self.now_ms += rng.choice([0, 1, 40, 300])
             chosen = [self.operation(index), self.durable_operation(), self.durable_operation()]
+            if done == count * 2 // 3:  # the rest overdraws
+                chosen += [
+                    ConfigureQueue(q, -1, QueueChange(max_bytes=9_000)) for q in ("mail", "é")
+                ]
             if rng.random() < 0.1:
                 chosen[0] = self.bulk_operation()
             elif rng.random() < 0.01:

@@ -57,6 +57,9 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
             return False
     elif held is not execution and held in parents.values():
         return False  # one child at a time
+    debt = size + sum(one.table.debt for one in line if one.table is not None)
+    if debt > OVERDRAFT_BYTES // 2 + budget.quota_bytes(store, line[-1].job.queue):
+        return False  # an endless recursion
     oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
     is_first = oldest is None or oldest in line
     return size <= _left_in_cluster(store, OVERDRAFT_BYTES // (1 if is_first else 2))
@@ -90,12 +93,12 @@ def _forgive(store: Store, queue: str) -> None:
 def release_paid(store: Store) -> None:
     """Take the overdraft from the holders that owe nothing and have no child that holds it."""
     holders = store.durable.holders
-    needed = {
-        one
-        for holder in holders
-        if table_of(store, holder).debt
-        for one in _with_ancestors(store, holder)
-    }
+    needed: set[Execution] = set()
+    for holder in holders:
+        one = holder if table_of(store, holder).debt else None
+        while one is not None and one not in needed:
+            needed.add(one)
+            one = parent_of(store, one)
     for holder in [one for one in holders if one not in needed]:
         store.will_change(holder)
         table_of(store, holder).overdraws = False

@@ -34,6 +34,8 @@ def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool =
     if store.level < feature_levels.DRAINING_BUDGET:
         return _take_from_budget(store, execution, size)
     size = max(size, 1) + (TABLE_BYTES if execution.table is None else 0)
+    if not store.durable.debts and size <= budget.free_bytes(store, execution.job.queue):
+        return True
     if not _has_room(store, execution, size, is_woken=is_woken):
         return False
     overdraft.charge(store, execution, size, is_woken=is_woken)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.cluster.state.apply import budget, jobs, leases
-from timeball.cluster.state.apply.workflows.graphs import refusal_of_budget, take_graph
+from timeball.cluster.state.apply.workflows.graphs import take_graph
 from timeball.cluster.state.apply.workflows.lifecycle import add_subgraph, start_workflow
 from timeball.cluster.state.indexes.idempotency_keys import KeyName, short_fingerprint
 from timeball.cluster.state.indexes.workflows import step_event
@@ -117,7 +117,7 @@ def _refusal_of_growth(subgraph: Subgraph, graph: Graph) -> WorkflowResult | Non
 def _refusal_of_size(
     store: Store, operation: SucceedWithFollowUps, graph: Graph | None
 ) -> WorkflowResult | None:
-    """A job that is followed by one job in its own queue is work in progress, not new work."""
+    """Follow-ups may use the margin. One that only takes its job's place needs no room."""
     success = operation.success
     demand: dict[str, Usage] = {}
     for new in operation.jobs:
@@ -134,7 +134,8 @@ def _refusal_of_size(
         is_no_larger = own is not None and own.size - EXECUTION_BYTES <= job.size
         if is_no_larger and store.level >= feature_levels.DRAINING_BUDGET:
             return None
-    return refusal_of_budget(store, demand)
+    status = budget.refusal_of_all(store, demand, store.level >= feature_levels.DRAINING_BUDGET)
+    return None if status is None else WorkflowResult(status)
 
 
 def _refusal_of_cluster(

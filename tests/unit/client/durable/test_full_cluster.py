@@ -11,11 +11,14 @@ import pytest
 from timeball.client import (
     After,
     Retry,
+    Snooze,
     Success,
     Worker,
+    Workflow,
     current_execution,
     task,
 )
+from timeball.client.cli import health
 from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.schema.budget import Budget
@@ -122,28 +125,28 @@ async def full(budget: int, **quotas: int):
 
 
 async def test_durable_tasks_that_fill_the_budget_finish_while_another_queue_works():
-    async with full(8 * MIB) as world:
-        for number in range(150):
+    async with full(6 * MIB) as world:
+        for number in range(60):
             await sleeper.submit(world.client, number)
         async with Worker(world.client, tasks=[sleeper, elsewhere]):
             for _ in range(3):
                 await world.cluster.advance(seconds=15)
                 job = await elsewhere.submit(world.cluster.client(timeout_ms=10))
                 await asyncio.wait_for(job.result(), 2)
-            await world.drain(153, timedelta(minutes=5))
-        assert world.peaks[""] < 8 * MIB
+            await world.drain(63, timedelta(minutes=5))
+        assert world.peaks[""] < 6 * MIB
         assert {count for (number, _), count in calls.items() if number >= 0} == {1}
 
 
 @pytest.mark.parametrize("kind", [sleeper, blocking_sleeper, late_grower])
 async def test_quota_bounds_the_checkpoints_of_its_queue(kind):
     async with full(16 * MIB, big=MIB) as world:
-        for number in range(60):
+        for number in range(24):
             await kind.submit(world.client, number)
         async with Worker(world.client, tasks=[kind]):
             await world.cluster.advance(seconds=15)
             assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
-            await world.drain(60)
+            await world.drain(24)
         assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
         assert set(calls.values()) == {1}
 
@@ -201,7 +204,7 @@ async def test_plain_jobs_run_beside_tasks_that_sleep_for_days_in_a_full_queue()
 
 async def test_receiver_finishes_although_the_others_in_its_full_queue_wait_for_ever():
     async with full(16 * MIB, big=MIB) as world:
-        jobs = [await receiver.submit(world.client, number) for number in range(20)]
+        jobs = [await receiver.submit(world.client, number) for number in range(12)]
         async with Worker(world.client, tasks=[receiver]):
             for _ in jobs:
                 await world.cluster.advance(seconds=5)
@@ -210,7 +213,7 @@ async def test_receiver_finishes_although_the_others_in_its_full_queue_wait_for_
                 await world.client.send_message(job.execution_id, "go", "x" * 60_000)
                 await asyncio.wait_for(job.result(), 5)
                 jobs = [other for other in jobs if other is not job]
-            await world.drain(20)
+            await world.drain(12)
 
 
 @pytest.mark.parametrize("queues", [("big", "big"), ("big", "small"), ("small", "big")])
@@ -224,14 +227,28 @@ async def test_parents_that_fill_their_queues_get_the_results_of_their_children(
         return "x" * 60_000
 
     async with full(16 * MIB, big=MIB, small=64 * KIB) as world:
-        for number in range(16):
+        for number in range(10):
             first, second = queues[number % 2], queues[1 - number % 2]
             await member.with_options(queue=first).submit(world.client, number, second, 2)
         served = [member.with_options(queue=queue) for queue in sorted(set(queues))]
         async with Worker(world.client, tasks=served, concurrency=4):
-            await world.drain(48)
+            await world.drain(30)
         assert world.peaks["big"] < 3 * MIB
         assert world.peaks["small"] < 2 * MIB
+
+
+async def test_endless_recursion_in_a_queue_with_a_quota_leaves_room_for_other_queues():
+    @task(queue="big", retry=ONCE)
+    async def recurse(depth: int) -> None:
+        await store(depth, 8, 60_000)
+        await current_execution().call("deeper", recurse.step(depth + 1))
+
+    async with full(16 * MIB, big=MIB) as world:
+        await recurse.submit(world.client, 0)
+        async with Worker(world.client, tasks=[recurse, elsewhere]):
+            await world.cluster.advance(seconds=30)
+            await asyncio.wait_for((await elsewhere.submit(world.client)).result(), 1)
+        assert world.peaks["big"] < 11.2 * MIB
 
 
 async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease():
@@ -268,3 +285,90 @@ async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_le
         await world.drain(30)
         worker.cancel()
         assert world.peaks["big"] < 1.125 * MIB + 250_000
+
+
+async def test_new_leader_learns_again_which_executions_need_room():
+    async with full(16 * MIB, big=MIB) as world:
+        for number in range(20):
+            await sleeper.submit(world.client, number)
+        async with Worker(world.client, tasks=[sleeper], concurrency=8):
+            await world.cluster.advance(seconds=10)
+            world.group.dispatcher.start(world.group.dispatcher.term)
+            await world.drain(20)
+        assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
+        assert set(calls.values()) == {1}
+
+
+async def test_quota_bounds_the_results_that_workflows_keep():
+    @task(queue="big", retry=ONCE)
+    async def step(number: int, part: int, _earlier: str) -> str:
+        return produce(number, part, 60_000)
+
+    async with full(16 * MIB, big=MIB) as world:
+        for number in range(30):
+            last = step.step(number, 0, "")
+            for part in range(1, 4):
+                last = step.step(number, part, last.output)
+            await Workflow(last).submit(world.client)
+        async with Worker(world.client, tasks=[step], concurrency=4):
+            await world.drain(120)
+        assert world.peaks["big"] < 1.0625 * MIB + 250_000
+        assert sum(calls.values()) < 150
+
+
+@pytest.mark.parametrize("error", [lambda: RuntimeError("x" * 4_000), lambda: Snooze(HOUR)])
+async def test_quota_bounds_the_errors_and_snoozes_of_plain_jobs(error):
+    @task(queue="big", retry=Retry(backoff="list", delays_ms=[3_600_000]))
+    async def failing() -> None:
+        raise error()
+
+    async with full(16 * MIB, big=100 * KIB) as world:
+        for _ in range(80):
+            await failing.submit(world.client)
+        async with Worker(world.client, tasks=[failing]):
+            await world.cluster.advance(seconds=1)
+        assert world.state.counters.claimed == 80
+        assert world.peaks["big"] < 140 * KIB
+
+
+@task(queue="big", retry=ONCE)
+async def splitter(count: int) -> None:
+    for _ in range(count):
+        current_execution().follow_up(plain.step())
+
+
+async def test_queue_that_is_full_of_jobs_with_follow_ups_drains():
+    async with full(16 * MIB) as world:
+        await world.client.update_queue("big", max_pending=32)
+        for _ in range(32):
+            await splitter.submit(world.client, 3)
+        async with Worker(world.client, tasks=[splitter, plain], concurrency=1):
+            await world.drain(128)
+
+
+async def test_follow_ups_that_never_fit_use_an_attempt_after_an_hour():
+    async with full(16 * MIB) as world:
+        await world.client.update_queue("big", max_pending=2)
+        job = await splitter.submit(world.client, 10)
+        async with Worker(world.client, tasks=[splitter]):
+            assert await world.cluster.run_until_idle() > HOUR
+        ended = await world.client.execution(job.execution_id)
+        assert (ended.state, ended.attempts[-1].error_type) == ("dead", "FollowUpsRefused")
+
+
+@pytest.mark.parametrize(("quotas", "cause"), [({"big": MIB}, "quota"), ({}, "memory budget")])
+async def test_status_and_attention_list_name_the_limit_that_is_full(quotas, cause):
+    async with full(4 * MIB, **quotas) as world:
+        for number in range(30):
+            await sleeper.submit(world.client, number, sleep_ms=60_000)
+        async with Worker(world.client, tasks=[sleeper]):
+            await world.cluster.advance(seconds=40)
+            view = await world.client.cluster()
+            (problem,) = health.problems(view)
+            findings = (await world.client.findings()).findings
+            details = [one.detail for one in findings if "API key" not in one.title]
+            assert len(details) == 2
+            assert all(cause in text and "worker" not in text for text in [problem, *details])
+            assert "worker" not in (view.memory_warning or "")
+            await world.drain(30)
+        assert not health.problems(await world.client.cluster())

@@ -67,6 +67,12 @@ class Dispatch(Dispatcher):
     def waiting_claims(self, queue: str) -> int:
         return 2
 
+    def waiting_for_room(self, queue: str) -> int:
+        return 0
+
+    def queues_without_room(self) -> list[str]:
+        return []
+
     def held_back_by(self, queue: str) -> list[str]:
         return ["paused"]
 

@@ -142,7 +142,7 @@ def test_full_queue_rejects_growing_edits_and_follow_ups_but_continues_a_chain(d
     assert edit(LARGE * 2) is ChangeStatus.OVER_MEMORY_SHARE
     assert edit(LARGE[1:]) is ChangeStatus.CHANGED
     success, new = op.Success(*driver.lease(first)), op.NewJob("q", LARGE)
-    refused = driver.apply(op.SucceedWithFollowUps(success, [new, new]))
+    refused = driver.apply(op.SucceedWithFollowUps(success, [new] * 5))
     assert refused.status is ChangeStatus.OVER_MEMORY_SHARE
     assert driver.apply(op.SucceedWithFollowUps(success, [new])) is ItemResult.ACCEPTED
 

@@ -29,6 +29,7 @@ DEFAULTS = {
     "waiting_claims": 2,
     "held_back_by": ["paused"],
     "waiting_for_worker": {},
+    "waiting_for_room": 0,
     "wait_reason": {"text": "The queue is paused", "stuck": False},
     "suspended": 0,
     "applied_index": 7,
