@@ -2,15 +2,14 @@
 
 from support.archive.history_nodes import history_nodes  # noqa: F401
 from support.raft_harness import virtual
-from timeball.client import Cron, Failure
-from timeball.cluster.state.schema.operations import Replay
+from timeball.client import Cron, Failure, Retry
 
 DAY_MS = 86_400_000
 
 
 async def nightly(client, **options):
-    schedule = Cron("0 0 * * *", **options)
-    return (await client.put_job("nightly", queue="mail", payload=1, schedule=schedule)).job_id
+    job = {"queue": "mail", "payload": 1, "retry": Retry(1)}
+    return (await client.put_job("nightly", schedule=Cron("0 0 * * *", **options), **job)).job_id
 
 
 @virtual
@@ -21,7 +20,7 @@ async def test_run_that_is_removed_as_it_ends_keeps_its_origin_and_payload(histo
     await client.trigger_job(job_id)
     (lease,) = (await client.claim(worker="w", queue="mail", wait_ms=1_000)).executions
     await client.update_job(job_id, payload=2)
-    await client.fail([Failure(lease.execution_id, lease.token, non_retryable=True)])
+    await client.fail([Failure(lease.execution_id, lease.token)])
     assert not nodes.in_memory(lease.execution_id)
     (found,) = [one async for one in client.search_executions(state="dead")]
     assert (found.origin, found.payload) == ("trigger", 1)
@@ -55,9 +54,7 @@ async def test_replayed_run_that_succeeds_before_the_next_write_is_no_dead_lette
     await client.trigger_job(await nightly(client))
     (dead,) = await nodes.finish(error="Boom")
     await nodes.archive().caught_up()
-    nodes.links["a"].gate.clear()
-    await nodes.apply(Replay([(*map(int, dead.split("-")), 0)]))
+    await client.replay([dead])
     await nodes.finish()
-    nodes.links["a"].gate.set()
     found = [one async for one in client.search_executions(state="finished")]
     assert [one.state for one in found] == ["succeeded"]
