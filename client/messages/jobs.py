@@ -242,6 +242,8 @@ class JobView(Answer, frozen=True):
     """The job with the same debounce key that must end first. Lists leave it out."""
     summary: str = ""
     """In lists: its arguments in at most 120 characters; sensitive ones masked."""
+    suspended: int = 0
+    """How many of the scheduled executions are suspended."""
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import Any
 
 import click
@@ -342,10 +343,16 @@ def _format_details(view: JobView) -> str:
             *describe_job_options(view),
             ("created", view.created_at),
             ("next fires", view.next_fires),
-            ("executions", {k: n for k, n in view.execution_counts.items() if n}),
+            ("executions", _execution_counts(view)),
             *(describe_timetable(view.timetable, view.execution_counts) if view.timetable else ()),
         ]
     )
+
+
+def _execution_counts(view: JobView) -> dict[str, int]:
+    counts = Counter(view.execution_counts)
+    counts.update(scheduled=-view.suspended, suspended=view.suspended)
+    return +counts
 
 
 def _state(view: JobView) -> str:

@@ -105,6 +105,7 @@ def job_view(
         step_count=0 if options.workflow is None else options.workflow.step_count,
         debounce=None if options.debounce is None else _debounce_view(options.debounce),
         summary=summarize(job.payload) if listed else "",
+        suspended=sum(execution.suspended for execution in executions),
     )
 
 

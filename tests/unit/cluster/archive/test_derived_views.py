@@ -12,6 +12,7 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring.metrics import DispatchInstruments, _NodeCollector
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
+from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.schedule_health import ScheduleJudge
 from timeball.cluster.search import pending
 from timeball.cluster.state.schema.operations import CancelJobs
@@ -156,3 +157,11 @@ async def test_schedule_that_cannot_be_judged_does_not_hide_the_others(history_n
     first, second = [one.health async for one in client.schedules()]
     assert (first.status, second.status) == ("blocked", "healthy")
     assert first.cause == "Its health is unknown: see the log of node a"
+
+
+@virtual
+async def test_group_commit_is_the_only_observer_that_can_halt_a_node(history_nodes):
+    nodes = history_nodes()
+    await nodes.ready()
+    kinds = {type(observer) for observer in nodes.nodes["a"].group.consensus._observers}
+    assert kinds == {GroupCommit, derived._Contained}
