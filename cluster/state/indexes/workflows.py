@@ -109,8 +109,11 @@ class Workflows:
     def oldest_of(self, queue: str) -> Workflow | None:
         """Return the oldest running workflow that has steps in a queue."""
         if queue not in self._oldest:
-            running = (one for one in self.by_id.values() if one.state is _RUNNING)
-            self._oldest[queue] = next((one for one in running if queue in one.usage), None)
+            self._oldest[queue] = None
+            for workflow in self.by_id.values():
+                if workflow.state is _RUNNING and queue in workflow.usage:
+                    self._oldest[queue] = workflow
+                    break
         return self._oldest[queue]
 
     def ended_like(self, workflow: Workflow) -> EndedWorkflows:
