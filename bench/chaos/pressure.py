@@ -30,6 +30,7 @@ PAGE_JOBS = 34
 """This many large jobs make a page of 2 MB."""
 READ_BYTES = 4_096
 """What a slow reader takes each second."""
+ARRIVALS_PER_S = 25
 RECONNECT_S = (1.0, 10.0)
 REACHED_PCT = 60
 """A cluster warns from here on. A refusal below this is not for a full budget."""
@@ -121,21 +122,22 @@ class Pressure:
         self.report.refused += sum("memory budget" in refusal for refusal in refusals)
 
     async def _run_readers(self, client: Client, page: list[str], stop: asyncio.Event) -> None:
-        names = itertools.islice(itertools.cycle(self._cluster.names), self._readers)
         async with asyncio.TaskGroup() as group:
-            readers = [group.create_task(self._keep_reading(name)) for name in names]
+            readers = [group.create_task(self._keep_reading(n)) for n in range(self._readers)]
             await stop.wait()
             for reader in readers:
                 reader.cancel()
         for job_id in page:
             await client.cancel(job_id)
 
-    async def _keep_reading(self, name: str) -> None:
+    async def _keep_reading(self, number: int) -> None:
+        names = self._cluster.names
+        await asyncio.sleep(number / ARRIVALS_PER_S)
         while True:
-            await asyncio.sleep(random.uniform(*RECONNECT_S))
             self.report.pages_requested += 1
             with suppress(OSError):
-                await self._read_page(name)
+                await self._read_page(names[number % len(names)])
+            await asyncio.sleep(random.uniform(*RECONNECT_S))
 
     async def _read_page(self, name: str) -> None:
         """Connect directly and with a small window, so that only the node can hold the page."""

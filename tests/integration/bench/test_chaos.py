@@ -51,7 +51,6 @@ def test_short_chaos_run_finds_no_violation(tmp_path: Path) -> None:
 async def test_pressure_fails_until_the_budget_is_full_and_a_reader_has_a_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pressure, "RECONNECT_S", (0, 0.1))
     monkeypatch.setattr(pressure, "REACHED_PCT", 10)
     limits = {"max_state_bytes": 16 * 2**20, "queue_share_pct": 1}
     cluster = ProxiedCluster.in_directory(tmp_path, names=("a",), limits=limits, secure=True)
