@@ -97,7 +97,7 @@ def chaos(
     if not kinds:
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
     kinds = [kind for kind in kinds if kind in KINDS]
-    mix = Mix(rate, memory_mib, slow_readers, tls, proxied=bool(kinds))
+    mix = Mix(rate, memory_mib, slow_readers, tls, has_faults=bool(kinds))
     keep = prepare_keep(keep)
     chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
     click.echo(f"seed {chosen}", err=True)

@@ -1,6 +1,6 @@
 """The worker process that serves the queues of `features` and `pressure`, and relays the outbox.
 
-Run as ``python -m timeball.bench.chaos.feature_worker NAME HISTORY URL…``.
+Run as ``python -m timeball.bench.chaos.feature_worker NAME HISTORY LEASE_MS URL…``.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ def relayed_task(outbox: Outbox) -> Task[[str], Any]:
     return App("chaos", outbox=outbox).task(name="relayed", queue=RELAYED, retry=RETRY)(_relayed)
 
 
-def main(name: str, history: Path, urls: list[str]) -> None:
+def main(name: str, history: Path, lease_ms: int, urls: list[str]) -> None:
     """Work until SIGTERM, with the default number of slots for each queue."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     relayed = relayed_task(Outbox(history.with_name(OUTBOX_FILE)))
-    worker = Worker(urls=urls, name=name, lease_ms=shop.LEASE_MS)
+    worker = Worker(urls=urls, name=name, lease_ms=lease_ms)
     worker.serve_tasks([shop.fulfil, shop.ship, relayed])
     worker.serve(checks.QUEUE, _history_job).serve(HOARD, _hoard)
     for queue in (ITEMS, LIMITED, NOTIFICATION_QUEUE):
@@ -85,4 +85,4 @@ def main(name: str, history: Path, urls: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]), sys.argv[3:])
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4:])

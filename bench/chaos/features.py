@@ -41,7 +41,7 @@ QUEUES = (ITEMS, LIMITED, RELAYED, RUNAWAY, NOTIFICATION_QUEUE, checks.QUEUE, sh
 
 def patient_client(urls: list[str], api_key: str | None = None) -> Client:
     """Return a client whose calls outlast every fault."""
-    return Client(urls, api_key=api_key, timeout_ms=TIMEOUT_MS, attempt_timeout_ms=2_000)
+    return Client(urls, api_key=api_key, timeout_ms=TIMEOUT_MS)
 
 
 def _job(queue: str, item: str, **options: Any) -> NewJob:

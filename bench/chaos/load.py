@@ -231,9 +231,15 @@ class WorkerPool:
     _NAME = "worker"
 
     def __init__(
-        self, urls: Sequence[str], directory: Path, recorder: Recorder, rng: random.Random
+        self,
+        urls: Sequence[str],
+        directory: Path,
+        recorder: Recorder,
+        rng: random.Random,
+        lease_ms: int = LEASE_MS,
     ) -> None:
         self._urls = list(urls)
+        self._lease_ms = lease_ms
         self._directory = directory
         self._recorder = recorder
         self._rng = rng
@@ -261,7 +267,7 @@ class WorkerPool:
         await self._launch(worker, self._urls[first:] + self._urls[:first])
 
     async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
-        await worker.start(urls, self._directory / "cured", LEASE_MS)
+        await worker.start(urls, self._directory / "cured", self._lease_ms)
 
     async def inject_faults(self, stop: asyncio.Event) -> None:
         """Kill or freeze one worker after another until `stop`."""
@@ -297,7 +303,8 @@ class FeatureWorkerPool(WorkerPool):
             await self._add_worker()
 
     async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
-        await worker.start_module(feature_worker.__name__, worker.name, str(worker.history), *urls)
+        arguments = (worker.name, str(worker.history), str(self._lease_ms), *urls)
+        await worker.start_module(feature_worker.__name__, *arguments)
 
 
 def _ready(name: str) -> Callable[[WorkerReady], bool]:

@@ -49,8 +49,8 @@ class Mix(NamedTuple):
     """Each node's memory. With it, one queue fills the budget."""
     slow_readers: int = 0
     tls: bool = False
-    proxied: bool = True
-    """Only faults need the proxies, which take much of this process's time."""
+    has_faults: bool = True
+    """Only faults need proxies and short timeouts. Both add much load to a busy machine."""
 
     @property
     def presses(self) -> bool:
@@ -76,10 +76,16 @@ class MixedLoad:
         self._rng = rng
         self._mix = mix
         self._began_ms = recorder.clock_us() // 1000
-        self.workers = load.WorkerPool(urls, directory, recorder, self._child())
-        self._feature_workers = load.FeatureWorkerPool(urls, directory, recorder, self._child())
+        self._answer_ms = 1_000 if mix.has_faults else 5_000
+        lease_ms = load.LEASE_MS if mix.has_faults else 10_000
+        self.workers = load.WorkerPool(urls, directory, recorder, self._child(), lease_ms)
+        self._feature_workers = load.FeatureWorkerPool(
+            urls, directory, recorder, self._child(), lease_ms
+        )
         self._client = patient_client(urls)
-        self._nodes = {name: Client(url, timeout_ms=1_000) for name, url in self._by_name.items()}
+        self._nodes = {
+            name: Client(url, timeout_ms=self._answer_ms) for name, url in self._by_name.items()
+        }
         self._features = Features(self._client, urls, self._nodes, directory)
         self.expected = self._features.expected
         fills = mix.memory_mib is not None
@@ -110,8 +116,8 @@ class MixedLoad:
             client = RecordingClient(
                 urls[place % 3 :] + urls[: place % 3],
                 recorder,
-                timeout_ms=load.TIMEOUT_MS,
-                attempt_timeout_ms=1_000,
+                timeout_ms=max(load.TIMEOUT_MS, self._answer_ms),
+                attempt_timeout_ms=self._answer_ms,
                 name=f"{recorder.source}-{place}",
             )
             await stack.enter_async_context(client)
@@ -121,8 +127,9 @@ class MixedLoad:
             client = RecordingClient(urls, recorder, timeout_ms=load.TIMEOUT_MS)
             await stack.enter_async_context(client)
             parts.append(load.zombie(client, f"zombie-{place}", self._child(), stop))
-        parts += await load.sidecars(self._by_name, recorder, stop, stack)
-        session = await stack.enter_async_context(self._cluster.session(timeout_s=1.0))
+        if self._mix.has_faults:
+            parts += await load.sidecars(self._by_name, recorder, stop, stack)
+        session = await stack.enter_async_context(self._cluster.session(self._answer_ms / 1_000))
         return parts + [
             load.read_statuses(session, self._by_name, recorder, self._child(), remembered, stop)
             for _ in range(load.READERS)
@@ -185,7 +192,7 @@ class MixedTrial:
         )
         if self._mix.memory_mib:
             cluster.launcher = memory_cap(self._mix.memory_mib)
-        if not self._mix.proxied:
+        if not self._mix.has_faults:
             cluster.bypass_proxies()
         return cluster
 
