@@ -26,6 +26,7 @@ from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
@@ -189,7 +190,9 @@ def _drop_execution(store: Store, execution: Execution) -> None:
         store.deleted_runs[execution] = run_details(execution)
         recurrence.begun.pop(execution.nominal_ms, None)
         if recurrence.asked.pop(execution.nominal_ms, Origin.TIMETABLE) is Origin.TIMETABLE:
-            record_outcome(recurrence, outcome_of(execution))
+            # A range could not tell whether a replayed run within it is one of those it counts.
+            merge = state is not _DEAD or store.level < SEPARATE_DEAD_RUNS
+            record_outcome(recurrence, outcome_of(execution), merge)
             store.recharge_schedule(job)
     if not executions and job.state is not _ACTIVE:
         _drop_job(store, job)

@@ -14,15 +14,20 @@ from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
 
 
-def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome) -> None:
+def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
     """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
     history = recurrence.history
     if history:
         latest = history[-1]
-        if (latest.kind, latest.reason) == (
-            outcome.kind,
-            outcome.reason,
-        ) and latest.last_ms < outcome.first_ms:
+        if (
+            merge
+            and (latest.kind, latest.reason)
+            == (
+                outcome.kind,
+                outcome.reason,
+            )
+            and latest.last_ms < outcome.first_ms
+        ):
             count = latest.count + outcome.count
             history[-1] = OccurrenceOutcome(
                 latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason

@@ -54,5 +54,6 @@ DEFERRED_REPLAYS: Final = 7  # their ids are in the receipt
 REPORTED_STARTS: Final = 8  # replace the time of an attempt's first heartbeat
 OVERLAP_WITH_TRIGGERS: Final = 8  # a late timetable respects runs that were triggered meanwhile
 
+SEPARATE_DEAD_RUNS: Final = 9  # a schedule's history has one entry for each deleted dead letter
 DRAINING_BUDGET: Final = 9  # quotas cover work in progress, and a full cluster drains
 SCOPED_OPERATIONS: Final = 9  # the effects of a request stay within its API key's queues

@@ -2,7 +2,7 @@
 
 from support.archive.history_nodes import history_nodes  # noqa: F401
 from support.raft_harness import virtual
-from timeball.client import Cron, Failure, Retry
+from timeball.client import Cron, Every, Failure, Retry
 
 DAY_MS = 86_400_000
 
@@ -58,3 +58,17 @@ async def test_replayed_run_that_succeeds_before_the_next_write_is_no_dead_lette
     await nodes.finish()
     found = [one async for one in client.search_executions(state="finished")]
     assert [one.state for one in found] == ["succeeded"]
+
+
+@virtual
+async def test_explain_counts_the_deleted_dead_runs_around_a_replayed_one(history_nodes):  # noqa: F811
+    nodes = history_nodes(keep=2, archive="enabled = false")
+    client = await nodes.ready()
+    every = Every(1_000, max_runs=5, overlap="allow")
+    job_id = (await client.put_job("often", queue="mail", schedule=every, retry=Retry(1))).job_id
+    dead = [*await nodes.finish(error="Boom"), *await nodes.finish(error="Boom")]
+    await client.replay(dead[1:])
+    await nodes.finish()
+    for _ in range(3):
+        await nodes.finish(error="Boom")
+    assert sum(line.count for line in (await client.explain_job(job_id)).past) == 5
