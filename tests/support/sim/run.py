@@ -266,8 +266,10 @@ class Simulation:
         self.log("messages", self.network.messages, f"{self.network.checksum:08x}")
         for violation in self._consensus_checker.violations:
             self.log("VIOLATION", violation)
-        self.loop.end()
-        return self._outcome()
+        outcome = self._outcome()
+        with _logged_bugs(lambda _: None):  # the tasks of dead processes run as they are cancelled
+            self.loop.end()
+        return outcome
 
     def _is_over(self) -> bool:
         """No client can predict the cluster once a request has legally taken effect twice."""
@@ -293,7 +295,7 @@ class Simulation:
         trace = "\n".join([*self._trace, ""])
         return Outcome(
             plan=self.plan,
-            violations=self._consensus_checker.violations,
+            violations=list(self._consensus_checker.violations),
             trace=trace,
             trace_hash=hashlib.sha256(trace.encode()).hexdigest(),
             simulated_s=self.loop.time(),

@@ -127,11 +127,12 @@ class WorkflowChecker:
         if not jobs:
             return
         expected: dict[int, int] = {}
+        refused = {event[5] for event in applied.events if event[8] == "WorkflowRefused"}
         for kind, state, _, job, nominal_ms, token, _, due_ms, _, _ in applied.events:
             if job not in jobs:
                 continue
             if jobs[job].recurrence is not None:
-                if kind == EventKind.LEASED:
+                if kind == EventKind.LEASED and token not in refused:
                     self._scheduled_run_starts(f"{job}-{nominal_ms}")
             elif kind in (EventKind.CREATED, EventKind.REPLAYED):
                 self._created(job, msgspec.msgpack.decode(jobs[job].payload), due_ms)
