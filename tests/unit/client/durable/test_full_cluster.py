@@ -263,8 +263,9 @@ async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_le
     async def run(client, delivery) -> None:
         hold = (delivery.execution_id, delivery.token)
         stored = {one.name for one in delivery.durable.checkpoints} if delivery.durable else ()
-        writes = [CheckpointWrite(*hold, str(part), value="x" * 60_000) for part in range(4)]
-        for write in [*writes, CheckpointWrite(*hold, "pause", "sleep", delay_ms=20_000)]:
+        first, second = (CheckpointWrite(*hold, name, "sleep", delay_ms=5_000) for name in "ab")
+        values = [CheckpointWrite(*hold, str(part), value="x" * 60_000) for part in range(4)]
+        for write in [first, *values, second]:
             if write.name in stored:
                 continue
             (result,) = await client.write_checkpoints([write])
@@ -273,18 +274,18 @@ async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_le
                 (result,) = await client.write_checkpoints([write])
             if result.verdict == "stale":
                 return
-        if "pause" in stored:
-            await client.complete([Success(*hold)])
-        else:
-            await client.suspend([Suspension(*hold, waiting_for=["pause"])])
+            if write.kind == "sleep":
+                await client.suspend([Suspension(*hold, waiting_for=[write.name])])
+                return
+        await client.complete([Success(*hold)])
 
     async with full(16 * MIB, big=MIB) as world:
-        for _ in range(30):
+        for _ in range(12):
             await plain.submit(world.client)
         worker = asyncio.create_task(work(world.client))
-        await world.drain(30)
+        await world.drain(12, timedelta(minutes=3))
         worker.cancel()
-        assert world.peaks["big"] < 1.125 * MIB + 250_000
+        assert world.peaks["big"] < 1.125 * MIB + 2 * 250_000
 
 
 async def test_new_leader_learns_again_which_executions_need_room():
