@@ -49,12 +49,17 @@ def value_of(name: str, size: int) -> str:
     return name.ljust(size, ".")
 
 
-def digest(outcomes: list[object]) -> int:
-    """Return a program's result from the outcomes of its steps."""
-    return crc32(repr(outcomes).encode())
+def message_of(name: str) -> str:
+    """Return the message of this name. Every second one is too large for the small margin."""
+    return value_of(name, 5_000 if crc32(name.encode()) % 2 else 100)
 
 
-def expected_result(program: list[Step]) -> int | str:
+def result_of(outcomes: list[object]) -> str:
+    """Return a program's result from the outcomes of its steps. An empty program's is large."""
+    return value_of(str(crc32(repr(outcomes).encode())), 0 if outcomes else 5_000)
+
+
+def expected_result(program: list[Step]) -> str:
     """Compute a program's result without a cluster."""
     outcomes: list[object] = []
     for position, (kind, amount) in enumerate(program):
@@ -62,7 +67,7 @@ def expected_result(program: list[Step]) -> int | str:
         if kind in ("value", "flaky"):
             outcomes.append(value_of(name, amount))
         elif kind == "receive":
-            outcomes.append(value_of(name, 100))
+            outcomes.append(message_of(name))
         elif kind == "timeout":
             outcomes.append(TIMED_OUT)
         elif kind == "call":
@@ -73,7 +78,7 @@ def expected_result(program: list[Step]) -> int | str:
             return FAILED
         else:
             outcomes.append(None)
-    return digest(outcomes)
+    return result_of(outcomes)
 
 
 class TasksChecker:
@@ -163,8 +168,8 @@ class TasksChecker:
             found = FAILED if error is not None and error.error_type == "NonRetryable" else error
         if found != expected:
             self._violated(
-                f"task_result: {execution_id} is {execution.state.name} with {found!r}, "
-                f"not {expected!r}: {steps}"
+                f"task_result: {execution_id} is {execution.state.name} with {found!r:.80}, "
+                f"not {expected!r:.80}: {steps}"
             )
 
     def _check_quotas(self, index: int, state: StateMachine) -> None:

@@ -19,7 +19,7 @@ from support.sim.checks.tasks import (
     Step,
     TasksChecker,
     child_program,
-    digest,
+    result_of,
     value_of,
 )
 from timeball.client import App, ChildFailed, NonRetryable, ReceiveTimeout, Retry, current_execution
@@ -42,26 +42,26 @@ app = App("simulated", retry=Retry(max_attempts=100, initial_ms=50, max_ms=1_000
 
 
 @app.task(name="main", queue=MAIN)
-async def main(program: list[tuple[str, int]]) -> int:
+async def main(program: list[tuple[str, int]]) -> str:
     return await _interpret(program)
 
 
 @app.task(name="helper", queue=HELPERS)
-async def helper(program: list[tuple[str, int]]) -> int:
+async def helper(program: list[tuple[str, int]]) -> str:
     return await _interpret(program)
 
 
 @app.task(name="plain", queue=PLAIN)
-async def plain(program: list[tuple[str, int]]) -> int:
-    return digest(list(program))
+async def plain(program: list[tuple[str, int]]) -> str:
+    return result_of([None for _ in program])
 
 
-async def _interpret(program: list[tuple[str, int]]) -> int:
+async def _interpret(program: list[tuple[str, int]]) -> str:
     outcomes = []
     for position, (kind, amount) in enumerate(program):
         WORLD.get().checker.reached(current_execution().execution_id, position)
         outcomes.append(await _perform(f"{kind} {position}", kind, amount))
-    return digest(outcomes)
+    return result_of(outcomes)
 
 
 async def _perform(name: str, kind: str, amount: int) -> object:
@@ -100,7 +100,7 @@ async def _compute(name: str, size: int, fails_once: bool) -> tuple[int, str]:
     return run.token, value_of(name, size)
 
 
-async def _call(name: str, number: int) -> int | str:
+async def _call(name: str, number: int) -> str:
     task = helper if number % 2 else main
     try:
         return await current_execution().call(name, task.step(as_arguments(child_program(number))))

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from unittest import mock
 
-from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, value_of
+from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
 from support.sim.clients.real_client import deterministic_workers, real_client
@@ -32,8 +32,9 @@ PLAIN_S = 20.0
 WAVES = (programs.filling_program, programs.filling_program, programs.aligned_program)
 LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
 """Each run has one of these as the size of its large values."""
-SMALL_BYTES = 10_000
+SMALL_BYTES = 20_000
 """More than a program stores beside its large values."""
+_PLAIN_PROGRAM = [("nothing", 0)]
 _TEMPORARY = (Overloaded, OutcomeUnknown, Unavailable)
 
 
@@ -110,7 +111,7 @@ class TaskWorkload:
             return
         await asyncio.sleep(rng.uniform(0, self._left_s()))
         shape = rng.choice(WAVES)
-        count = rng.choice([6, 8] if self._large_bytes > SMALL_BYTES else [8, 12, 20])
+        count = rng.choice([6, 8] if self._large_bytes >= SMALL_BYTES else [8, 12, 20])
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
     async def _submit(self, batch: list[list[Step]]) -> None:
@@ -126,7 +127,7 @@ class TaskWorkload:
 
     async def _send(self, execution_id: str, name: str, delay_ms: int) -> None:
         await asyncio.sleep(delay_ms / 1000)
-        value = value_of(name, 100)
+        value = message_of(name)
         while not self.ended.is_set() and execution_id not in self.checker.ended:
             try:
                 await self._client.send_message(execution_id, name, value, message_id=name)
@@ -146,7 +147,7 @@ class TaskWorkload:
         while True:
             await asyncio.sleep(PROBE_S)
             try:
-                job = await programs.plain.submit(self._client, [])
+                job = await programs.plain.submit(self._client, _PLAIN_PROGRAM)
             except _TEMPORARY:
                 checker.counts["plain jobs refused"] += 1
                 continue
@@ -190,7 +191,7 @@ class TaskWorkload:
         ends_s = loop.time() + STALL_S
         while True:
             try:
-                await programs.plain.submit(self._client, [])
+                await programs.plain.submit(self._client, _PLAIN_PROGRAM)
             except _TEMPORARY as error:
                 if loop.time() < ends_s:
                     continue
