@@ -51,7 +51,7 @@ class _Gate:
         need = need or self.of_task.get(task)
         if need is None or need.is_result:
             return need
-        return Need(max(need.size, self.table_bytes.get(task, 0)))
+        return Need(max(need.size, self.table_bytes.get(task, 0)), refused=need.refused)
 
     def update(self, execution: Execution) -> None:
         if execution.state not in HELD:
@@ -96,7 +96,8 @@ class RoomBlocked:
             gate = self.gates.setdefault(execution.job.queue, _Gate())
             task = execution.job.options.task
             gate.needs[execution] = need
-            gate.of_task[task] = max(need, gate.of_task.get(task, need))
+            estimate = Need(need.size, need.is_result)
+            gate.of_task[task] = max(estimate, gate.of_task.get(task, estimate))
             names = gate.running.setdefault(execution, set()) if execution.state in HELD else set()
             if refused in names:
                 release(execution)

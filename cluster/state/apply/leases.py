@@ -263,7 +263,8 @@ def succeed_one(store: Store, item: Success, has_room: bool = False) -> ItemResu
     if len(result) > _SMALL_RESULT:
         verdict = _ACCEPTED if has_room else result_verdict(store, execution, result)
         if verdict is ItemResult.NO_ROOM:
-            store.durable.shortages.append(Shortage(execution, Need(len(result), True)))
+            need = Need(len(result), True, len(result))
+            store.durable.shortages.append(Shortage(execution, need))
             _release_attempt(store, execution)
             return verdict
         if verdict is not _ACCEPTED:

@@ -15,6 +15,8 @@ class Need(NamedTuple):
     size: int
     is_result: bool = False
     """Its parent or its workflow keeps the bytes."""
+    refused: int = 0
+    """The size of the write that was refused, if any. Beyond that, `size` is an estimate."""
 
 
 class Shortage(NamedTuple):

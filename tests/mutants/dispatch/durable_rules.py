@@ -179,4 +179,12 @@ RULES = (
         "pass",
         ["test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease"],
     ),
+    Mutant(
+        "durable-estimate-withholds-the-overdraft",
+        "Only a write that was refused, not an estimate, keeps an execution from the overdraft.",
+        "cluster/state/apply/durable/room.py::capacity",
+        "need.refused",
+        "size",
+        ["test_small_child_of_large_parents_is_not_held_back_for_a_table_like_theirs"],
+    ),
 )

@@ -74,7 +74,7 @@ def refuse(store: Store, execution: Execution, size: int, name: str) -> ChangeSt
     if store.level < feature_levels.DRAINING_BUDGET:
         return ChangeStatus.NO_MEMORY
     size += TABLE_BYTES if execution.table is None else 0
-    store.durable.shortages.append(Shortage(execution, Need(size), name))
+    store.durable.shortages.append(Shortage(execution, Need(size, refused=size), name))
     return budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY
 
 
@@ -91,7 +91,10 @@ def should_suspend(store: Store, execution: Execution, size: int) -> bool:
 
 
 def capacity(store: Store, execution: Execution, need: Need) -> int:
-    """Return how many executions with this need may run at once, if this one is among them."""
+    """Return how many executions with this need may run at once, if this one is among them.
+
+    An estimate never keeps an execution from the overdraft: it may need less.
+    """
     queue, size, table = execution.job.queue, need.size, execution.table
     if need.is_result and execution.job.id in store.workflows.steps_by_job:
         is_blocked = _step_verdict(store, execution, size) is ItemResult.NO_ROOM
@@ -102,7 +105,7 @@ def capacity(store: Store, execution: Execution, need: Need) -> int:
     to_start = not need.is_result and (table is None or not table.checkpoints)
     left = overdraft.writes_left(store, keeper.job.queue, size, to_start=to_start)
     is_holder = keeper in store.durable.holders
-    if (left and not is_holder) or not overdraft.may_hold(store, keeper, size):
+    if (left and not is_holder) or not overdraft.may_hold(store, keeper, need.refused):
         return left
     return limits.MAX_SETTING if is_holder else 1
 

@@ -251,6 +251,19 @@ async def test_endless_recursion_in_a_queue_with_a_quota_leaves_room_for_other_q
         assert world.peaks["big"] < 11.2 * MIB
 
 
+async def test_small_child_of_large_parents_is_not_held_back_for_a_table_like_theirs():
+    @task(queue="big", retry=ONCE)
+    async def descend(depth: int) -> None:
+        if depth:
+            await store(depth, 60, 60_000)
+            await current_execution().call("deeper", descend.step(depth - 1))
+
+    async with full(64 * MIB, big=64 * KIB) as world:
+        await descend.submit(world.client, 2)
+        async with Worker(world.client, tasks=[descend]):
+            await world.drain(3, within=timedelta(minutes=1))
+
+
 async def test_worker_that_repeats_a_refused_write_in_its_only_slot_loses_the_lease():
     """Workers of earlier releases do so, and ignore the advice to suspend."""
 
