@@ -116,7 +116,8 @@ class Features:
         job = await fulfil.submit(self._client, number, "")
         self.expected.orders[number] = job.execution_id
         await asyncio.sleep(number % 3 * shop.SLEEP_MS / 1_000)
-        await job.send_message("approval", shop.Approval(by=str(number)))
+        with suppress(OutcomeUnknown):  # the order ends only if it has arrived
+            await job.send_message("approval", shop.Approval(by=str(number)))
 
     async def _workflow(self, number: int) -> None:
         payloads = {name: {"item": f"flow-{number}-{name}"} for name in STEPS}
@@ -182,7 +183,7 @@ class Features:
             await limited.create(queue=ITEMS, payload={"item": name}, retry=RETRY)
             self.expected.items[name] = ("api_keys", "succeeded")
             self.expected.items[f"{name}-denied"] = ("api_keys", None)
-            with suppress(PermissionDenied):
+            with suppress(PermissionDenied, OutcomeUnknown):  # the audit looks for the job
                 await limited.create(queue=LIMITED, payload={"item": f"{name}-denied"})
         await self._client.revoke_api_key(name)
 
