@@ -23,6 +23,7 @@ from support.sim.run import simulate
 from support.sim.shrink import shrink
 
 RUN = Path(__file__).with_name("simulate.py")
+WITH_ALL = next(seed for seed in range(100) if draw_features(seed) == {*FEATURES})
 
 
 @functools.cache
@@ -121,13 +122,20 @@ def test_writes_whose_responses_are_lost_take_effect_once():
 def test_same_seed_gives_the_same_trace_under_any_hash_seed(tmp_path: Path):
     def run(hash_seed: str) -> tuple[str, str]:
         result = subprocess.run(
-            [sys.executable, str(RUN), "--seed", "9", "--traces", str(tmp_path / hash_seed)],
+            [
+                sys.executable,
+                str(RUN),
+                "--seed",
+                str(WITH_ALL),
+                "--traces",
+                str(tmp_path / hash_seed),
+            ],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
             check=True,
         )
-        return result.stdout, (tmp_path / hash_seed / "seed-9.trace").read_text()
+        return result.stdout, (tmp_path / hash_seed / f"seed-{WITH_ALL}.trace").read_text()
 
     assert run("1") == run("2")
 
@@ -142,9 +150,11 @@ def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):
         return result.stdout
 
     kept = tmp_path / "seed-11-followers-differ.plan.json"
-    assert f"--plan {kept} --shrink" in run("--seed", "11")
+    assert f"--plan {kept} --shrink" in run(
+        "--seed", "11", "--features", "jobs", "--default-limits"
+    )
     result = run("--plan", str(kept), "--shrink")
-    assert f"shortened from {len(plan(11).faults)} faults to " in result
+    assert f"shortened from {len(plan(11, (), ['jobs']).faults)} faults to " in result
     assert "VIOLATION" in kept.with_name("seed-11-followers-differ.trace").read_text()
 
 

@@ -8,8 +8,7 @@ import gc
 import hashlib
 import logging
 import random
-import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import permutations
 from typing import Any
 from unittest import mock
@@ -18,12 +17,11 @@ import msgspec
 
 from support.sim.archive import scaled_writes
 from support.sim.checks.history import History
-from support.sim.checks.queues import LimitsChecker, Operator, set_quotas
+from support.sim.checks.queues import Operator, set_quotas
 from support.sim.checks.run import CheckerClock, ConsensusChecker, judge
-from support.sim.checks.sizes import sizes_add_up
-from support.sim.checks.states import find_violations
 from support.sim.checks.timetable_events import QUEUE
 from support.sim.checks.timetables import judge_timetables
+from support.sim.checks.witness import Witness, logged_bugs
 from support.sim.checks.workflows import QUEUES as STEP_QUEUES
 from support.sim.checks.workflows import WorkflowChecker
 from support.sim.clients.administrator import Administrator, BulkAdministrator
@@ -54,8 +52,7 @@ from support.sim.plans import Plan
 from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import ConsensusError, Corrupted, Halted, SnapshotInProgress
-from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.raft.errors import Halted, SnapshotInProgress
 from timeball.cluster.state.indexes import outbox as row_receipts
 from timeball.cluster.state.schema import workflows as workflow_limits
 from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
@@ -64,8 +61,6 @@ SETTLE_S = 90.0
 """How long the cluster has to finish all due work after the last fault."""
 BORROWED_TIME_LAG_MS = 2_100
 """How far behind a node may be that takes its time from a peer: the longest round trip."""
-DIGEST_EVERY = 500
-"""Entries between two comparisons of the nodes' state hashes."""
 
 
 class Outcome(msgspec.Struct):
@@ -195,7 +190,7 @@ class Simulation:
                 settings if name in first else settings_for([*first, name], plan.limits),
                 raft,
                 self._new_rng(),
-                lambda place: [_Witness(self, place), MembersWitness(self.machines, place)],
+                lambda place: [Witness(self, place), MembersWitness(self.machines, place)],
                 self.log,
                 self.violated,
             )
@@ -254,7 +249,7 @@ class Simulation:
         self._auditor.process.start(self._audit())
         try:
             ends_s = self.plan.length_ms / 1000 + SETTLE_S + 60
-            with _logged_bugs(self.violated):
+            with logged_bugs(self.violated):
                 self.loop.run(lambda: self._is_over() or self.loop.time() > ends_s)
         except Spinning as error:
             self._consensus_checker.violated(f"spinning: {error}")
@@ -267,7 +262,7 @@ class Simulation:
         for violation in self._consensus_checker.violations:
             self.log("VIOLATION", violation)
         outcome = self._outcome()
-        with _logged_bugs(lambda _: None):  # the tasks of dead processes run as they are cancelled
+        with logged_bugs(lambda _: None):  # the tasks of dead processes run as they are cancelled
             self.loop.end()
         return outcome
 
@@ -535,99 +530,6 @@ class Simulation:
 
 def _archive_state(node: SimNode) -> str:
     return node.group.services.archive.status().state
-
-
-class _Witness(Observer):
-    """Reports what one node process does to the checkers."""
-
-    def __init__(self, run: Simulation, place: Place) -> None:
-        self._run = run
-        self._place = place
-        self._life = place.lives
-        self._limits = LimitsChecker()
-        self._follows_time = False
-
-    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:
-        digest = self._place.node.group.state.digest() if index % DIGEST_EVERY == 0 else None
-        state, judge = self._place.node.group.state, self._limits
-        self._run.history.applied(index, state, applied)
-        self._run._workflows.applied(index, state.log_time_ms, applied)
-        self._run.tasks.checker.applied(index, state, applied)
-        lines = list(find_violations(state, index, applied.touched))
-        if digest is not None and not sizes_add_up(state):
-            lines.append("sizes: the size of the state differs from a recount")
-        ahead_ms = state.log_time_ms - self._run._true_ms()
-        if not self._run.durable.has_leapt(index, ahead_ms) and ahead_ms > self._run._max_skew_ms:
-            lines.append(f"log time: it is {ahead_ms} ms ahead of the true time")
-        examined = judge.examined
-        lines += judge.find_violations(state, index, applied)
-        self._run.limited += judge.examined - examined
-        self._place.process.call_now(self._applied, index, term, entry, digest, lines)
-
-    def _applied(
-        self, index: int, term: int, entry: bytes, digest: str | None, complaints: list[str]
-    ) -> None:
-        run, name = self._run, self._place.name
-        for complaint in complaints:
-            run._consensus_checker.violated(f"{complaint}, at {index} on {name}")
-        run._consensus_checker.applied(name, self._life, index, term, entry)
-        run.log("applied", name, index, term, len(entry))
-        if digest is not None:
-            run._consensus_checker.digest(name, index, digest)
-
-    def on_installed(self, index: int) -> None:
-        self._place.process.call_now(self._installed, index)
-
-    def _installed(self, index: int) -> None:
-        self._run._consensus_checker.installed(self._place.name, self._life, index)
-        self._run.log("installed", self._place.name, index)
-
-    def on_leadership(self, term: int | None) -> None:
-        self._place.process.call_now(self._leadership, term)
-
-    def _leadership(self, term: int | None) -> None:
-        run, place = self._run, self._place
-        run.log("leads", place.name, term)
-        if term is None:
-            run._clock.ends(place.name)
-        else:
-            run._consensus_checker.leads(place.name, term)
-            run._clock.begins(place.name, self._time_of(place.node))
-
-    def _time_of(self, node: SimNode) -> Callable[[], int]:
-        """Return a reader of a node's time in microseconds, for use before the node changes it."""
-        run, monitor = self._run, node.group.consensus._engine.clocks
-        if not self._follows_time:
-            self._follows_time, follow = True, monitor._follow
-
-            def follow_when_judged(*arguments: Any, **named: Any) -> None:
-                run._clock.read_us()
-                follow(*arguments, **named)
-
-            monitor._follow = follow_when_judged
-        return lambda: node.wall_clock_ms() * 1000 + run._true_us() % 1000
-
-
-@contextlib.contextmanager
-def _logged_bugs(violated: Callable[[str], None]) -> Iterator[None]:
-    """Report each exception that the cluster catches and logs as an error, except a disk's."""
-
-    def note(record: logging.LogRecord) -> bool:
-        error = record.exc_info and record.exc_info[1]
-        if error and not isinstance(error, OSError | ConsensusError | Corrupted):
-            rule = "derived" if record.name == "timeball.cluster.derived" else "exception"
-            where = traceback.extract_tb(error.__traceback__)[-1].name
-            violated(f"{rule}: {record.getMessage()}: {error!r} in {where}")
-        return False
-
-    handler, logger = logging.NullHandler(), logging.getLogger("timeball.cluster")
-    handler.handle = note
-    root = logging.getLogger("timeball")
-    with (
-        mock.patch.object(logger, "handlers", [handler]),
-        mock.patch.multiple(root, handlers=[logging.NullHandler()], propagate=False),
-    ):
-        yield
 
 
 @contextlib.contextmanager
