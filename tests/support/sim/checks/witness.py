@@ -13,7 +13,6 @@ from support.sim.checks.queues import LimitsChecker
 from support.sim.checks.sizes import sizes_add_up
 from support.sim.checks.states import find_violations
 from support.sim.node import Place, SimNode
-from timeball.bench.verify.history import TYPE_CHECKING
 from timeball.cluster.raft.errors import ConsensusError, Corrupted
 from timeball.cluster.raft.observer import Applied, Observer
 
