@@ -1,7 +1,8 @@
 """Writes the checkpoints of all of a worker's executions in batches, until they are acknowledged.
 
 One request is in flight, so a lone write waits for nothing and batches grow with the round trip.
-The first write of a name wins, which makes a write safe to repeat.
+The first write of a name wins, which makes a write safe to repeat. A batch that gets no response
+may be too large for a slow link, so the next is half its size. Each success allows a quarter more.
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ class CheckpointWriter:
         self._denied = denied
         self._loop = asyncio.get_running_loop()
         self._queued: list[_Write] = []
+        self._batch_size = MAX_BATCH
         self._sendable = asyncio.Event()
         self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
         self._closed = False
@@ -70,7 +72,8 @@ class CheckpointWriter:
         """Send writes until cancelled."""
         try:
             while await self._sendable.wait():
-                batch, self._queued = self._queued[:MAX_BATCH], self._queued[MAX_BATCH:]
+                size = self._batch_size
+                batch, self._queued = self._queued[:size], self._queued[size:]
                 if not self._queued:
                     self._sendable.clear()
                 await self._send(batch)
@@ -101,8 +104,10 @@ class CheckpointWriter:
                 for write in batch:
                     _raise_in(write.result, error)
         except TimeballError as error:
+            self._batch_size = max(len(batch) // 2, 1)
             self._retry(batch, str(error))
         else:
+            self._batch_size = min(self._batch_size + self._batch_size // 4 + 1, MAX_BATCH)
             self._settle(batch, results)
 
     def _settle(self, batch: list[_Write], results: list[CheckpointResult]) -> None:

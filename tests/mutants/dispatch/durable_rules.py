@@ -187,4 +187,12 @@ RULES = (
         "size",
         ["test_small_child_of_large_parents_is_not_held_back_for_a_table_like_theirs"],
     ),
+    Mutant(
+        "durable-slow-batch-is-repeated-whole",
+        "A batch of checkpoints that gets no response is sent again in smaller ones.",
+        "client/worker/checkpoints.py::CheckpointWriter._send",
+        "max(len(batch) // 2, 1)",
+        "MAX_BATCH",
+        ["test_batch_of_checkpoints_that_times_out_is_sent_again_in_smaller_ones"],
+    ),
 )

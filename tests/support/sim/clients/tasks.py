@@ -111,7 +111,7 @@ class TaskWorkload:
             return
         await asyncio.sleep(rng.uniform(0, self._left_s()))
         shape = rng.choice(WAVES)
-        count = rng.choice([6, 8] if self._large_bytes >= SMALL_BYTES else [8, 12, 20])
+        count = rng.choice([6, 8] if self._large_bytes >= SMALL_BYTES else [8, 12, 16])
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
     async def _submit(self, batch: list[list[Step]]) -> None:
