@@ -149,13 +149,15 @@ def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):
         assert result.returncode == 1, result.stderr
         return result.stdout
 
-    kept = tmp_path / "seed-11-followers-differ.plan.json"
+    plans = (plan(seed, (), ["jobs"], DEFAULTS) for seed in range(100))
+    short = next(one for one in plans if one.length_ms == 20_000 and 0 < len(one.faults) < 8)
+    kept = tmp_path / f"seed-{short.seed}-followers-differ.plan.json"
     assert f"--plan {kept} --shrink" in run(
-        "--seed", "11", "--features", "jobs", "--default-limits"
+        "--seed", str(short.seed), "--features", "jobs", "--default-limits"
     )
     result = run("--plan", str(kept), "--shrink")
     assert f"shortened from {len(plan(11, (), ['jobs']).faults)} faults to " in result
-    assert "VIOLATION" in kept.with_name("seed-11-followers-differ.trace").read_text()
+    assert "VIOLATION" in kept.with_name(f"seed-{short.seed}-followers-differ.trace").read_text()
 
 
 def test_shrinking_removes_faults_that_the_failure_does_not_need():

@@ -90,7 +90,7 @@ STEPS = (
         "deleted-occurrence-leaves-no-history",
         "An occurrence that retention deletes is recorded in the schedule's history.",
         "cluster/state/apply/retention.py::_drop_execution",
-        "record_outcome(recurrence, outcome_of(execution))",
+        "record_outcome(recurrence, outcome_of(execution), merge)",
         "pass",
         ["test_occurrences_deleted_by_retention_are_summarised_in_the_schedule_history"],
     ),
