@@ -156,7 +156,7 @@ def test_failing_seed_can_be_replayed_and_shrunk(tmp_path: Path):
         "--seed", str(short.seed), "--features", "jobs", "--default-limits"
     )
     result = run("--plan", str(kept), "--shrink")
-    assert f"shortened from {len(plan(11, (), ['jobs']).faults)} faults to " in result
+    assert f"shortened from {len(short.faults)} faults to " in result
     assert "VIOLATION" in kept.with_name(f"seed-{short.seed}-followers-differ.trace").read_text()
 
 
