@@ -1,7 +1,7 @@
 """Keeps executions from claims while their queue has no room for what they will store.
 
-The state lists each execution that finds its queue short of room. From then on, that execution,
-and those of its task that have stored nothing yet, are delivered only as far as there is room: for one
+The state lists each execution that finds its queue short of room. From then on, that execution, and
+those of its task that have stored nothing yet, are delivered only as far as there is room: for one
 more value, or for a table like the task's latest. Other jobs, and executions that wake from a wait,
 are delivered as usual: they may end without growing. A new leader learns the shortages again.
 """
