@@ -25,8 +25,6 @@ IN_DOUBT_S = 15.0
 """How long a request without a response may still take effect."""
 SETTLE_S = 30.0
 """How long after the last fault the members have to settle."""
-COPY_S = 30.0
-"""How much longer with archives, which a new member copies before it gets its vote."""
 
 
 class MembersOperator(Client):
@@ -126,7 +124,7 @@ class MembersOperator(Client):
     async def settle(self) -> None:
         """Wait for the members to settle, and let the newest lead, so that it serves the audit."""
         loop = self.around.loop
-        ends = loop.time() + SETTLE_S + COPY_S * self._run.plan.archive
+        ends = loop.time() + SETTLE_S
         while loop.time() < ends:
             await asyncio.sleep(0.3)
             newest = max(self._checker.current.nodes, key=lambda node: node.added_index).name
