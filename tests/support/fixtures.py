@@ -195,3 +195,9 @@ def call_handler(services, request):
     """Route a request and call its handler directly, without the pipeline around it."""
     route, request.parameters = Router(all_routes(services)).find(request.method, request.path)
     return route.handler(request)
+
+
+def set_release(cluster, level):
+    """Make a virtual cluster act like a release whose highest feature level is `level`."""
+    state = cluster._node.group.state
+    state.supported_level = state._store.level = level

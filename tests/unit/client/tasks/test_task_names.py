@@ -7,6 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
+from support.fixtures import set_release
 from timeball.client import Every, InvalidRequest, NewJob, Retry, Worker, task
 from timeball.client.errors import Conflict
 from timeball.client.testing import VirtualCluster
@@ -125,8 +126,8 @@ async def test_task_names_per_queue_are_limited_without_rejecting_a_payload(clus
 
 
 async def test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrade(cluster):
-    client, store = cluster.client(), cluster._node.group.state._store
-    store.level = feature_levels.TASKS - 1
+    client = cluster.client()
+    set_release(cluster, feature_levels.TASKS - 1)
     keyed = old.with_options(idempotency_key="k")
     first = await keyed.submit(client)
     with pytest.raises(Conflict, match="level 4"):
@@ -134,7 +135,7 @@ async def test_tasks_run_below_feature_level_4_and_their_keys_survive_the_upgrad
     async with Worker(client, tasks=[old]):
         view = await client.wait(first.execution_id)
     assert (view.task, view.result) == ("", "old")
-    store.level = feature_levels.TASKS
+    set_release(cluster, feature_levels.TASKS)
     assert (await keyed.submit(client)).job_id == first.job_id
 
 

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from support.fixtures import set_release
 from support.tasks.logging_handlers import log, log_and_end
 from timeball.client import Failure, InvalidRequest, Retry, Success, Worker
 from timeball.client.cli import main
@@ -191,7 +192,7 @@ async def test_an_old_server_gets_the_reports_without_output(cluster):
 
 
 async def test_report_is_accepted_without_its_output_below_feature_level_4(cluster):
-    cluster._node.group.state._store.level = feature_levels.ATTEMPT_OUTPUT - 1
+    set_release(cluster, feature_levels.ATTEMPT_OUTPUT - 1)
     payloads = [("a", "fail"), ("b", "succeed")]
     attempts = await run(cluster.client(), log_and_end, payloads, keep_logs="all")
     assert [(one.outcome, one.output) for one in attempts] == [("failed", ""), ("succeeded", "")]

@@ -10,6 +10,7 @@ from datetime import datetime
 
 import pytest
 
+from support.fixtures import set_release
 from timeball.client import InvalidRequest, Retry, Worker
 from timeball.client.testing import VirtualCluster
 from timeball.cluster.state.schema import feature_levels
@@ -137,7 +138,7 @@ async def test_retry_waits_for_the_timed_out_thread_if_the_cluster_ends_its_leas
         return await heartbeat(items, **options)
 
     if why == "level 4":
-        cluster._node.group.state._store.level = feature_levels.REPORTED_TIMEOUTS - 1
+        set_release(cluster, feature_levels.REPORTED_TIMEOUTS - 1)
     elif why == "old server":
         client.heartbeat = of_old_server
     options = {"hold_timeouts": False} if why == "option" else {}
