@@ -6,16 +6,15 @@ import pytest
 
 from timeball.client import Overloaded, Retry, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable import overdraft
 
 
-def fill_the_budget(patch, client):
-    patch.setattr(budget, "free_bytes", lambda *_: 0)
+def fill_the_budget(patch, cluster, client):
+    patch.setattr(cluster._node.group.state._store.memory, "new_work_limit", 0)
     patch.setattr(overdraft, "_left_in_cluster", lambda *_: 0)
 
 
-def reject_requests(patch, client):
+def reject_requests(patch, cluster, client):
     async def overloaded(*_, **__):
         raise Overloaded("too many requests", status=429)
 
@@ -44,10 +43,10 @@ async def test_a_refused_write_is_repeated_without_its_function_or_an_attempt(re
 
     async with VirtualCluster(patience_s=60) as cluster:
         client, workers_client = cluster.client(), cluster.client()
+        job = await order.submit(client)
         async with Worker(workers_client, tasks=[order], lease_ms=5_000):
             with pytest.MonkeyPatch.context() as patch:
-                refuse(patch, workers_client)
-                job = await order.submit(client)
+                refuse(patch, cluster, workers_client)
                 await cluster.advance(seconds=20)
                 waiting = await client.execution(job.execution_id)
                 assert (len(waiting.attempts), waiting.checkpoints) == (1, 0)
@@ -69,10 +68,10 @@ async def test_a_stopping_worker_gives_up_a_refused_restart_without_an_attempt()
 
     async with VirtualCluster(patience_s=60) as cluster:
         client = cluster.client()
+        job = await poll.submit(client)
         async with Worker(client, tasks=[poll]) as worker:
             with pytest.MonkeyPatch.context() as patch:
-                fill_the_budget(patch, client)
-                job = await poll.submit(client)
+                fill_the_budget(patch, cluster, client)
                 await cluster.advance(seconds=0.5)
                 stopped = asyncio.create_task(worker.stop())
                 await cluster.advance(seconds=2)

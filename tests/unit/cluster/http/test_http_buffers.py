@@ -4,6 +4,7 @@ import asyncio
 
 import msgspec
 
+from support.fixtures import make_services
 from support.raft_harness import virtual
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.call import DECODED_BODY_BYTES, BoundHandler
@@ -201,8 +202,9 @@ async def test_endpoint_handles_a_limited_size_of_bodies_at_a_time():
     async def handler(call):
         begun.append(len(call.request.body))
         await asyncio.sleep(1)
+        return HandlerResult(None)
 
-    bound, size = BoundHandler(None, handler, None, None), DECODED_BODY_BYTES // 8
+    bound, size = BoundHandler(make_services(), handler, None, None), DECODED_BODY_BYTES // 8
     requests = [Request("POST", "/", body=bytes(each)) for each in [size] * 20 + [100]]
     handled = asyncio.gather(*map(bound.handle, requests))
     await asyncio.sleep(0.5)
