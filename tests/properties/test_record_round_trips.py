@@ -67,12 +67,12 @@ def fields(**names_by_class: str) -> set[str]:
 
 NOT_IN_SNAPSHOTS = fields(
     Store="dump policies _options touched reconfigured instructed ended_workflows events"
-    " scope _next_job _next_token _next_occurrence",
-    Workflows="views stopping",
+    " deleted_runs scope _next_job _next_token _next_occurrence",
+    Workflows="views stopping _oldest",
     QueueCounts="leased_by_key leased_to_workflows",
     RecurringJobs="_bounds",
     Declarations="_by_module",
-    DurableIndex="abandoned",
+    DurableIndex="abandoned shortages",
     Receipt="_numbers",
     _Line="newest",  # one that has been leased counts as none
 )

@@ -311,6 +311,7 @@ def test_raft_message_tags_and_fields_do_not_change():
                 "added_index",
                 "members",
                 "in_file",
+                "report",
             ),
         ),
         13: ("Admission", ("term", "incarnation", "index", "founders", "added_index")),

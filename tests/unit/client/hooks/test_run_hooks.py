@@ -242,11 +242,14 @@ async def test_follow_ups_that_the_cluster_refuses_for_good_are_a_final_failure(
 async def test_a_refusal_that_the_cluster_retries_is_not_final_because_of_retry_on(cluster):
     await cluster.client().update_queue("full", max_pending=1)
     await cluster.client().create(queue="full")
-    follow_up = NewJob(queue="full")
-    one = make(lambda: current_execution().follow_up(follow_up), True, retry_on=OSError)
+    follow_ups = [NewJob(queue="full")] * 2  # one would fit into the margin
+    one = make(lambda: current_execution().follow_up(*follow_ups), True, retry_on=OSError)
     calls = record(one, ["on_retry", "on_failure"])
-    view = await run_once(cluster, one)
-    assert len(view.attempts) == 2
+    async with Worker(cluster.client(), tasks=[one]):
+        job = await one.submit(cluster.client())
+        await cluster.advance(hours=2)  # its follow-ups first wait for room
+    view = await cluster.client().execution(job.execution_id)
+    assert [one.outcome for one in view.attempts if not one.suspended] == ["failed"] * 2
     assert calls == ["on_retry CompletionRefused", "on_failure CompletionRefused"]
 
 
