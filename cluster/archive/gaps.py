@@ -195,8 +195,10 @@ class GapFiller:
     async def _align(self, index: int) -> bool:
         """Bring the archive to exactly this index, if possible."""
         for _ in range(round(_ALIGN_S / _POLL_S)):
-            if self._feed.index >= index:
-                await self._write_through(index)
+            # Without writes the buffer may fill, and then the node applies no further entry.
+            applied = min(self._feed.index, index)
+            await self._write_through(applied)
+            if applied == index:
                 break
             await asyncio.sleep(_POLL_S)
         return self._storage.summary.index == index

@@ -11,6 +11,14 @@ FLOOD = "test_archive_keeps_the_last_30_runs_of_a_nightly_job_despite_a_flood_of
 
 RULES = (
     Mutant(
+        "archive-waits-for-statistics-without-writing",
+        "A node that copies statistics keeps writing, or its full buffer would stop it.",
+        f"{GAPS}._align",
+        "await self._write_through(applied)",
+        "await self._write_through(applied if applied == index else 0)",
+        ["test_statistics_are_copied_although_the_buffer_fills_meanwhile"],
+    ),
+    Mutant(
         "archive-stores-a-repeated-write",
         "Rows that the archive has are ignored when they come again.",
         f"{WRITER}._write",

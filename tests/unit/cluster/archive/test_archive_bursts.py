@@ -68,6 +68,29 @@ async def test_a_node_waits_for_a_slow_archive_within_its_buffer(tmp_path):
 
 
 @virtual
+async def test_statistics_are_copied_although_the_buffer_fills_meanwhile(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc", limits=NO_MEMORY) as cluster:
+        holds, pages = await cluster.run(3), []
+        cluster.wipe("c")
+        await cluster.compact()
+        for archive in map(cluster.archive, "ab"):
+
+            async def answer_after_a_burst(question, export=archive.export):
+                if isinstance(question, commands.ExportStatistics):
+                    pages.append(question)
+                    for _ in range(3):
+                        holds.extend(await cluster.run(1, noise=BUFFER_BYTES))
+                return await export(question)
+
+            archive._peers._answer = answer_after_a_burst
+        await cluster.start("c")
+        await asyncio.sleep(5)
+        assert (cluster.archive("c").status().state, len(pages)) == ("complete", 1)
+        assert await cluster.total("c") == await cluster.total("a")
+        await assert_nothing_is_lost(cluster, holds)
+
+
+@virtual
 async def test_a_burst_within_the_memory_budget_does_not_delay_the_node(tmp_path):
     limits = f"{NO_MEMORY}\nmax_state_bytes = {16 * 2**20}"
     async with ArchiveNodes(tmp_path, limits=limits) as cluster:
