@@ -171,9 +171,12 @@ class Services:
 
     def require_known_queue(self, queue: str | None) -> None:
         """Raise NotFound for a queue that is neither configured nor holds any job."""
-        if queue is None or queue in self.state.queues or queue in (self.settings.queues or ()):
+        state = self.state
+        if queue is None or queue in state.queues or queue in state.configured:
             return
-        raise NotFound.at("queue", f"no queue {queue!r}: a queue exists only while it holds jobs")
+        if queue not in (self.settings.queues or ()):
+            detail = f"no queue {queue!r}: a queue exists only while it holds jobs or has settings"
+            raise NotFound.at("queue", detail)
 
 
 async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:

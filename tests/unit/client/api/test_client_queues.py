@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from timeball.client import (
     Client,
+    NotFound,
     OutcomeUnknown,
     PreconditionFailed,
     QueueDraining,
@@ -17,6 +18,7 @@ from timeball.client import (
     SyncClient,
 )
 from timeball.client.cli import main
+from timeball.client.testing import VirtualCluster
 
 QUEUE = {
     "name": "mail", "state": "active", "max_concurrency": 4, "max_concurrency_per_key": None,
@@ -156,3 +158,13 @@ def test_cli_sets_queue_limits_individually(peer, kit, words, body) -> None:
 def test_invalid_queue_limits_are_usage_errors(peer, words) -> None:
     run(peer, "set", "mail", *words, code=2)
     assert peer.seen == []
+
+
+@pytest.mark.parametrize("listing", [Client.executions, Client.jobs, Client.dead])
+async def test_an_empty_queue_with_settings_has_empty_lists(listing) -> None:
+    async with VirtualCluster() as cluster:
+        client = cluster.client()
+        await client.update_queue("mail", max_concurrency=4)
+        assert [one async for one in listing(client, queue="mail")] == []
+        with pytest.raises(NotFound, match="no queue 'other'"):
+            await anext(listing(client, queue="other"))
