@@ -85,4 +85,4 @@ class BudgetKeeper:
             _log.warning("could not set the memory budget, retrying: %s", error)
         elif budget.max_bytes:
             origin = f"the memory of node {budget.node}" if budget.node else "max_state_bytes"
-            _log.info("the memory budget is %d MiB, from %s", budget.max_bytes // 2**20, origin)
+            _log.info("the memory budget is %.0f MiB, from %s", budget.max_bytes / 2**20, origin)

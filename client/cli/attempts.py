@@ -22,6 +22,17 @@ def attempts_begun(view: ExecutionView) -> int:
     return view.attempts_used + (bool(view.attempts) and view.attempts[-1].suspended)
 
 
+def describe_dropped(view: ExecutionView) -> list[str]:
+    """Explain why the list of leases does not begin with the first, if it does not."""
+    dropped = view.attempts[0].number - 1 if view.attempts else 0
+    if dropped <= 0:
+        return []
+    return [
+        f"{dropped} earlier {'row is' if dropped == 1 else 'rows are'} not kept. An execution keeps"
+        " its latest 25, and only the last when it waits in a full queue."
+    ]
+
+
 def describe_attempts(view: ExecutionView) -> str:
     """Say how many attempts count, and account for the other leases."""
     begun = attempts_begun(view)

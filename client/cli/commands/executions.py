@@ -14,6 +14,7 @@ from timeball.client.cli.attempts import (
     attempt_number,
     attempts_begun,
     describe_attempts,
+    describe_dropped,
     lease_name,
 )
 from timeball.client.cli.commands.history import export, search
@@ -178,7 +179,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         ],
         optional=("token", "claimed", "finished"),
     )
-    return "\n\n".join([head, attempts, *_backtrace(view)])
+    return "\n\n".join([head, attempts, *describe_dropped(view), *_backtrace(view)])
 
 
 def _backtrace(view: ExecutionView) -> list[str]:

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from timeball.client.cli import app, main, output
 from timeball.client.cli.commands import members
 from timeball.client.cli.options.duration import DURATION
+from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
 
 CREATED = {"status": "created", "job_id": "7", "next_fires": ["2026-01-01T00:00:00Z"]}
 EXECUTION = {
@@ -227,6 +228,19 @@ def test_execution_get_shows_attempts_without_terminal_escape_sequences(kit) -> 
     assert "attempts_exhausted:failed" in result.stdout
     assert "ValueError: bad\\x1b[31m\\nthing" in result.stdout
     assert "\x1b" not in result.stdout
+
+
+@pytest.mark.parametrize(("first", "note"), [(1, False), (4, True)])
+def test_execution_get_explains_missing_attempts(kit, first, note) -> None:
+    attempts = [EXECUTION["attempts"][0] | {"number": first}]
+    with kit.serving() as peer:
+        peer.then("/v1/executions/7-2", kit.Answer(200, EXECUTION | {"attempts": attempts}))
+        peer.then("/v1/jobs/7", kit.Answer(200, JOB))
+        result = call("execution", "get", "7-2", url=peer.url)
+    assert result.exit_code == 0, result.output
+    assert ("not kept" in result.stdout) is note
+    assert ("3 earlier rows are not kept" in result.stdout) is note
+    assert (f"its latest {ATTEMPTS_KEPT}," in result.stdout) is note
 
 
 def test_dead_letters_are_listed_and_replayed(kit) -> None:
