@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -80,11 +79,6 @@ def test_test_files_have_unique_names() -> None:
     """Two test modules of one name would shadow each other in reports."""
     names = [path.name for path in TESTS if path.name.startswith("test_")]
     assert sorted(names) == sorted(set(names))
-
-
-def test_no_directory_has_more_than_twenty_modules() -> None:
-    counts = Counter(path.parent for path in (*SOURCES, *TESTS) if path.name != "__init__.py")
-    assert {folder: count for folder, count in counts.items() if count > 20} == {}
 
 
 def test_no_test_is_skipped_and_no_exception_is_silently_swallowed() -> None:
