@@ -21,7 +21,8 @@ CALLER_OBLIGATIONS = (REQUIRES, "returns ")
 
 def releases() -> list[Path]:
     """The directory of each recorded release."""
-    return sorted(path for path in RELEASES.iterdir() if path.is_dir())
+    directories = (path for path in RELEASES.iterdir() if path.is_dir())
+    return sorted(directories, key=lambda path: [int(part) for part in path.name.split(".")])
 
 
 def breaking_changes(released: Interface, current: Interface) -> list[str]:

@@ -21,7 +21,7 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import AnyOperation, decode_entry
 
 HERE = Path(__file__).parent
-JOURNALS = sorted(HERE.glob("level-*.journal"))
+JOURNALS = sorted(HERE.glob("level-*.journal"), key=lambda path: int(path.stem.split("-")[1]))
 
 
 def _load_record() -> Any:
