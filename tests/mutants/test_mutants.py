@@ -19,11 +19,20 @@ QUORUM = "cluster/raft/core/election.py::quorum"
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_every_mutant_still_applies_and_names_its_tests(mutant: Mutant):
-    assert mutant.applied_to((ROOT / mutant.file).read_text("utf-8"))
-    assert mutant.node_ids(ROOT)
-    assert mutant.rule.endswith("."), "the rule is a sentence"
+def test_every_mutant_still_applies_and_names_its_tests():
+    problems = []
+    for mutant in sorted(MUTANTS, key=lambda mutant: mutant.file):  # each file is parsed once
+        try:
+            mutant.applied_to((ROOT / mutant.file).read_text("utf-8"))
+            if not mutant.node_ids(ROOT):
+                problems.append(f"{mutant.name}: it names no test")
+        except (OSError, SyntaxError, ValueError) as error:
+            problems.append(f"{mutant.name}: {error}")
+    assert not problems, "\n".join(problems)
+
+
+def test_rule_of_every_mutant_is_a_sentence():
+    assert [mutant.name for mutant in MUTANTS if not mutant.rule.endswith(".")] == []
 
 
 def test_mutant_names_are_unique():

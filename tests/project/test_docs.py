@@ -40,8 +40,11 @@ def test_every_test_that_a_document_names_exists() -> None:
         for match in re.findall(r"(tests/[\w/]+\.py)::(\w+)", page.read_text("utf-8"))
     ]
     assert len(named) > 20
-    for path, name in named:
-        assert re.search(rf"def {name}\(", (ROOT / path).read_text("utf-8")), f"{path}::{name}"
+    assert [
+        f"{path}::{name}"
+        for path, name in named
+        if not (ROOT / path).exists() or f"def {name}(" not in (ROOT / path).read_text("utf-8")
+    ] == []
 
 
 def test_the_monitoring_guide_lists_every_alert() -> None:
@@ -52,9 +55,12 @@ def test_the_monitoring_guide_lists_every_alert() -> None:
 
 
 def test_every_relative_link_in_the_docs_points_to_an_existing_file() -> None:
-    for page in (ROOT / "README.md", *DOCS.rglob("*.md")):
-        for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text("utf-8")):
-            assert (page.parent / target).exists(), f"{page.name}: {target}"
+    assert [
+        f"{page.relative_to(ROOT)}: {target}"
+        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
+        for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text("utf-8"))
+        if not (page.parent / target).exists()
+    ] == []
 
 
 def anchors(page: Path) -> set[str]:

@@ -29,45 +29,50 @@ def test_house_rule_checks_find_source_and_test_files() -> None:
     assert len(TESTS) > 10
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_file_starts_with_a_docstring_that_states_its_purpose(path: Path) -> None:
-    docstring = ast.get_docstring(ast.parse(path.read_text()))
-    assert docstring, f"{path} has no docstring"
-    assert re.match(r"[A-Z`].*[.:]", docstring.split("\n\n")[0].replace("\n", " ")), docstring
+def test_every_file_starts_with_a_docstring_that_states_its_purpose() -> None:
+    def states_purpose(path: Path) -> bool:
+        summary = (ast.get_docstring(ast.parse(path.read_text())) or "").split("\n\n")[0]
+        return bool(re.match(r"[A-Z`].*[.:]", summary.replace("\n", " ")))
+
+    assert [path for path in SOURCES if not states_purpose(path)] == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_modules_stay_within_the_line_limit(path: Path) -> None:
+def is_too_long(source: str) -> bool:
     """A table of declarations may be longer: it is looked up in, not read through."""
-    source = path.read_text()
     length = len(source.splitlines())
-    if length > 600:
-        in_functions = {
-            line
-            for node in ast.walk(ast.parse(source))
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-            for line in range(node.lineno, node.end_lineno + 1)
-        }
-        assert len(in_functions) < length / 4, f"{length} lines: split the module by subject"
+    if length <= 600:
+        return False
+    in_functions = {
+        line
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        for line in range(node.lineno, node.end_lineno + 1)
+    }
+    return len(in_functions) >= length / 4
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_deterministic_modules_do_not_use_the_system_clock_or_global_randomness(path: Path) -> None:
+def test_modules_stay_within_the_line_limit() -> None:
+    too_long = [path for path in SOURCES if is_too_long(path.read_text())]
+    assert too_long == [], "split them by subject"
+
+
+def test_deterministic_modules_do_not_use_the_system_clock_or_global_randomness() -> None:
     """No module below the node calls a clock or a random source of the process itself."""
     below = ("wheel", "cluster/state", "cluster/raft", "cluster/dispatch", "cluster/schedule")
-    if not str(path.relative_to(ROOT)).startswith(below):
-        return
-    calls = {
-        f"{node.func.value.id}.{node.func.attr}"
+    paths = [path for path in SOURCES if str(path.relative_to(ROOT)).startswith(below)]
+    banned = {"time.time", "time.time_ns", "time.monotonic", "time.monotonic_ns", "time.sleep"}
+    banned |= {"random.random", "random.randrange", "random.randint", "random.uniform"}
+    banned |= {"random.choice", "datetime.now", "datetime.utcnow", "uuid.uuid4"}
+    assert len(paths) > 100
+    assert [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in paths
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)
         and isinstance(node.func.value, ast.Name)
-    }
-    banned = {"time.time", "time.time_ns", "time.monotonic", "time.monotonic_ns", "time.sleep"}
-    banned |= {"random.random", "random.randrange", "random.randint", "random.uniform"}
-    banned |= {"random.choice", "datetime.now", "datetime.utcnow", "uuid.uuid4"}
-    assert not calls & banned
+        and f"{node.func.value.id}.{node.func.attr}" in banned
+    ] == []
 
 
 def test_private_pysyncobj_names_are_used_in_only_one_module() -> None:
@@ -89,10 +94,11 @@ def test_no_test_is_skipped_and_no_exception_is_silently_swallowed() -> None:
 
 
 def test_repository_contains_no_large_or_binary_file() -> None:
-    for path in tracked():
-        data = path.read_bytes()
-        assert len(data) < 512 * 1024, path
-        assert b"\0" not in data or path == ROOT / "docs/images/overview.png", path
+    files = {path: path.read_bytes() for path in tracked()}
+    assert [path for path, data in files.items() if len(data) >= 512 * 1024] == []
+    assert {path for path, data in files.items() if b"\0" in data} <= {
+        ROOT / "docs/images/overview.png"
+    }
 
 
 def test_child_interpreters_do_not_import_from_the_working_directory() -> None:

@@ -7,7 +7,7 @@ from calendar import monthrange
 from itertools import islice
 
 import croniter
-from hypothesis import example, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from timeball.cluster.schedule.cron.expression import CronExpression
@@ -187,8 +187,7 @@ def test_cron_second_matching_agrees_with_a_naive_model(
 ) -> None:
     """Checks every second, across midnights and around matches."""
     cron = parse_or_none(" ".join(fields))
-    if cron is None:
-        return
+    assume(cron is not None)
     if near:
         first = cron.first_from(start)
         assert first is not None
@@ -218,8 +217,7 @@ def test_cron_window_minutes_agree_with_a_naive_model(fields: list[str], minute:
     """Checks every minute of two days against a five-field window."""
     minutes = [at * 60 for at in range(minute, minute + 2 * 1440)]
     window = parse_or_none(" ".join(fields), window=True)
-    if window is None:
-        return
+    assume(window is not None)
     inside = [model_matches(["*", *fields], EPOCH + at * SECOND) for at in minutes]
     assert [window.includes(at + at % 59) for at in minutes] == inside
     assert window.count(minutes[0], minutes[-1] + 60) == 60 * sum(inside)

@@ -40,10 +40,9 @@ async def test_an_undeclared_query_parameter_is_rejected(name: str, services_wit
     assert accepted == (", ".join(sorted(query_names(endpoint))) or "none")
 
 
-@pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].kind == "read"])
-def test_read_endpoint_accepts_all_its_declared_parameters_together(name: str) -> None:
-    known = query_names(DESCRIBED[name])
-    assert parse_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
+def test_read_endpoints_accept_all_their_declared_parameters_together() -> None:
+    for known in [query_names(endpoint) for endpoint in ENDPOINTS if endpoint.kind == "read"]:
+        assert parse_query("&".join(f"{each}=1" for each in known), known).keys() == set(known)
 
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if DESCRIBED[name].body])
@@ -80,42 +79,45 @@ def declared(operation: Endpoint) -> set[tuple[int, str]]:
     return good | {(refusal.status, refusal.kind.code) for refusal in operation.problems}
 
 
-@pytest.mark.parametrize("name", sections())
-def test_protocol_reference_lists_the_declared_responses(name: str) -> None:
-    text = sections()[name]
-    rows = re.findall(r"^\| (\d{3}[^|]*) \|", text, re.MULTILINE)
-    written = {reply for row in rows for reply in replies(row)}
-    general = {(refusal.status, refusal.kind.code) for refusal in DESCRIBED[name].all_problems()}
-    assert written - general == declared(DESCRIBED[name]) - general
-    assert declared(DESCRIBED[name]) <= written
+def test_protocol_reference_lists_the_declared_responses() -> None:
+    wrong = {}
+    for name, text in sections().items():
+        rows = re.findall(r"^\| (\d{3}[^|]*) \|", text, re.MULTILINE)
+        written = {reply for row in rows for reply in replies(row)}
+        general = {(one.status, one.kind.code) for one in DESCRIBED[name].all_problems()}
+        expected = declared(DESCRIBED[name])
+        if difference := (expected - written) | (written - expected - general):
+            wrong[name] = difference
+    assert wrong == {}
 
 
-@pytest.mark.parametrize("name", sections())
-def test_protocol_reference_lists_the_declared_parameters(name: str) -> None:
-    text = sections()[name]
-    operation = DESCRIBED[name]
-    for parameter in operation.parameters:
-        assert f"`{parameter.name}" in text, parameter.name
-    if operation.body is not None:
-        assert f"`{operation.body.__name__}`" in text
+def test_protocol_reference_lists_the_declared_parameters() -> None:
+    missing = []
+    for name, text in sections().items():
+        operation = DESCRIBED[name]
+        words = [f"`{parameter.name}" for parameter in operation.parameters]
+        words += [f"`{operation.body.__name__}`"] if operation.body else []
+        missing += [f"{name}: {word}" for word in words if word not in text]
+    assert missing == []
 
 
-@pytest.mark.parametrize("name", sorted(DESCRIBED.keys() - sections().keys()))
-def test_protocol_reference_table_rows_match_the_endpoint_declarations(name: str) -> None:
-    rows = [row for row in PROTOCOL.splitlines() if row.startswith("|")]
-    (row,) = [row for row in rows if f"`{name}`" in row]
+def row_matches(name: str) -> bool:
+    """Whether the table row of an endpoint that has no section agrees with its declaration."""
+    (row,) = [row for row in PROTOCOL.splitlines() if row.startswith("|") and f"`{name}`" in row]
     operation = DESCRIBED[name]
     if name.startswith("POST /v1/executions/"):
         statuses = {int(status) for status in re.findall(r"\b(\d{3})\b", row)}
-        if "{" in name:
-            return  # "the same" as the batch's, and the text below it
-        assert operation.body is not None
-        assert f"`{operation.body.__name__}`" in row
         single = DESCRIBED[name.replace("executions/", "executions/{execution_id}/")]
-        assert statuses == {status for status, _ in declared(single)}
-        return
-    assert declared(operation) <= replies(row), row
-    assert all(f" {status}" in row for status in operation.replies)
+        return f"`{operation.body.__name__}`" in row and statuses == dict(declared(single)).keys()
+    has_statuses = all(f" {status}" in row for status in operation.replies)
+    return has_statuses and declared(operation) <= replies(row)
+
+
+def test_protocol_reference_table_rows_match_the_endpoint_declarations() -> None:
+    """A report on one execution shares the row of its batch."""
+    names = sorted(DESCRIBED.keys() - sections().keys())
+    with_own_row = [name for name in names if not name.startswith("POST /v1/executions/{")]
+    assert [name for name in with_own_row if not row_matches(name)] == []
 
 
 def test_protocol_reference_lists_every_problem_with_its_declared_statuses() -> None:
