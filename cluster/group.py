@@ -17,16 +17,16 @@ from functools import partial
 
 from timeball.cluster import derived
 from timeball.cluster.api import openapi
-from timeball.cluster.api.bulk.runner import BulkRunner
 from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
-from timeball.cluster.api.notifications.notifier import Notifier
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
 from timeball.cluster.archive.commands import Limits
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.archive.links import Location
 from timeball.cluster.archive.service import ArchiveService
+from timeball.cluster.background.bulk_runner import BulkRunner
+from timeball.cluster.background.notifier import Notifier
 from timeball.cluster.budget import BudgetKeeper
 from timeball.cluster.config import Settings
 from timeball.cluster.dispatch.config import DispatchSettings

@@ -35,77 +35,24 @@ NO_JOB: Final = 0
 """No job has this id, because ids derive from log indexes, which start at 1."""
 
 
-class Call:
-    """One request to one endpoint.
+class ScopedCall:
+    """Work on behalf of an API key: a request, or a step of a bulk action.
 
-    Handlers reach jobs, queues and request ids through its methods, which hide everything outside
-    the queues that the caller's API key is limited to.
+    It reaches jobs and queues through these methods, which hide everything outside the queues that
+    the key is limited to.
     """
 
-    __slots__ = (
-        "_decoder",
-        "action",
-        "archived_steps",
-        "principal",
-        "query",
-        "request",
-        "scope",
-        "services",
-        "warnings",
-    )
+    __slots__ = ("archived_steps", "scope", "services", "warnings")
 
-    def __init__(
-        self,
-        services: Services,
-        request: Request,
-        query: dict[str, str],
-        decoder: BodyDecoder | None,
-        action: str = "",
-    ) -> None:
+    def __init__(self, services: Services, scope: QueueScope | None) -> None:
         self.services: Final = services
-        """The Raft group that serves the request."""
-        self.request: Final = request
-        self.query: Final = query
-        """The query parameters that were given, all of them declared. Read-only."""
-        self._decoder: Final = decoder
-        self.action: Final = action
-        """The endpoint's id if the request is an admin action; see `audit`."""
-        principal = cast("Principal | None", request.principal)
-        self.principal: Final = principal
-        """None if the cluster requires no API keys."""
-        self.scope: Final[QueueScope | None] = None if principal is None else principal.scope
+        """The Raft group that does the work."""
+        self.scope: Final = scope
         """None if the caller may use every queue."""
         self.archived_steps: dict[int, tuple[int, str]] | None = None
-        """The workflow and step of each job that this request has read from the archive."""
+        """The workflow and step of each job that this call has read from the archive."""
         self.warnings: tuple[str, ...] = ()
-        """What a replay has found that its response should mention."""
-
-    @property
-    def key_name(self) -> str:
-        """The name of the caller's API key; empty if the cluster requires none."""
-        return "" if self.principal is None else self.principal.name
-
-    def body(self) -> Any:
-        """Decode the body as the declared type. Raises InvalidRequest or TooLarge.
-
-        The handler chooses the moment, so that it can reject a request before paying for this.
-        """
-        decoder = self._decoder
-        assert decoder is not None, "the endpoint declares no body"
-        return decoder.decode(self.request.body, self.request.body_format)
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the body is so large that its values are left undecoded (see `large_bodies`)."""
-        return len(self.request.body) > LARGE_BODY_BYTES
-
-    async def wait_until_fresh(self) -> None:
-        """Wait as `min_index` and `consistency` require. Read the state before the next await."""
-        await wait_until_fresh(self.query, self.services.replica)
-        if self.query.get("consistency") != "strong":
-            await self.services.wait_until_caught_up()
-
-    # --- confinement to the key's queues -----------------------------------------------------
+        """What a replay has found that the caller should be told."""
 
     @property
     def visible(self) -> QueuePredicate | None:
@@ -161,6 +108,56 @@ class Call:
         is unknown now is replaced too: it may be another queue's when the operation is applied.
         """
         return job_id if self.scope is None or self.job(job_id) is not None else NO_JOB
+
+
+class Call(ScopedCall):
+    """One request to one endpoint."""
+
+    __slots__ = ("_decoder", "action", "principal", "query", "request")
+
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        query: dict[str, str],
+        decoder: BodyDecoder | None,
+        action: str = "",
+    ) -> None:
+        principal = cast("Principal | None", request.principal)
+        super().__init__(services, None if principal is None else principal.scope)
+        self.principal: Final = principal
+        """None if the cluster requires no API keys."""
+        self.request: Final = request
+        self.query: Final = query
+        """The query parameters that were given, all of them declared. Read-only."""
+        self._decoder: Final = decoder
+        self.action: Final = action
+        """The endpoint's id if the request is an admin action; see `audit`."""
+
+    @property
+    def key_name(self) -> str:
+        """The name of the caller's API key; empty if the cluster requires none."""
+        return "" if self.principal is None else self.principal.name
+
+    def body(self) -> Any:
+        """Decode the body as the declared type. Raises InvalidRequest or TooLarge.
+
+        The handler chooses the moment, so that it can reject a request before paying for this.
+        """
+        decoder = self._decoder
+        assert decoder is not None, "the endpoint declares no body"
+        return decoder.decode(self.request.body, self.request.body_format)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the body is so large that its values are left undecoded (see `large_bodies`)."""
+        return len(self.request.body) > LARGE_BODY_BYTES
+
+    async def wait_until_fresh(self) -> None:
+        """Wait as `min_index` and `consistency` require. Read the state before the next await."""
+        await wait_until_fresh(self.query, self.services.replica)
+        if self.query.get("consistency") != "strong":
+            await self.services.wait_until_caught_up()
 
     async def find_job(self) -> Job:
         """Return the job whose id is in the path. Raises NotFound, but only from current state."""

@@ -19,7 +19,7 @@ from timeball.cluster.api.archive.letter_records import (
 )
 from timeball.cluster.api.archive.lookups import find_execution, may_be_archived, may_see, required
 from timeball.cluster.api.archive.workflows import may_see_workflow
-from timeball.cluster.api.call import NO_JOB, Call
+from timeball.cluster.api.call import NO_JOB, Call, ScopedCall
 from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.job_errors import no_room_among
@@ -189,7 +189,7 @@ async def move_matching(
 
 
 async def replay_of(
-    call: Call, moved: int, letters: Sequence[Letter], *, again: bool
+    call: ScopedCall, moved: int, letters: Sequence[Letter], *, again: bool
 ) -> Sequence[tuple[int, int, int, bytes]]:
     """Return as many leading letters as fit in one operation, as `ReplayArchived` has them."""
     targets = [_Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in letters]
@@ -257,7 +257,7 @@ async def _look_up(call: Call, named: Sequence[tuple[int, int]], again: bool) ->
     return targets if len(found) == len(unknown) else targets[: unknown[len(found)]]
 
 
-async def _with_records(call: Call, targets: Sequence[_Target]) -> list[_Target]:
+async def _with_records(call: ScopedCall, targets: Sequence[_Target]) -> list[_Target]:
     """Return the leading targets that fit in a read, with the records of archived dead letters."""
     archive = call.services.archive
     if any(one.dead is not None for one in targets) and not archive.status().has_all_dead_letters:
@@ -272,7 +272,7 @@ async def _with_records(call: Call, targets: Sequence[_Target]) -> list[_Target]
 
 
 async def _operation(
-    call: Call, action: Action, moved: int, targets: Sequence[_Target]
+    call: ScopedCall, action: Action, moved: int, targets: Sequence[_Target]
 ) -> tuple[AdminOperation, int]:
     """Build the operation for as many leading targets as fit, and return how many that are."""
     if any(one.archived is not None for one in targets):
@@ -297,14 +297,14 @@ async def _operation(
     return ReplayArchived(moved, letters), len(letters)
 
 
-def _unless_hidden(call: Call, target: _Target) -> _Target:
+def _unless_hidden(call: ScopedCall, target: _Target) -> _Target:
     if target.dead is None:
         return _Target(call.accessible_id(target.job_id), target.nominal_ms)
     return target if may_see(call, target.dead.job) else _Target(NO_JOB, target.nominal_ms)
 
 
 async def _without_refused_runs(
-    call: Call, action: Action, targets: Sequence[_Target]
+    call: ScopedCall, action: Action, targets: Sequence[_Target]
 ) -> list[_Target]:
     """Hide the scheduled workflow runs that the caller may not replay, or that it should retry."""
     if action is not Replay:
@@ -328,7 +328,7 @@ def _is_dead_run(execution: Execution | None) -> TypeGuard[Execution]:
     return execution.job.options.workflow is not None
 
 
-async def _may_use_queues(call: Call, dead: Execution) -> bool:
+async def _may_use_queues(call: ScopedCall, dead: Execution) -> bool:
     """Check the run that a replay would resume, and the job's latest steps, which it may start.
 
     An archived letter has its job's steps as they were when it died.
@@ -345,7 +345,7 @@ async def _may_use_queues(call: Call, dead: Execution) -> bool:
     return may_see(call, job or dead.job)
 
 
-def _require_complete(call: Call) -> None:
+def _require_complete(call: ScopedCall) -> None:
     """Refuse to rely on an archive that may have missed a replay, a purge or a death."""
     status = call.services.archive.status()
     if not status.has_all_dead_letters:

@@ -21,7 +21,7 @@ from timeball.cluster.api.archive.lookups import (
     required,
     scope_of,
 )
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import ScopedCall
 from timeball.cluster.api.pagination import PagePosition, decode_cursor, encode_cursor
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, Filter
@@ -77,7 +77,7 @@ def some_left_memory(state: StateMachine) -> bool:
     return counters.died - counters.replayed - counters.purged > len(state.dead)
 
 
-def archive_filter(call: Call, wanted: DeadFilter, before_ms: int = END_MS) -> Filter:
+def archive_filter(call: ScopedCall, wanted: DeadFilter, before_ms: int = END_MS) -> Filter:
     """Translate a filter on dead letters for the archive."""
     return Filter(
         queue=wanted.queue,
@@ -92,13 +92,13 @@ def archive_filter(call: Call, wanted: DeadFilter, before_ms: int = END_MS) -> F
     )
 
 
-async def archive_has(call: Call, execution: Execution) -> bool:
+async def archive_has(call: ScopedCall, execution: Execution) -> bool:
     """Return whether the archive has an execution. Its retention may be shorter than memory's."""
     return await call.services.archive.execution(execution.job.id, execution.nominal_ms) is not None
 
 
 async def dead_page(
-    call: Call, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
+    call: ScopedCall, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
 ) -> DeadPage:
     """Return up to `limit` dead letters, of which up to `archive_limit` are from the archive."""
     state = call.services.state
@@ -117,7 +117,7 @@ async def dead_page(
 
 
 async def _from_both(
-    call: Call, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
+    call: ScopedCall, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
 ) -> DeadPage:
     state = call.services.state
     oldest = next(iter(state.dead), None)
@@ -146,7 +146,7 @@ def _from_memory(
 
 
 async def _from_archive(
-    call: Call, wanted: DeadFilter, after: PagePosition, limit: int, newer: list[Letter]
+    call: ScopedCall, wanted: DeadFilter, after: PagePosition, limit: int, newer: list[Letter]
 ) -> DeadPage:
     last_ms, token, position = after
     older = archive_filter(call, wanted, last_ms + 1)

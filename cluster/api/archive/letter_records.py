@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from timeball.client.errors import Conflict, Unavailable
 from timeball.cluster.api.archive.lookups import required
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, ScopedCall
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.services import Services
 from timeball.cluster.archive.interface import Archived
@@ -56,7 +56,9 @@ async def exclusive_letters(services: Services) -> AsyncIterator[None]:
                     await services.propose(StageLetter(0, b""))
 
 
-async def record_of(call: Call, dead: Execution, archived: Archived | None) -> tuple[bytes, int]:
+async def record_of(
+    call: ScopedCall, dead: Execution, archived: Archived | None
+) -> tuple[bytes, int]:
     """Return what `ReplayArchived` carries for a letter, and the size of the letter's record.
 
     A record that exceeds `PART_BYTES` may be staged, so it must be the last of its operation.
@@ -80,7 +82,7 @@ async def record_of(call: Call, dead: Execution, archived: Archived | None) -> t
     return await _staged(call, record) if is_durable else record, len(record)
 
 
-async def children_of(call: Call, table: Table | None) -> list[Related]:
+async def children_of(call: ScopedCall, table: Table | None) -> list[Related]:
     """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
     return await _related(call, _failed_children(call, table))
 
@@ -91,7 +93,7 @@ async def family_of(call: Call, workflow: Workflow) -> bytes:
     return await _staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
 
 
-async def may_replay_run(call: Call, dead: Execution) -> bool:
+async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
     """Return False for a schedule's run whose replay could lose checkpoints. Warn through `call`.
 
     A replayed run starts in a later entry, and until then retention may remove its dead steps. A
@@ -142,13 +144,13 @@ def _must_wait(state: StateMachine, dead: Execution) -> bool:
     return any(one.token for one in recurrence.live.values())
 
 
-def _warn(call: Call, warning: str) -> None:
+def _warn(call: ScopedCall, warning: str) -> None:
     if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
         call.warnings += (warning,)
         _log.warning("replay: %s", warning)
 
 
-async def _steps_of(call: Call, workflow: Workflow) -> list[Related]:
+async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
     has_level = call.services.state.level >= feature_levels.DURABLE_TASKS
     if not (has_level and workflow.finished_ms and workflow.counts[DEAD]):
         return []
@@ -164,7 +166,7 @@ async def _steps_of(call: Call, workflow: Workflow) -> list[Related]:
     return await _related(call, steps)
 
 
-async def _staged(call: Call, record: bytes) -> bytes:
+async def _staged(call: ScopedCall, record: bytes) -> bytes:
     if len(record) <= PART_BYTES:
         return record
     _require_fitting(len(record))
@@ -183,7 +185,7 @@ def _require_fitting(size: int) -> None:
         )
 
 
-def _failed_children(call: Call, table: Table | None) -> list[tuple[int, int]]:
+def _failed_children(call: ScopedCall, table: Table | None) -> list[tuple[int, int]]:
     """Return the children that a replay tries again, except those that it always creates again."""
     if table is None:
         return []
@@ -197,7 +199,7 @@ def _failed_children(call: Call, table: Table | None) -> list[tuple[int, int]]:
     return children
 
 
-async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
+async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
     """Find the durable ones of these children or steps, and in turn their failed children."""
     state, size = call.services.state, 0
     related: list[Related] = []
@@ -226,7 +228,7 @@ async def _related(call: Call, named: list[tuple[int, int]]) -> list[Related]:
 
 
 async def _read(
-    call: Call, named: list[tuple[int, int]]
+    call: ScopedCall, named: list[tuple[int, int]]
 ) -> AsyncIterator[tuple[tuple[int, int], Archived | None]]:
     """Read executions page by page, because each read waits for the archive's next write."""
     while named:
@@ -236,7 +238,7 @@ async def _read(
         named = named[len(page) :]
 
 
-def _check(call: Call, identity: tuple[int, int], archived: Archived | None) -> None:
+def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | None) -> None:
     """Warn of a child or a step that is gone, and refuse one whose record may be out of date."""
     if archived is not None and archived.execution.table is None:
         return
@@ -249,13 +251,15 @@ def _check(call: Call, identity: tuple[int, int], archived: Archived | None) -> 
         raise Unavailable(detail)
 
 
-async def _encoded(call: Call, archived: Archived, ended: Job | None) -> tuple[bytes, Table | None]:
+async def _encoded(
+    call: ScopedCall, archived: Archived, ended: Job | None
+) -> tuple[bytes, Table | None]:
     """Return a letter's record, and the table in it."""
     record, table = await _with_ended_calls(call, archived)
     return encode_letter(record, archived.execution, ended), table
 
 
-async def _with_ended_calls(call: Call, archived: Archived) -> tuple[JobRecord, Table | None]:
+async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRecord, Table | None]:
     """Add the outcomes of the children that ended after the letter was archived.
 
     The state machine does this for the children that are still in memory.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import NotFound, Unavailable
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, ScopedCall
 from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.views.executions import execution_view
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
@@ -25,7 +25,7 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 T = TypeVar("T")
 
 
-def history_status(call: Call, problem: str = "", from_ms: int = 0) -> messages.HistoryStatus:
+def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> messages.HistoryStatus:
     """Describe the archive for a response that reaches back to `from_ms`.
 
     `problem` is why this request could not read the archive.
@@ -40,12 +40,12 @@ def history_status(call: Call, problem: str = "", from_ms: int = 0) -> messages.
     return messages.HistoryStatus(state=status.state, detail=status.detail)
 
 
-def scope_of(call: Call) -> tuple[str, ...] | None:
+def scope_of(call: ScopedCall) -> tuple[str, ...] | None:
     """Return the queue patterns that the caller's key is limited to, as the archive takes them."""
     return None if call.scope is None else tuple(call.scope.patterns)
 
 
-def may_see(call: Call, job: Job) -> bool:
+def may_see(call: ScopedCall, job: Job) -> bool:
     """Return whether the caller's key may use a job's queue."""
     return call.scope is None or is_visible(job, call.scope.allows)
 
@@ -73,7 +73,7 @@ def may_be_archived(call: Call, job_id: int) -> bool:
     return 0 < job_id < (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
 
 
-def executions_in(call: Call, items: Sequence[Archived]) -> list[Execution]:
+def executions_in(call: ScopedCall, items: Sequence[Archived]) -> list[Execution]:
     """Return archived executions, and remember their workflow steps for `render_execution`."""
     steps = {one.execution.job.id: one.step for one in items if one.step is not None}
     if steps:

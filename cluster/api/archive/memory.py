@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, ScopedCall
 from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.views.executions import has_state
 from timeball.cluster.archive.queries import Filter
@@ -171,7 +171,7 @@ async def _first_matches(
 class ContentTest:
     """Tests the content of executions, and counts the work."""
 
-    def __init__(self, call: Call, wanted: Filter) -> None:
+    def __init__(self, call: ScopedCall, wanted: Filter) -> None:
         self._state = call.services.state
         self._matcher = Matcher(wanted.content) if wanted.content else None
         self.spent = 0
@@ -243,7 +243,7 @@ async def _newest(
     return found, highest[limit - 1][0] if len(highest) > limit else None
 
 
-def matches_filter(call: Call, wanted: Filter, execution: Execution) -> bool:
+def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bool:
     """Test every condition except the content, the state and the time of finishing."""
     job = execution.job
     return (
@@ -259,6 +259,6 @@ def matches_filter(call: Call, wanted: Filter, execution: Execution) -> bool:
     )
 
 
-def _label_of(call: Call, execution: Execution) -> str:
+def _label_of(call: ScopedCall, execution: Execution) -> str:
     step = call.services.state.workflows.steps_by_job.get(execution.job.id)
     return "" if step is None else workflow_label(step[0].workflow.id)

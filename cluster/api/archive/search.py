@@ -21,7 +21,7 @@ from timeball.cluster.api.archive.lookups import (
     scope_of,
 )
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, ScopedCall
 from timeball.cluster.api.encoding.ids import decode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_optional
@@ -138,7 +138,7 @@ def _is_past_unfinished(query: dict[str, str]) -> bool:
     return False
 
 
-def parse_filter(call: Call, query: dict[str, str], state: str, content: Query) -> Filter:
+def parse_filter(call: ScopedCall, query: dict[str, str], state: str, content: Query) -> Filter:
     """Parse the parameters of a search. Raises InvalidRequest."""
     finished = parse_time_range(query, "finished")
     return Filter(

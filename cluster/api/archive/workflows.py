@@ -11,7 +11,7 @@ from timeball.cluster.api.archive.lookups import (
     not_found,
     required,
 )
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, ScopedCall
 from timeball.cluster.api.encoding.ids import decode_workflow_id
 from timeball.cluster.api.views.workflows import Step
 from timeball.cluster.api.workflows.errors import no_such_workflow
@@ -24,7 +24,7 @@ from timeball.cluster.state.queries import MAX_SCANNED
 _PAGE_BYTES = 1024 * 1024
 
 
-def may_see_workflow(call: Call, workflow: Workflow) -> bool:
+def may_see_workflow(call: ScopedCall, workflow: Workflow) -> bool:
     """Return whether the caller's key covers every queue of a workflow."""
     return call.scope is None or all(map(call.scope.allows, workflow.queues))
 

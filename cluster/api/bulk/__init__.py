@@ -1,1 +1,1 @@
-"""Bulk actions: their endpoints, and the leader's task that carries them out."""
+"""Bulk actions: their endpoints, and the executions that they select (decision 0041)."""

@@ -16,13 +16,12 @@ from timeball.cluster.api.archive.dead_pages import Letter, dead_page
 from timeball.cluster.api.archive.memory import ContentTest, matches_filter
 from timeball.cluster.api.archive.search import parse_filter
 from timeball.cluster.api.archive.search_text import parse_search
-from timeball.cluster.api.auth.principal import Principal
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.auth.principal import QueueScope
+from timeball.cluster.api.call import ScopedCall
 from timeball.cluster.api.pagination import PagePosition
 from timeball.cluster.api.query import parse_time_range
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.executions import has_state
-from timeball.cluster.http.messages import Request
 from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.bulk import RETRY, BulkRequest
@@ -48,10 +47,7 @@ class Selection:
         self._machine = services.state
         conditions: dict[str, str] = msgspec.json.decode(request.filter)
         query, content = parse_search(conditions)
-        as_http = Request("GET", "")
-        as_http.principal = Principal(request.key_name, ["admin"], request.scope)
-        self.call = Call(services, as_http, query, None)
-        """A search with the same filter and queues, which outlives the client's request."""
+        self.call = ScopedCall(services, QueueScope(request.scope) if request.scope else None)
         self._state = conditions.get("state", "dead" if request.kind == RETRY else "unfinished")
         self._wanted = parse_filter(self.call, query, self._state, content)
         self._has_content = ContentTest(self.call, self._wanted)

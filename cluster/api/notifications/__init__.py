@@ -1,1 +1,1 @@
-"""Notification rules: their endpoints, and the leader's work for them (decision 0042)."""
+"""Notification rules: their endpoints, and the content of notifications (decision 0042)."""

@@ -6,7 +6,7 @@ AUTHENTICATOR = "cluster/api/auth/authenticator.py::Authenticator"
 FRESHNESS = "cluster/api/auth/freshness.py::KeyFreshness"
 PRINCIPAL = "cluster/api/auth/principal.py"
 TASK = "cluster/api/app.py::RequestTask"
-CALL = "cluster/api/call.py::Call"
+CALL = "cluster/api/call.py"
 ENDPOINTS = "cluster/api/endpoints"
 
 ROLES = ["test_every_endpoint_requires_a_valid_api_key_with_the_right_role"]
@@ -100,7 +100,7 @@ RULES = (
     Mutant(
         "auth-foreign-queue-named",
         "A request that names another queue is denied.",
-        f"{CALL}.require_access",
+        f"{CALL}::ScopedCall.require_access",
         "self.scope.require(queue)",
         "pass",
         HIDDEN,
@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "auth-foreign-job-found",
         "Another queue's job is not found by id or name.",
-        f"{CALL}._unless_hidden",
+        f"{CALL}::ScopedCall._unless_hidden",
         "is_visible(job, self.scope.allows)",
         "True",
         HIDDEN,
@@ -124,7 +124,7 @@ RULES = (
     Mutant(
         "auth-foreign-id-proposed",
         "Another queue's job id never enters an operation.",
-        f"{CALL}.accessible_id",
+        f"{CALL}::ScopedCall.accessible_id",
         "else NO_JOB",
         "else job_id",
         HIDDEN,
@@ -132,7 +132,7 @@ RULES = (
     Mutant(
         "auth-foreign-records-listed",
         "Lists and events leave out other queues.",
-        f"{CALL}.visible",
+        f"{CALL}::ScopedCall.visible",
         "else self.scope.allows",
         "else None",
         HIDDEN,
@@ -140,7 +140,7 @@ RULES = (
     Mutant(
         "auth-request-ids-collide",
         "Keys for different queues have separate request ids.",
-        f"{CALL}.scoped",
+        f"{CALL}::Call.scoped",
         "self.scope.request_id_prefix + ",
         "",
         COLLISIONS,

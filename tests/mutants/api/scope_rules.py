@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-CALL = "cluster/api/call.py::Call"
+CALL = "cluster/api/call.py"
 APPLY = "cluster/state/apply"
 CANCEL = "test_a_cancel_reaches_only_descendants_in_the_queues_of_its_key"
 REPLAY = "test_a_limited_replay_leaves_a_child_in_another_queue_alone"
@@ -60,7 +60,7 @@ RULES = (
     Mutant(
         "limited-key-sees-every-relative",
         "A parent or a child in another queue is hidden.",
-        f"{CALL}.may_see_relative",
+        f"{CALL}::ScopedCall.may_see_relative",
         "if self.scope is None:",
         "if True:",
         [SWEEP],
@@ -68,7 +68,7 @@ RULES = (
     Mutant(
         "limited-worker-gets-every-call",
         "A worker gets only the calls that its key could have made.",
-        f"{CALL}.may_resume",
+        f"{CALL}::ScopedCall.may_resume",
         "if self.scope is None or",
         "if True or",
         ["test_a_worker_resumes_only_the_calls_that_its_key_could_make"],

@@ -20,7 +20,7 @@ RULES = (
     Mutant(
         "bulk-takes-later-jobs",
         "A bulk action leaves the jobs alone that were created after it.",
-        f"{API}/runner.py::BulkRunner._advance",
+        "cluster/background/bulk_runner.py::BulkRunner._advance",
         "action.request, action.id)",
         "action.request, 2**53)",
         ["test_bulk_action_survives_a_failover_and_ignores_later_jobs"],
@@ -52,7 +52,7 @@ RULES = (
     Mutant(
         "bulk-move-races-with-claims",
         "A job is kept from claims while it moves.",
-        f"{API}/runner.py::BulkRunner._change",
+        "cluster/background/bulk_runner.py::BulkRunner._change",
         "action.request.kind == bulk.MOVE",
         "False",
         ["test_worker_of_the_old_queue_never_gets_a_moved_job"],
@@ -85,8 +85,8 @@ RULES = (
         "bulk-ignores-key-queues",
         "A bulk action matches only the queues of the key that started it.",
         f"{API}/selection.py::Selection.__init__",
-        "request.scope",
-        "()",
+        "QueueScope(request.scope) if request.scope else None",
+        "None",
         SCOPE,
     ),
     Mutant(
@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "bulk-retry-reverses-debounced-letters",
         "A bulk retry runs the newest payload of a debounce key last.",
-        "cluster/api/bulk/runner.py::BulkRunner._retry",
+        "cluster/background/bulk_runner.py::BulkRunner._retry",
         "any(map(is_debounced, chosen))",
         "False",
         ["test_bulk_retry_runs_the_newest_debounced_payload_last"],

@@ -54,7 +54,7 @@ RULES = (
     Mutant(
         "notify-about-own-queue",
         "A queue in which only notifications wait is not reported as stuck.",
-        f"{API}/observer.py::Observer._queues",
+        "cluster/background/observer.py::Observer._queues",
         "own[name]",
         "Counter()",
         PILE,
@@ -62,7 +62,7 @@ RULES = (
     Mutant(
         "notify-before-workers-are-known",
         "A new leader judges no queue before it has heard from the workers.",
-        f"{API}/observer.py::Observer.observe",
+        "cluster/background/observer.py::Observer.observe",
         ">= WORKERS_KNOWN_MS",
         ">= 0",
         ["test_new_leader_neither_raises_nor_clears_a_stuck_queue_falsely"],

@@ -19,8 +19,8 @@ from support.sim.disk import AgeingFile
 from support.sim.interpreted import is_interpreted
 from support.sim.mutants import BY_NAME, without_rule
 from support.sim.unsafe_durable import DURABLE_BUGS, Patch
-from timeball.cluster.api.notifications import notifier
 from timeball.cluster.archive.feed import Feed
+from timeball.cluster.background import notifier
 from timeball.cluster.derived import DerivedViews
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter

@@ -16,7 +16,7 @@ from typing import Any
 
 from support.sim.clients.base import ADMINISTERED, BULK_QUEUES, Client, Environment
 from timeball.client import messages
-from timeball.cluster.api.bulk.runner import STEP_EXECUTIONS
+from timeball.cluster.background.bulk_runner import STEP_EXECUTIONS
 
 DAY_MS = 86_400_000
 DEAD_LETTERS = 8

@@ -21,8 +21,9 @@ from timeball.client import (
     Success,
 )
 from timeball.client.messages import After, Debounce, Every, Idempotency, NewStep
-from timeball.cluster.api.bulk import endpoints, runner, selection
+from timeball.cluster.api.bulk import endpoints, selection
 from timeball.cluster.archive.interface import Status
+from timeball.cluster.background import bulk_runner
 from timeball.cluster.backup.restore import fence_old_cluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import bulk
@@ -32,7 +33,7 @@ LATER = After(3_600_000)
 
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
-    monkeypatch.setattr(runner, "STEP_EXECUTIONS", 4)
+    monkeypatch.setattr(bulk_runner, "STEP_EXECUTIONS", 4)
     monkeypatch.setattr(selection, "PAGE", 3)
     monkeypatch.setattr(endpoints, "PREVIEW_PAGES", 2)
     monkeypatch.setattr(endpoints, "PREVIEW_DEAD_PAGES", 2)
@@ -152,13 +153,13 @@ async def test_bulk_step_that_is_proposed_twice_is_counted_once(history_nodes, m
     nodes = history_nodes()
     client = await nodes.ready()
     await submit(client, 10)
-    propose = runner.BulkRunner._propose
+    propose = bulk_runner.BulkRunner._propose
 
     async def propose_twice(self, operation):
         await propose(self, operation)
         return await propose(self, operation)
 
-    monkeypatch.setattr(runner.BulkRunner, "_propose", propose_twice)
+    monkeypatch.setattr(bulk_runner.BulkRunner, "_propose", propose_twice)
     assert await act(client, "cancel", queue="mail") == (10, {})
 
 
@@ -216,7 +217,7 @@ async def test_emptying_a_queue_cancels_the_backlog_of_a_schedule_but_keeps_it(h
 async def test_bulk_steps_are_smaller_for_runs_that_wait_in_line(history_nodes, monkeypatch):
     nodes = history_nodes()
     client = await nodes.ready()
-    monkeypatch.setattr(runner, "STEP_COMPARISONS", 1)
+    monkeypatch.setattr(bulk_runner, "STEP_COMPARISONS", 1)
     job = await client.create(
         queue="mail", schedule=Every(3_600_000, anchor=0, overlap="buffer_one")
     )
@@ -357,13 +358,13 @@ async def die_debounced(nodes, payloads):
 async def test_bulk_retry_runs_the_newest_debounced_payload_last(
     history_nodes, monkeypatch, interrupted
 ):
-    monkeypatch.setattr(runner, "MAX_ARCHIVED", 1)
-    monkeypatch.setattr(runner, "STEP_PAGES", 2)
+    monkeypatch.setattr(bulk_runner, "MAX_ARCHIVED", 1)
+    monkeypatch.setattr(bulk_runner, "STEP_PAGES", 2)
     nodes = history_nodes()
     client = await nodes.ready()
     await die_debounced(nodes, range(8))
     if interrupted:  # like a new leader, the runner knows only what the log has
-        retry = runner.BulkRunner._retry_debounced
+        retry = bulk_runner.BulkRunner._retry_debounced
 
         async def forgetful(self, action, *arguments, **keywords):
             result = await retry(self, action, *arguments, **keywords)
@@ -371,7 +372,7 @@ async def test_bulk_retry_runs_the_newest_debounced_payload_last(
                 self._debounced.clear()
             return result
 
-        monkeypatch.setattr(runner.BulkRunner, "_retry_debounced", forgetful)
+        monkeypatch.setattr(bulk_runner.BulkRunner, "_retry_debounced", forgetful)
     retrying = asyncio.create_task(act(client, "retry", queue="mail"))
     ran = []
     while len(ran) < 16:

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import partial
 
 from timeball.cluster.api.notifications.content import Composer
-from timeball.cluster.api.notifications.observer import Found, Observer
 from timeball.cluster.api.services import Services
+from timeball.cluster.background.observer import Found, Observer
 from timeball.cluster.derived import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.state.apply.notifications.rules import is_on_its_way

@@ -1,0 +1,1 @@
+"""The leader's background work: the steps of bulk actions, and notifications."""
