@@ -25,6 +25,7 @@ from timeball.bench.load.results import Figures
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.interface import DIRECTORY
+from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.storage import contents, database
 from timeball.cluster.archive.storage.engine import Engine
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -32,7 +33,7 @@ from timeball.cluster.search.hashing import Entries
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -61,16 +62,16 @@ def _job_id(number: int) -> int:
 
 def writes(size: int, now_ms: int) -> Iterator[commands.Write]:
     """Yield the commands that archive `size` executions, whose orders are consecutive."""
-    keys, workflows = IdempotencyKeys(), Workflows(MemoryAccount())
+    keys, workflows, templates = IdempotencyKeys(), Workflows(MemoryAccount()), Templates()
     for index, first in enumerate(range(0, size, _ARCHIVED_PER_ENTRY), 1):
-        capture = Capture(index, now_ms, keys, workflows)
+        capture = Capture(index, now_ms, keys, workflows, templates)
+        ended: list[Execution | Job] = []
         for number in range(first, min(first + _ARCHIVED_PER_ENTRY, size)):
             payload = rows.encode(_payload(FIRST_ORDER + number))
             job = Job(_job_id(number), "orders", payload, now_ms, DEFAULT_POLICY, 5, "", 0, "", {})
-            job.options = _OPTIONS
-            job.executions = execution = succeeded(job, "worker", now_ms)
-            capture.execution(execution)
-            job.executions = {}
+            job.options, job.state = _OPTIONS, JobState.COMPLETED
+            ended.append(succeeded(job, "worker", now_ms))
+        capture.finished(ended, set())
         chunks = [rows.encode(part.rows) for part in capture.parts]
         yield commands.Write(index - 1, now_ms, index, now_ms, chunks)
 

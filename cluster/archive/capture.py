@@ -1,7 +1,8 @@
 """Turns the records that an entry has finished into rows. This runs on the event loop.
 
 A row is built as a plain tuple in the order of `rows.Row`. It refers to payloads and results
-without copying them, so it is cheap to build whatever their size.
+without copying them, so it is cheap to build whatever their size. Small, ordinary successes are
+cheaper still: see `packing`.
 """
 
 # Compiled with mypyc.
@@ -11,6 +12,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from timeball.cluster.archive import rows
+from timeball.cluster.archive.packing import FREQUENT, Packer, Templates, duration_ms, lag_ms
 from timeball.cluster.archive.workflow_records import step_parts, summary_fields
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
@@ -50,7 +52,7 @@ _NO_LABELS: Final[tuple[str, ...]] = ()
 
 
 class Part:
-    """Consecutive rows of one entry, and their estimated size."""
+    """Consecutive rows and packs of one entry, and their estimated size."""
 
     def __init__(self) -> None:
         self.rows: list[Any] = []
@@ -61,12 +63,20 @@ class Capture:
     """The rows of one entry. Every node gives them the same positions."""
 
     def __init__(
-        self, index: int, time_ms: int, keys: IdempotencyKeys, workflows: Workflows
+        self,
+        index: int,
+        time_ms: int,
+        keys: IdempotencyKeys,
+        workflows: Workflows,
+        templates: Templates | None = None,
     ) -> None:
+        """Without `templates` it makes no packs."""
         self.parts: list[Part] = []
         self._position = index * _PLACES
         self._time_ms = time_ms
         self._keys = keys
+        self._templates = templates
+        self._packer: Packer | None = None
         self._steps_by_job = workflows.steps_by_job
         self._has_steps = bool(workflows.steps_by_job)
         self.deleted_runs: dict[Execution, RunDetails] = {}
@@ -75,13 +85,42 @@ class Capture:
         self._ended_steps: dict[int, tuple[int, str]] | None = None
 
     def _add(self, row: Any, size: int) -> None:
+        self._finish_pack()
+        self._append(row, size)
+        self._position += 1
+
+    def _append(self, item: Any, size: int) -> None:
         parts = self.parts
         if not parts or parts[-1].size >= PART_BYTES:
             parts.append(Part())
         part = parts[-1]
-        part.rows.append(row)
+        part.rows.append(item)
         part.size += size
+
+    def _pack(self, execution: Execution) -> bool:
+        """Add an execution to a pack, and return whether that was possible."""
+        template = None if self._templates is None else self._templates.of(execution)
+        if template is None or (self._has_steps and self._step_of(execution) is not None):
+            return False
+        template.uses += 1
+        if template.uses == FREQUENT:
+            template.learn(self._row_of(execution))
+        if not template.parts:
+            return False
+        packer = self._packer
+        if packer is None or not packer.takes(execution):
+            self._finish_pack()
+            packer = Packer(self._position, execution, template)
+            self._packer = packer
+        packer.add(execution, template)
         self._position += 1
+        return True
+
+    def _finish_pack(self) -> None:
+        if self._packer is not None:
+            pack = self._packer.finish()
+            self._append(pack, len(pack.body))
+            self._packer = None
 
     def rewound(self) -> None:
         """Record that the entry has set log time back."""
@@ -123,28 +162,35 @@ class Capture:
                 if record.finished_ms and record not in seen:
                     seen.add(record)
                     job = record.job
-                    if not purged or (job.id, record.nominal_ms) not in purged:
+                    is_purged = bool(purged) and (job.id, record.nominal_ms) in purged
+                    if not is_purged and not self._pack(record):
                         self.execution(record)
                     if job.recurrence is not None and job.state is not JobState.ACTIVE:
                         ended[job] = None
             elif record.state is not JobState.ACTIVE:
                 ended[record] = None
+        self._finish_pack()
         for job in ended:
             if job.recurrence is not None:
                 self._job(job)
 
     def execution(self, execution: Execution) -> None:
-        """Record a finished execution."""
+        """Record a finished execution in a row of its own."""
+        job, size = execution.job, kept_bytes(execution)
+        if job.recurrence is not None and job.options.workflow is not None:
+            size += len(job.options.workflow.steps)
+        self._add(self._row_of(execution), size)
+
+    def _row_of(self, execution: Execution) -> Any:
         job, tries = execution.job, execution.tries
         worker = error_type = message = task = ""
-        lag_ms = duration_ms = -1
+        lag = duration = -1
         failed = 0
         labels = _NO_LABELS
         if tries is not None:
             last = tries if isinstance(tries, Attempt) else tries[-1]
             worker = last.worker
-            lag_ms = max(0, last.claimed_ms - execution.due_ms)
-            duration_ms = max(0, last.finished_ms - (last.started_ms or last.claimed_ms))
+            lag, duration = lag_ms(execution, last), duration_ms(last)
             if last is not tries or last.outcome is not _SUCCEEDED:
                 failed = _failed_attempts(execution)
                 others = {one.worker for one in execution.attempts if one.worker != worker}
@@ -156,12 +202,10 @@ class Capture:
         if job.options is not NO_OPTIONS or job.idempotency_key:
             task = job.options.task
             labels += _labels_of(job)
-        fields, size = job_fields(job, self._keys), kept_bytes(execution)
+        fields = job_fields(job, self._keys)
         if job.recurrence is not None:
             details = self.deleted_runs.get(execution) or run_details(execution)
             fields = _for_one_run(fields, execution.nominal_ms, details)
-            if job.options.workflow is not None:
-                size += len(job.options.workflow.steps)
         body = (fields, None if job.executions is execution else execution.stored())
         step = self._step_of(execution) if self._has_steps else None
         if step is not None:
@@ -178,14 +222,14 @@ class Capture:
             worker,
             error_type,
             message,
-            lag_ms,
-            duration_ms,
+            lag,
+            duration,
             failed,
             execution.reason,
             labels,
             body,
         )
-        self._add(row if step is None else (*row, step), size)
+        return row if step is None else (*row, step)
 
     def expect_steps(self, events: EventBatch) -> None:
         """Note that steps of workflows may have ended in the entry that has these events."""

@@ -97,7 +97,7 @@ class Write(Message, frozen=True):
     through: int
     through_ms: int
     chunks: list[bytes] = []
-    """Each is an encoded list of rows."""
+    """Each is an encoded list of rows and packs."""
     now_ms: int = 0
     """The time by which records expire; 0 if none may expire yet."""
     queues: QueueLimits | None = None

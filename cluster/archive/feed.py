@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
+from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult, StateMachine
@@ -52,6 +53,7 @@ class Feed(Observer):
     def __init__(self, state: StateMachine, due: Callable[[], None]) -> None:
         self._state = state
         self._due = due
+        self._templates = Templates()
         self._chunks: deque[_Chunk] = deque()
         self.bytes = 0
         self.max_bytes = MAX_BUFFER_BYTES
@@ -108,7 +110,8 @@ class Feed(Observer):
         time_ms, counters = state.log_time_ms, state.counters
         removed = counters.replayed + counters.purged
         if index > self.stored_index:
-            capture, purged = Capture(index, time_ms, state.keys, state.workflows), _NOTHING_PURGED
+            capture = Capture(index, time_ms, state.keys, state.workflows, self._templates)
+            purged = _NOTHING_PURGED
             if applied.deleted_runs:
                 capture.deleted_runs = applied.deleted_runs
             if time_ms < self._time_ms:

@@ -6,26 +6,24 @@ A rebuilt job refers to no execution: compiled records in a cycle would never be
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.archive.rows import Row
-from timeball.cluster.state.model.records import Execution, ExecutionRecord, Job, JobRecord
-
-_decode = msgspec.msgpack.Decoder(tuple[JobRecord, ExecutionRecord | None]).decode
+from timeball.cluster.archive.storage.contents import decode_body
+from timeball.cluster.state.model.records import Execution, Job
 
 
 def job_of(row: Row) -> Job:
     """Rebuild the job of any row."""
-    job = Job.from_record(_decode(row.body)[0])
+    job = Job.from_record(decode_body(row.body)[0])
     job.rewind(row.finished_ms)
     return job
 
 
 def archived(row: Row) -> Archived:
     """Rebuild an execution with its job."""
-    job_record, record = _decode(row.body)
+    job_record, record = decode_body(row.body)
     record = record or job_record.execution
     assert record is not None, "the row is an execution's"
     execution = Execution.from_record(record, Job.from_record(job_record))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -10,7 +12,7 @@ PLACE_BITS: Final = 22
 """A position is a log index, followed by this many bits that count the rows of that entry."""
 
 SUCCEEDED, DEAD, CANCELLED, SKIPPED = FINISHED = (3, 4, 5, 6)
-"""The values of `ExecutionState`, which the child process does not import."""
+"""The values of `ExecutionState`."""
 WORKFLOW: Final = 8
 """An ended workflow. `job` is its id, `task` its name, `reason` its state, and `nominal_ms` the job
 that started it (0: none). `queue` is set if it has only one; each has a label `USES`."""
@@ -55,9 +57,58 @@ class Row(msgspec.Struct, array_like=True, gc=False):
     reason: str = ""
     labels: tuple[str, ...] = ()
     body: msgspec.Raw = msgspec.Raw(b"\xc0")
-    """The job and the execution in the snapshot format. Only the node decodes it."""
+    """The job and the execution in the snapshot format."""
     step: tuple[int, str] | None = None
     """The id of the workflow that the execution belongs to, and the name of its step."""
+
+
+class Group(msgspec.Struct, array_like=True, gc=False):
+    """The rows of a pack that are indexed and counted alike."""
+
+    row: Row
+    """A row with the same names and labels, without its body."""
+    lags_ms: list[int]
+    durations_ms: list[int]
+
+
+@dataclass(slots=True)
+class Pack:
+    """Consecutive successes of one-shot jobs in one queue, which are stored without being decoded.
+
+    It exists only between a node and its archive's process. It is no struct, because msgspec
+    cannot tell two untagged structs apart.
+    """
+
+    state: ClassVar[int] = SUCCEEDED
+    position: int
+    """Of the first row."""
+    count: int
+    finished_ms: int
+    queue: str
+    body: bytes
+    """The encoded rows, one after the other."""
+    jobs: bytes
+    """Their job ids, as little-endian 64-bit integers."""
+    groups: list[Group]
+
+
+Item = Row | Pack
+"""What a node sends to be stored."""
+
+
+def separate(items: Sequence[Item]) -> tuple[list[Row], list[Pack]]:
+    """Return the single rows, and the packs."""
+    return [one for one in items if type(one) is Row], [one for one in items if type(one) is Pack]
+
+
+def count_rows(items: Iterable[Item]) -> list[int]:
+    """Return the number of rows in each item."""
+    return [one.count if type(one) is Pack else 1 for one in items]
+
+
+def last_position(item: Item) -> int:
+    """Return the position of an item's last row."""
+    return item.position + item.count - 1 if isinstance(item, Pack) else item.position
 
 
 def workflow_label(workflow_id: int) -> str:
@@ -72,6 +123,19 @@ def end_of(index: int) -> int:
 
 encode = msgspec.msgpack.Encoder().encode
 decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
+decode_items = msgspec.msgpack.Decoder(list[Item]).decode
+
+
+def encode_rows(items: Sequence[Item]) -> bytes:
+    """Encode the rows of items as one list, for `decode_rows`."""
+    head = b"\xdd" + sum(count_rows(items)).to_bytes(4)  # of a MessagePack array
+    return b"".join([head, *[one.body if type(one) is Pack else encode(one) for one in items]])
+
+
+def unpack(items: Sequence[Item]) -> list[Row]:
+    """Return the rows of items."""
+    rows, packs = separate(items)
+    return decode_rows(encode_rows(items)) if packs else rows
 
 
 def as_body(fields: object) -> msgspec.Raw:

@@ -20,16 +20,18 @@ import pytest
 from compatibility.golden import record as golden
 from support.workflows.durable_driver import DurableDriver
 from support.workflows.state_driver import Driver, steps
-from timeball.cluster.archive import rebuild, rows
+from timeball.bench.archive.searches import succeeded
+from timeball.cluster.archive import packing, rebuild, rows
 from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import Job, JobState
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
@@ -409,3 +411,48 @@ def test_repair_time_sets_back_every_log_time_in_the_archive(states):
         rebuilt = [record for state in states for record in through_archive(state, PRESENT_MS)]
         ahead = times_ahead(rebuilt, NOT_IN_ARCHIVE) - NOT_LOG_TIMES
     assert not ahead, f"rewind {sorted(ahead)}, or list them in NOT_LOG_TIMES"
+
+
+def ordinary_success():
+    job = Job(7, "q", b"\x01", PRESENT_MS, DEFAULT_POLICY, 5, "", 0, "", {})
+    job.state = JobState.COMPLETED
+    return succeeded(job, "w", PRESENT_MS + 99)
+
+
+def captured(execution, templates):
+    """The items for an execution, and what a reader gets from them."""
+    state = StateMachine()
+    capture = Capture(1, execution.finished_ms, state.keys, state.workflows, templates)
+    capture.finished([execution], set())
+    items = rows.decode_items(rows.encode(capture.parts[0].rows))
+    row = rows.unpack(items)[0]
+    return items[0], msgspec.structs.replace(row, body=rebuild.archived(row).record)
+
+
+def test_packed_row_keeps_every_field(states):
+    """Each field of an ordinary success gets other values, also those that real records have."""
+    templates, execution = packing.Templates(), ordinary_success()
+    for _ in range(packing.FREQUENT):
+        item, _ = captured(execution, templates)
+    assert isinstance(item, rows.Pack)
+    real = find_fields([state._store for state in states])
+    untried = set()
+    for record in (execution, execution.job, execution.latest):
+        for field in fields(**{type(record).__name__: " ".join(field_names(type(record)))}):
+            original = value_of(record, field)
+            others = [one for one in (value_of(r, field) for r in real[field]) if one != original]
+            untried.add(field)
+            for value in [*other_values(original), *others[:20]]:
+                try:
+                    set_value(record, field, value)
+                    _, expected = captured(execution, None)
+                except (TypeError, AttributeError, IndexError, msgspec.ValidationError):
+                    continue  # a wrong guess of the type
+                else:
+                    untried.discard(field)
+                    for _ in range(packing.FREQUENT):  # with the old template, and with its own
+                        assert captured(execution, templates)[1] == expected, field
+                finally:
+                    set_value(record, field, original)
+                    captured(execution, templates)
+    assert not untried

@@ -1,4 +1,4 @@
 """The archive's SQLite file. This code blocks, so a node runs it in a child process (`child`).
 
-It imports nothing of the state machine, and treats each record's body as opaque bytes.
+Of the state machine it imports only the layouts of the records, to search their contents.
 """

@@ -1,4 +1,4 @@
-"""Blocks: up to 512 rows, compressed together and indexed together.
+"""Blocks: about 512 rows, compressed together and indexed together.
 
 Positions are cut into consecutive *segments*. A segment has one block for each retention rule among
 its rows, so that retention can delete whole blocks. A block's id is the position of its first row.
@@ -20,10 +20,23 @@ from typing import NamedTuple
 import msgspec
 import zstandard
 
-from timeball.cluster.archive.rows import DEAD, SKIPPED, STEPS, WORKFLOW, Row, decode_rows, encode
+from timeball.cluster.archive.rows import (
+    DEAD,
+    SKIPPED,
+    STEPS,
+    WORKFLOW,
+    Item,
+    Row,
+    count_rows,
+    decode_rows,
+    encode_rows,
+    last_position,
+    separate,
+    unpack,
+)
 from timeball.cluster.archive.storage import contents, outlines, workflows
 from timeball.cluster.archive.storage.database import scalar
-from timeball.cluster.archive.storage.spare_time import SpareTime
+from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.terms import job_range_term, recurring_term, term, terms_of
 from timeball.cluster.archive.storage.value_index import ValueIndex
 
@@ -63,9 +76,9 @@ class DamagedBlock(Exception):
 class Blocks:
     """The blocks of one connection."""
 
-    def __init__(self, db: sqlite3.Connection, spare: SpareTime | None = None) -> None:
+    def __init__(self, db: sqlite3.Connection, budget: IndexBudget | None = None) -> None:
         self.db = db
-        self._spare = spare or SpareTime()
+        self._budget = budget or IndexBudget()
         self.values = ValueIndex(db)
         self.compress = zstandard.ZstdCompressor(level=1, write_checksum=True).compress
         self.decompress = zstandard.ZstdDecompressor().decompress
@@ -157,32 +170,35 @@ class Blocks:
 
     # Writing.
 
-    def add(self, rows: list[Row], segment: int, lane: str, kind: int, check_ms: int) -> None:
-        """Store rows, which are sorted by position, as one block. It may wait to be indexed."""
-        db, first, last = self.db, rows[0], rows[-1]
+    def add(self, items: Sequence[Item], segment: int, lane: str, kind: int, check_ms: int) -> None:
+        """Store items, which are sorted by position, as one block. It may wait to be indexed."""
+        db, first, last = self.db, items[0], items[-1]
         block_id = first.position
-        jobs = [row.job for row in rows if not row.recurring]
-        recurring = [row for row in rows if row.recurring] if len(jobs) < len(rows) else []
-        terms = terms_of(rows, jobs, recurring)
-        stored = (_pack("I", terms), _pack("q", jobs), self.compress(encode(rows)))
+        rows, packs = separate(items)
+        jobs = _pack("q", [row.job for row in rows if not row.recurring])
+        jobs += b"".join([pack.jobs for pack in packs])
+        recurring = [row for row in rows if row.recurring]
+        samples = [group.row for pack in packs for group in pack.groups]
+        terms = terms_of(rows + samples, jobs, recurring)
+        stored = (_pack("I", terms), jobs, self.compress(encode_rows(items)))
         size = sum(map(len, stored)) + _BLOCK_BYTES
         size += _POSTING_BYTES * len(terms) + _RUN_BYTES * len(recurring)
         others = [row for row in rows if row.state > SKIPPED]
-        executions = len(rows) - len(others)
+        executions = sum(count_rows(items)) - len(others)
         if others:
             size += workflows.add(db, block_id, [row for row in others if row.state == WORKFLOW])
             size += outlines.add(db, block_id, [row for row in others if row.state == STEPS])
         db.execute(
             "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
-                *(block_id, segment, last.position, lane, kind),
+                *(block_id, segment, last_position(last), lane, kind),
                 *(first.finished_ms, last.finished_ms, check_ms, executions, len(recurring), size),
             ),
         )
         db.execute("INSERT INTO contents VALUES (?, ?, ?, ?)", (block_id, *stored))
-        if self._spare.remains():
-            with self._spare.spending():
-                self.values.add(block_id, contents.entries_of(rows))
+        if self._budget.remains():
+            with self._budget.spending():
+                self.values.add(block_id, contents.entries_of(unpack(items)))
         era = self._era_for_new(block_id, len(terms))
         db.executemany("INSERT INTO postings VALUES (?, ?, ?)", [(era, t, block_id) for t in terms])
         db.executemany(
@@ -200,16 +216,16 @@ class Blocks:
         """Index up to `limit` waiting blocks, and fill a shard. Return whether to go on at once."""
         waiting = self.values.waiting(limit)
         for block_id in waiting:
-            if not self._spare.remains():
+            if not self._budget.remains():
                 break
-            with self._spare.spending():
+            with self._budget.spending():
                 try:
                     self.values.add(block_id, contents.entries_of(self.rows(self.get(block_id))))
                 except DamagedBlock:  # raising it would undo every write, including the repair
                     self.values.give_up(block_id)
-        with self._spare.spending():  # even on credit, or new blocks could use up every allowance
+        with self._budget.spending():  # even on credit, or new blocks could use up every allowance
             sealed = self.values.seal()
-        return sealed or (len(waiting) == limit and self._spare.remains())
+        return sealed or (len(waiting) == limit and self._budget.remains())
 
     def take(self, block: Block) -> list[Row]:
         """Delete a block and return its rows."""

@@ -21,7 +21,7 @@ import msgspec
 
 from timeball.cluster.archive import commands
 from timeball.cluster.archive.storage.engine import Engine
-from timeball.cluster.archive.storage.spare_time import MeasuredSpareTime
+from timeball.cluster.archive.storage.index_budget import TimedIndexBudget
 
 NICENESS = 5
 _SWITCH_S = 0.0005
@@ -48,7 +48,7 @@ def main() -> None:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     gc.freeze()
     gc.set_threshold(20_000)
-    engine = Engine(MeasuredSpareTime())
+    engine = Engine(TimedIndexBudget())
     sys.setswitchinterval(_SWITCH_S)
     changes, *reads = map(int, sys.argv[1:])
     for reader, descriptor in zip(commands.READERS, reads, strict=True):

@@ -1,7 +1,4 @@
-"""Reads the searchable content of rows from their bodies, without the state's own classes.
-
-The structs here name the leading fields of the records in `state.model.records`, by position.
-"""
+"""Reads the searchable content of rows from their bodies."""
 
 from __future__ import annotations
 
@@ -9,107 +6,15 @@ from collections.abc import Sequence
 from itertools import chain
 
 import msgspec
-from msgspec import Raw
 
 from timeball.cluster.archive.rows import RETRIED, SKIPPED, Row
 from timeball.cluster.search import hashing
 from timeball.cluster.search.terms import Content, Matcher, names_of
+from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 
-
-class _Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    pass
-
-
-class _Options(_Record, frozen=True):
-    concurrency_key: str = ""
-    requires: tuple[str, ...] = ()
-    tags: tuple[str, ...] = ()
-
-
-class _Definition(_Record, frozen=True):
-    version: int
-    payload: bytes
-
-
-class _Recurrence(_Record, frozen=True):
-    timetable: Raw
-    planned_ms: int
-    passed_ms: int
-    name: str
-    made: int
-    fired: int
-    coalesced: int
-    skipped: int
-    missed: int
-    ended: bool
-    paused_ms: int
-    pause_reason: str
-    parked: str
-    skip_to_ms: int
-    history: Raw
-    asked: Raw
-    begun: dict[int, _Definition]
-
-
-class _Error(_Record, frozen=True):
-    error_type: str = ""
-    message: str = ""
-
-
-class _Attempt(_Record, frozen=True):
-    token: int
-    worker: str
-    lease_ms: int
-    claimed_ms: int
-    started_ms: int
-    finished_ms: int
-    outcome: int
-    error: _Error | None
-
-
-class _Execution(_Record, frozen=True):
-    job: int
-    nominal_ms: int
-    due_ms: int
-    sequence: int
-    state: int
-    token: int
-    attempts_used: int
-    cancel_requested: bool
-    finished_ms: int
-    reason: str
-    result: Raw
-    attempts: list[_Attempt] | None
-
-
-class _JobStart(_Record, frozen=True):
-    id: int
-    queue: str
-    payload: bytes
-    created_ms: int
-    retry: Raw
-    priority: int
-    partition_key: str
-    timeout_ms: int
-    idempotency_key: str
-    state: int
-    version: int
-    options: _Options | None
-
-
-class _Job(_JobStart, frozen=True):
-    held_key: Raw
-    recurrence: _Recurrence | None
-    execution: _Execution | None
-
-
-class _Body(_Record, frozen=True):
-    job: _JobStart
-
-
-_decode_body = msgspec.msgpack.Decoder(_Body).decode
-_decode_whole = msgspec.msgpack.Decoder(tuple[_Job, _Execution | None]).decode
-_NO_OPTIONS = _Options()
+decode_body = msgspec.msgpack.Decoder(tuple[JobRecord, ExecutionRecord | None]).decode
+"""Decodes the job of a row, and its execution unless the job holds that."""
 
 
 def entries_of(rows: Sequence[Row]) -> hashing.Entries:
@@ -121,7 +26,7 @@ def entries_of(rows: Sequence[Row]) -> hashing.Entries:
 
 
 def _entries_of(rows: list[Row]) -> hashing.Entries:
-    jobs = [_decode_body(row.body).job for row in rows]
+    jobs = [decode_body(row.body)[0] for row in rows]
     others = [
         _content_of(row)
         for row in rows
@@ -157,10 +62,10 @@ def select(rows: list[Row], matcher: Matcher) -> tuple[list[Row], int]:
 
 
 def _content_of(row: Row) -> Content:
-    job, execution = _decode_whole(row.body)
+    job, execution = decode_body(row.body)
     execution = execution or job.execution
     assert execution is not None, "the row is an execution's"
-    options, payload, schedule = job.options or _NO_OPTIONS, job.payload, ""
+    options, payload, schedule = job.options or NO_OPTIONS, job.payload, ""
     if (recurrence := job.recurrence) is not None:
         schedule = recurrence.name
         payload = recurrence.begun.get(row.nominal_ms, job).payload

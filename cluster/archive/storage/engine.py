@@ -18,9 +18,9 @@ from timeball.cluster.archive.rows import end_of
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.blocks import DamagedBlock
 from timeball.cluster.archive.storage.disk import Disk
+from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.reader import Reader
 from timeball.cluster.archive.storage.replayed import Replayed
-from timeball.cluster.archive.storage.spare_time import SpareTime
 from timeball.cluster.archive.storage.writer import Writer
 
 _CORRUPT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
@@ -37,8 +37,8 @@ class Engine:
     A failed change closes the archive; the next command must be `Open`.
     """
 
-    def __init__(self, spare: SpareTime | None = None) -> None:
-        self._spare = spare or SpareTime()
+    def __init__(self, budget: IndexBudget | None = None) -> None:
+        self._budget = budget or IndexBudget()
         self._resources = ExitStack()
         self._reading = [threading.Lock() for _ in READERS]
         self._disk: Disk | None = None
@@ -100,7 +100,7 @@ class Engine:
                 database.delete_files(directory)
         db = self._resources.enter_context(closing(database.open_for_writing(directory)))
         replayed = Replayed()
-        writer = Writer(db, self._disk, command.limits, replayed, self._spare)
+        writer = Writer(db, self._disk, command.limits, replayed, self._budget)
         foreign = writer.progress.incarnation not in (0, command.incarnation)
         if foreign and command.last_index == 0:  # the log was deleted, and may be another cluster's
             return self._open(msgspec.structs.replace(command, reset=True))
@@ -110,7 +110,7 @@ class Engine:
         for _ in READERS:
             if directory is not None:
                 db = self._resources.enter_context(closing(database.open_for_reading(directory)))
-            readers.append(Reader(db, replayed))
+            readers.append(Reader(db, replayed, self._budget))
         self.writer, self._readers = writer, readers
         return summary
 

@@ -19,6 +19,7 @@ from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW,
 from timeball.cluster.archive.storage import contents, outlines, statistics, terms, workflows
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position, group_dead
 from timeball.cluster.archive.storage.database import load_progress, scalar, transaction
+from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.search import hashing
 from timeball.cluster.search.terms import Matcher, Term
@@ -47,7 +48,8 @@ _REPLAYS_FORGOTTEN = (
 class Reader:
     """A reading connection."""
 
-    def __init__(self, db: sqlite3.Connection, replayed: Replayed) -> None:
+    def __init__(self, db: sqlite3.Connection, replayed: Replayed, budget: IndexBudget) -> None:
+        self._budget = budget
         self._replayed = replayed
         self.db = db
         self._blocks = Blocks(db)
@@ -209,6 +211,7 @@ class Reader:
                 return map(blocks.get, ids), required
             required.append(terms.recurring_term(wanted.job))
         if wanted.content and wanted.idempotency_key is None and wanted.label is None:
+            self._budget.note_search()
             holding = hashing.candidates(
                 wanted.content, lambda probe: blocks.values.look_up(probe, highest), self._with_id
             )

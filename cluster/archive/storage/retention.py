@@ -12,10 +12,11 @@ Dead letters are counted whenever they are deleted, so that the node reports the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 
 from timeball.cluster.archive.commands import FIRST_CELL, Evicted, Limits, QueueLimits
-from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Row
+from timeball.cluster.archive.rows import DEAD, JOB_NOMINAL_MS, STEPS, WORKFLOW, Item, Row
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks
 from timeball.cluster.archive.storage.database import (
@@ -38,7 +39,9 @@ _SHARES = {FAILED: 0.5, LATEST_RUNS: 0.2, STATISTICS: 0.15, REMOVALS: 0.05}
 """The part of the size limit up to which each kind is safe from a flood of the others."""
 
 
-def _has_failed(row: Row) -> bool:
+def _has_failed(row: Item) -> bool:
+    if not isinstance(row, Row):
+        return False
     return row.state == DEAD or (row.state in (WORKFLOW, STEPS) and row.reason == "failed")
 
 
@@ -51,18 +54,18 @@ class Retention:
         self._limits = limits
         self._progress = progress
 
-    def split(self, rows: list[Row]) -> dict[tuple[str, int], list[Row]]:
+    def split(self, rows: Sequence[Item]) -> dict[tuple[str, int], list[Item]]:
         """Group rows by the lane and the kind of their block."""
         queues = self._progress.queues
         if not queues and {DEAD, WORKFLOW, STEPS}.isdisjoint([row.state for row in rows]):
-            return {("", ORDINARY): rows} if rows else {}
-        groups: dict[tuple[str, int], list[Row]] = {}
+            return {("", ORDINARY): list(rows)} if rows else {}
+        groups: dict[tuple[str, int], list[Item]] = {}
         for row in rows:
             key = (self._lane_of(row), FAILED if _has_failed(row) else ORDINARY)
             groups.setdefault(key, []).append(row)
         return groups
 
-    def add(self, rows: list[Row], segment: int, lane: str, kind: int) -> None:
+    def add(self, rows: list[Item], segment: int, lane: str, kind: int) -> None:
         """Store one group as a block. No row stays more than an eighth beyond its age limit."""
         keep_ms = self._keep_ms(lane)
         check_ms = min(rows[-1].finished_ms, rows[0].finished_ms + keep_ms // 8) + keep_ms
@@ -111,7 +114,7 @@ class Retention:
                 return busy
         return True
 
-    def _lane_of(self, row: Row) -> str:
+    def _lane_of(self, row: Item) -> str:
         return row.queue if row.queue in self._progress.queues else ""
 
     def _own_keep_ms(self, queue: str) -> int:

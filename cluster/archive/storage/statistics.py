@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from operator import attrgetter
 
 import msgspec
@@ -25,7 +25,7 @@ from timeball.cluster.archive.queries import (
     Statistics,
     StatisticsQuery,
 )
-from timeball.cluster.archive.rows import FINISHED, REPLAYED, Row
+from timeball.cluster.archive.rows import FINISHED, REPLAYED, SUCCEEDED, Group, Item, separate
 from timeball.cluster.archive.storage.terms import in_scope
 
 TOTAL, SERIES, BACKLOG = _KINDS = range(3)
@@ -128,15 +128,11 @@ class Counting:
         self._known: set[tuple[str, str]] = set()
         """The series of that day."""
 
-    def count(self, rows: Sequence[Row], backlog: Iterable[Sample] = ()) -> None:
+    def count(self, rows: Sequence[Item], backlog: Iterable[Sample] = ()) -> None:
         """Count rows that have not been counted before."""
         cells: dict[CellKey, Cell] = {}
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
-            by_series: dict[tuple[str, str], list[tuple[_Measures, int]]] = defaultdict(list)
-            for measures, count in Counter(map(_measures_of, same_second)).items():
-                by_series[measures[:2]].append((measures, count))
-            for series, group in sorted(by_series.items()):
-                cell = _cell_of(group)
+            for series, cell in sorted(_cells_by_series(list(same_second)).items()):
                 if cell.states:
                     queue, task = self._tracked(second * 1_000, *series)
                     _spread(cells, cell, SERIES, second * 1_000, queue, task)
@@ -159,10 +155,22 @@ class Counting:
         return OTHER, OTHER
 
 
-def _cell_of(counted: Iterable[tuple[_Measures, int]]) -> Cell:
-    cell = Cell()
-    lags: dict[int, int] = {}
-    durations: dict[int, int] = {}
+def _cells_by_series(items: list[Item]) -> dict[tuple[str, str], Cell]:
+    rows, packs = separate(items)
+    counted: dict[tuple[str, str], list[tuple[_Measures, int]]] = defaultdict(list)
+    for measures, count in Counter(map(_measures_of, rows)).items():
+        counted[measures[:2]].append((measures, count))
+    packed: dict[tuple[str, str], list[Group]] = defaultdict(list)
+    for pack in packs:
+        for group in pack.groups:
+            packed[pack.queue, group.row.task].append(group)
+    return {series: _cell_of(counted[series], packed[series]) for series in {*counted, *packed}}
+
+
+def _cell_of(counted: Iterable[tuple[_Measures, int]], groups: list[Group]) -> Cell:
+    lags = Counter(chain.from_iterable([group.lags_ms for group in groups]))
+    durations = Counter(chain.from_iterable([group.durations_ms for group in groups]))
+    cell = Cell({SUCCEEDED: lags.total()} if groups else {})
     for (_, _, state, failed, lag_ms, duration_ms), count in counted:
         if state in _COUNTED:
             cell.states[state] = cell.states.get(state, 0) + count

@@ -5,6 +5,7 @@ A collision only makes a search decode a block in vain, because every row is che
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from zlib import crc32
@@ -14,6 +15,7 @@ from timeball.cluster.archive.rows import FINISHED, KEY, LABEL, TAG, WORKER, Row
 
 _JOB_RANGE_BITS = 6
 """One-shot jobs are indexed by ranges of 64 ids, which usually finish together."""
+_RANGE_START = bytes([low >> _JOB_RANGE_BITS << _JOB_RANGE_BITS for low in range(256)])
 _common = attrgetter("queue", "task", "state", "worker", "error_type", "reason", "labels")
 
 
@@ -37,17 +39,24 @@ def queue_term(queue: str) -> int:
     return term(f"queue:{queue}")
 
 
-def terms_of(rows: Sequence[Row], one_shot: Sequence[int], recurring: Sequence[Row]) -> list[int]:
-    """Return the sorted terms of a block, given its one-shot job ids and its recurring rows."""
+def terms_of(rows: Sequence[Row], one_shot: bytes, recurring: Sequence[Row]) -> list[int]:
+    """Return the sorted terms of a block, given its packed one-shot ids and recurring rows."""
     *columns, labels = zip(*set(map(_common, rows)), strict=True)
     texts: set[str] = set().union(*labels)
     prefixes = ("queue:", "task:", "state:", WORKER, "error:", "reason:")
     for prefix, values in zip(prefixes, columns, strict=True):
         texts.update([f"{prefix}{value}" for value in set(values)])
     texts.update([f"reason:{reason.partition(':')[0]}" for reason in set(columns[-1])])
-    texts.update([f"jobs:{start}" for start in {job >> _JOB_RANGE_BITS for job in one_shot}])
+    texts.update([f"jobs:{start >> _JOB_RANGE_BITS}" for start in _range_starts(one_shot)])
     texts.update([f"job:{job}" for job in {row.job for row in recurring}])
     return sorted(set(map(term, texts)))
+
+
+def _range_starts(jobs: bytes) -> set[int]:
+    """Return the first id of each range. No step of the interpreter is per job."""
+    starts = bytearray(jobs)
+    starts[::8] = jobs[::8].translate(_RANGE_START)
+    return set(struct.unpack(f"<{len(jobs) // 8}q", starts))
 
 
 def required_terms(wanted: Filter) -> list[int]:

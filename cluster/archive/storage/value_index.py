@@ -5,7 +5,7 @@ as one string, which a search reads whole. When enough of these *fresh* blocks h
 entries move into a *shard*, sorted into buckets. A search reads one bucket of each shard.
 
 A shard never changes. When most of its blocks are deleted, it is deleted too, and the rest wait to
-be indexed again, like those of an earlier release and those that were stored without `spare_time`.
+be indexed again, like those of an earlier release and those that `index_budget` had no time for.
 A search checks each block that waits.
 """
 

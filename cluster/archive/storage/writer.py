@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, takewhile
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -31,9 +32,14 @@ from timeball.cluster.archive.rows import (
     PURGED,
     REPLAYED,
     REWOUND,
+    Item,
     Row,
+    count_rows,
+    decode_items,
     decode_rows,
     end_of,
+    last_position,
+    unpack,
 )
 from timeball.cluster.archive.storage import statistics
 from timeball.cluster.archive.storage.blocks import Block, Blocks, by_position
@@ -46,12 +52,15 @@ from timeball.cluster.archive.storage.database import (
     used_bytes,
 )
 from timeball.cluster.archive.storage.disk import MIN_BYTES, Disk, Plan
+from timeball.cluster.archive.storage.index_budget import IndexBudget
 from timeball.cluster.archive.storage.replayed import Replayed
 from timeball.cluster.archive.storage.retention import Retention
-from timeball.cluster.archive.storage.spare_time import SpareTime
+
+T = TypeVar("T")
 
 SEGMENT_ROWS = 512
 SEGMENT_BYTES = 512 * 1024
+"""A segment ends with the row or the pack that reaches one of these."""
 TAIL_ROWS = 128
 TAIL_BYTES = 64 * 1024
 """The newest segment takes further rows until it has reached one of these."""
@@ -73,14 +82,14 @@ class Writer:
         disk: Disk,
         limits: Limits,
         replayed: Replayed,
-        spare: SpareTime,
+        budget: IndexBudget,
     ) -> None:
         self._db = db
         self._disk = disk
         self._limits = limits
         self._replayed = replayed
-        self._spare = spare
-        self._blocks = Blocks(db, spare)
+        self._budget = budget
+        self._blocks = Blocks(db, budget)
         self._counting = statistics.Counting(db)
         self.progress = load_progress(db)
         self._retention = Retention(self._blocks, limits, self.progress)
@@ -115,7 +124,7 @@ class Writer:
     def apply(self, command: Update) -> Summary:
         """Apply a command, and then the retention rules."""
         disk, announced = self._disk, self._disk.plan
-        self._spare.renew(behind=isinstance(command, Write) and command.behind)
+        self._budget.renew(behind=isinstance(command, Write) and command.behind)
         free = disk.free_bytes()
         disk.update_plan(self._db, free)
         busy = disk.plan is not None
@@ -214,7 +223,9 @@ class Writer:
         progress = self.progress
         self._now_ms = write.now_ms
         self._retention.configure(write.queues)
-        rows = list(chain.from_iterable(map(_received, write.chunks)))
+        rows: Sequence[Item] = list(
+            chain.from_iterable([_received(decode_items, chunk) for chunk in write.chunks])
+        )
         if rows and self._follows_lost_rows(rows[0].position):
             write = replace(write, after=rows[0].position >> PLACE_BITS, after_ms=write.through_ms)
         if write.after > progress.index:
@@ -229,12 +240,12 @@ class Writer:
             progress.index, progress.time_ms = write.after, write.after_ms
         stored = max(end_of(progress.index), progress.position)
         if rows and rows[0].position <= stored:
-            rows = [row for row in rows if row.position > stored]
+            rows = [row for row in unpack(rows) if row.position > stored]
         self._counting.count(rows, write.backlog)
         self._add(rows, live=True)
         self._replayed.trim(write.now_ms)
         if rows:
-            progress.position = rows[-1].position
+            progress.position = last_position(rows[-1])
         if write.through > progress.index:
             progress.index, progress.time_ms = write.through, write.through_ms
 
@@ -243,12 +254,12 @@ class Writer:
         stored = max(end_of(self.progress.index), self.progress.position)
         return position % (1 << PLACE_BITS) > 0 and position - 1 > stored
 
-    def _add(self, rows: list[Row], *, live: bool) -> None:
+    def _add(self, rows: Sequence[Item], *, live: bool) -> None:
         """Store rows in position order. `live` rows are newer than all that are stored."""
-        changes = [row for row in rows if row.state in CHANGES]
+        changes = unpack([row for row in rows if row.state in CHANGES])
         records = [row for row in rows if row.state not in CHANGES] if changes else rows
         if not live:
-            records = [row for row in records if not self._removed(row)]
+            records = [row for row in unpack(records) if not self._removed(row)]
         for rewound in [row for row in changes if row.state == REWOUND]:
             self._store([row for row in records if row.position < rewound.position], live)
             records = [row for row in records if row.position > rewound.position]
@@ -271,19 +282,19 @@ class Writer:
             ],
         )
 
-    def _store(self, rows: list[Row], live: bool) -> None:
-        for segment_rows, size in _segments(rows):
+    def _store(self, rows: Sequence[Item], live: bool) -> None:
+        for segment_rows, added, size in _segments(rows):
             segment, count, tail_size = self.progress.tail
-            small = count < TAIL_ROWS > len(segment_rows) and tail_size < TAIL_BYTES > size
+            small = count < TAIL_ROWS > added and tail_size < TAIL_BYTES > size
             extends = live and segment != 0 and small
             if not extends:
                 segment, count, tail_size = segment_rows[0].position, 0, 0
             if live:
-                self.progress.tail = (segment, count + len(segment_rows), tail_size + size)
+                self.progress.tail = (segment, count + added, tail_size + size)
             for (lane, kind), group in self._retention.split(segment_rows).items():
                 same = "id >= ? AND +lane = ? AND +kind = ? AND check_ms != 0"
                 for block in list(self._blocks.where(same, segment, lane, kind)) if extends else ():
-                    group = sorted(self._blocks.take(block) + group, key=by_position)
+                    group = sorted([*self._blocks.take(block), *group], key=by_position)
                 self._retention.add(group, segment, lane, kind)
                 self._steps += 2
 
@@ -333,7 +344,7 @@ class Writer:
         gap = next((gap for gap in progress.gaps if gap.after == piece.after), None)
         if gap is None or not gap.after < piece.through <= gap.through:
             return  # a repeat
-        rows = _received(self._blocks.decompress(piece.rows)) if piece.rows else []
+        rows = _received(decode_rows, self._blocks.decompress(piece.rows)) if piece.rows else []
         if not gap.counted:
             self._counting.count(rows)
         self._add(rows, live=False)
@@ -366,7 +377,7 @@ class Writer:
             row.position: row
             for piece in command.pieces
             if piece.rows
-            for row in _received(self._blocks.decompress(piece.rows))
+            for row in _received(decode_rows, self._blocks.decompress(piece.rows))
             if row.position <= through and row.state not in CHANGES and not self._removed(row)
         }
         # Each node gives its own positions to salvaged rows, so compare dead letters by identity.
@@ -412,7 +423,7 @@ class Writer:
         }
 
     def _salvage(self, salvage: Salvage) -> None:
-        gap, rows = salvage.gap, _received(salvage.chunk)
+        gap, rows = salvage.gap, _received(decode_rows, salvage.chunk)
         held = self._held(rows)
         rows = [row for row in rows if _identity(row) not in held]
         sql = "SELECT max(last_position) FROM blocks WHERE id > ? AND id <= ?"
@@ -455,25 +466,26 @@ def _identity(row: Row) -> tuple[int, int]:
     return row.job, row.nominal_ms
 
 
-def _received(data: bytes) -> list[Row]:
+def _received(decode: Callable[[bytes], T], data: bytes) -> T:
     """Decode the rows of a command. An error in them must not pass for damage to the file."""
     try:
-        return decode_rows(data)
+        return decode(data)
     except msgspec.DecodeError as error:
         raise ValueError(f"invalid rows: {error}") from error
 
 
-def _segments(rows: list[Row]) -> Iterator[tuple[list[Row], int]]:
-    """Cut rows into segments of about equal length, and yield each with its size."""
-    if not rows:
+def _segments(items: Sequence[Item]) -> Iterator[tuple[Sequence[Item], int, int]]:
+    """Cut items into segments of about equal length, and yield each with its rows and bytes."""
+    if not items:
         return
-    length = -(-len(rows) // -(-len(rows) // SEGMENT_ROWS))
-    sizes = [0, *accumulate([len(row.body) for row in rows])]
+    counts = [0, *accumulate(count_rows(items))]
+    sizes = [0, *accumulate([len(one.body) for one in items])]
+    length = -(-counts[-1] // -(-counts[-1] // SEGMENT_ROWS))
     start = 0
-    while start < len(rows):
-        end = min(start + length, len(rows))
+    while start < len(items):
+        end = bisect_left(counts, counts[start] + length, start + 1, len(items))
         end = bisect_left(sizes, sizes[start] + SEGMENT_BYTES, start + 1, end)
-        yield rows[start:end], sizes[end] - sizes[start]
+        yield items[start:end], counts[end] - counts[start], sizes[end] - sizes[start]
         start = end
 
 

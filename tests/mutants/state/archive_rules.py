@@ -27,6 +27,14 @@ RULES = (
         ["test_repeated_archive_write_changes_nothing"],
     ),
     Mutant(
+        "packed-row-loses-a-field",
+        "A row that is written from a template has every field of its own execution.",
+        "cluster/archive/packing.py::Templates.of",
+        "template is None or template.shape != shape",
+        "template is None",
+        ["test_packed_row_keeps_every_field"],
+    ),
+    Mutant(
         "archive-overlooks-a-gap",
         "Entries that the archive has missed are recorded as a gap.",
         f"{WRITER}._write",

@@ -20,12 +20,12 @@ RULES = (
         ["test_archive_without_an_index_is_searchable_at_once_and_indexed_in_steps"],
     ),
     Mutant(
-        "indexing-ignores-a-busy-machine",
-        "Blocks wait to be indexed while the machine has no CPU time to spare.",
+        "indexing-ignores-its-budget",
+        "Blocks wait to be indexed while the budget for indexing is used up.",
         "cluster/archive/storage/blocks.py::Blocks.add",
-        "if self._spare.remains():",
+        "if self._budget.remains():",
         "if True:",
-        ["test_indexing_waits_for_spare_time_and_searches_miss_nothing"],
+        ["test_busy_archive_is_indexed_once_it_is_searched_and_searches_miss_nothing"],
     ),
     Mutant(
         "search-forgets-skipped-values",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
@@ -17,11 +16,10 @@ from support.raft_harness import virtual
 from timeball.bench.archive import content
 from timeball.client import Failure
 from timeball.cluster.api.archive.search_text import parse_search
-from timeball.cluster.archive import commands
+from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.queries import Filter
-from timeball.cluster.archive.storage import database, reader, value_index, writer
+from timeball.cluster.archive.storage import database, index_budget, reader, value_index, writer
 from timeball.cluster.archive.storage.engine import Engine
-from timeball.cluster.archive.storage.spare_time import MeasuredSpareTime
 from timeball.cluster.search import hashing
 from timeball.cluster.search.arguments import masked_payload, summarize
 from timeball.cluster.search.terms import Content, Matcher, Term, text_of
@@ -41,10 +39,15 @@ def engine(tmp_path, monkeypatch):
     monkeypatch.setattr(value_index, "SHARD_BLOCKS", 10)
     with closing(Engine()) as engine:
         reopen(engine, tmp_path)
-        for write in content.writes(SIZE, NOW_MS):
-            engine.change(write)
+        engine.change(write_of_single_rows())
         settle(engine)
         yield engine
+
+
+def write_of_single_rows(**fields):
+    [write] = content.writes(SIZE, NOW_MS)
+    chunks = [rows.encode_rows(rows.decode_items(chunk)) for chunk in write.chunks]
+    return msgspec.structs.replace(write, chunks=chunks, **fields)
 
 
 def reopen(engine, directory, sql=""):
@@ -97,44 +100,27 @@ def test_archive_without_an_index_is_searchable_at_once_and_indexed_in_steps(
         assert [len(page.rows) for page in pages(engine, number)] == [1]
 
 
-class Machine:
-    """The kernel's files and the clocks of a machine with two CPUs. Indexing a block takes 4 ms."""
-
-    def __init__(self, root):
-        self.root, self.now_s, self.cpu_s = root, 0, 0.0
-        self.idle = self.throttled = 0
-        (root / "proc").mkdir(parents=True)
-        (root / "sys/fs/cgroup").mkdir(parents=True)
-        self.pass_second(100)
-        self.spare = MeasuredSpareTime(root, lambda: self.now_s, lambda: self.cpu_s)
-
-    def pass_second(self, idle_percent, throttled=0):
-        self.now_s += 1
-        self.idle += idle_percent
-        self.throttled += throttled
-        counters = f"{100 * self.now_s - self.idle} 0 0 {self.idle} 0 0 0 0 0 0"
-        unusable = f"cpu2 0 0 0 {100 * self.now_s} 0 0 0 0 0 0"
-        (self.root / "proc/stat").write_text(f"cpu0 {counters}\ncpu1 {counters}\n{unusable}\n")
-        (self.root / "sys/fs/cgroup/cpu.stat").write_text(f"nr_throttled {self.throttled}\n")
+class Clocks:
+    now_s = cpu_s = 0.0
 
 
 @pytest.fixture
 def paced(tmp_path, monkeypatch):
-    """A machine, and an empty archive on it whose blocks have 10 rows."""
+    """Clocks, and an empty archive whose blocks have 10 rows and take 4 ms each to index."""
     monkeypatch.setattr(writer, "SEGMENT_ROWS", 10)
     monkeypatch.setattr(writer, "TAIL_ROWS", 1)
     monkeypatch.setattr(value_index, "SHARD_BLOCKS", 10)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1}, raising=False)
-    machine, add = Machine(tmp_path / "root"), value_index.ValueIndex.add
+    clocks, add = Clocks(), value_index.ValueIndex.add
 
     def costly_add(*arguments):
-        machine.cpu_s += 0.004
+        clocks.cpu_s += 0.004
         add(*arguments)
 
     monkeypatch.setattr(value_index.ValueIndex, "add", costly_add)
-    with closing(Engine(machine.spare)) as engine:
+    budget = index_budget.TimedIndexBudget(lambda: clocks.now_s, lambda: clocks.cpu_s)
+    with closing(Engine(budget)) as engine:
         reopen(engine, tmp_path / "paced")
-        yield machine, engine
+        yield clocks, engine
 
 
 def indexed_blocks(directory):
@@ -147,39 +133,44 @@ def sizes(directory):
         return [db.execute(f"SELECT bytes FROM {one}").fetchall() for one in ("blocks", "usage")]
 
 
-@pytest.mark.parametrize(
-    ("idle_percent", "throttled", "behind", "indexed"),
-    [(60, 0, False, 24), (20, 0, False, 2), (90, 1, False, 2), (90, 0, True, 0)],
-    ids=["moderate load", "busy machine", "container at its limit", "archive behind"],
-)
-def test_indexing_waits_for_spare_time_and_searches_miss_nothing(
-    engine, paced, tmp_path, idle_percent, throttled, behind, indexed
+def test_busy_archive_is_indexed_once_it_is_searched_and_searches_miss_nothing(
+    engine, paced, tmp_path
 ):
-    machine, archive = paced
-    machine.pass_second(idle_percent, throttled)
-    [write] = content.writes(SIZE, NOW_MS)
-    busy = archive.change(msgspec.structs.replace(write, behind=behind)).busy
-    assert busy == (indexed == 24)  # with shards to fill; it does not poll while it waits
-    assert indexed_blocks(tmp_path / "paced") == indexed
+    clocks, archive = paced
+    clocks.now_s += 2
+    assert not archive.change(write_of_single_rows()).busy  # it does not poll while it waits
+    assert indexed_blocks(tmp_path / "paced") == 2
     assert [matches(archive, number) for number in (0, 100, SIZE - 1, SIZE)] == [1, 1, 1, 0]
-    machine.pass_second(100)
+    clocks.now_s += 1
     settle(archive)
     assert counts(tmp_path / "paced")[:3] == [24, 4, 2]
     assert sizes(tmp_path / "paced") == sizes(tmp_path)
 
 
-@pytest.mark.parametrize(("reports_idle_time", "seconds"), [(True, 18), (False, 1)])
-def test_machine_that_never_seems_idle_is_indexed_too(paced, tmp_path, reports_idle_time, seconds):
-    machine, archive = paced
-    machine.pass_second(0)
-    archive.change(next(content.writes(SIZE, NOW_MS)))
-    for _ in range(seconds):
+def test_archive_that_is_never_searched_is_indexed_slowly(paced, tmp_path):
+    clocks, archive = paced
+    archive.change(write_of_single_rows())
+    for _ in range(37):
         assert indexed_blocks(tmp_path / "paced") < 24
-        machine.pass_second(0)
-        if not reports_idle_time:
-            (machine.root / "proc/stat").unlink()
+        clocks.now_s += 1
         settle(archive)
     assert indexed_blocks(tmp_path / "paced") == 24
+
+
+@pytest.mark.parametrize(
+    ("seconds", "behind", "indexed"),
+    [(1, False, 24), (1, True, 0), (2, False, 2)],
+    ids=["after a search", "archive behind", "long after a search"],
+)
+def test_search_speeds_indexing_up_for_a_while(
+    paced, tmp_path, seconds, behind, indexed, monkeypatch
+):
+    monkeypatch.setattr(index_budget, "SEARCHED_S", 1.5)
+    clocks, archive = paced
+    assert matches(archive, 0) == 0
+    clocks.now_s += seconds
+    archive.change(write_of_single_rows(behind=behind))
+    assert indexed_blocks(tmp_path / "paced") == indexed
 
 
 def test_damaged_block_does_not_stop_the_migration(engine, tmp_path):

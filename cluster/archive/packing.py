@@ -1,0 +1,237 @@
+"""Writes the rows of ordinary successes straight into bytes, from templates.
+
+Most executions differ only in their ids, times, payload, result and partition key. Their other
+fields are their *shape*. The row of a frequent shape is encoded once, by the records' own codec,
+with a hole for each of those values. Filling the holes creates no objects, and gives a row that
+decodes like any other. The archive's process gets the rows as a `Pack`, which it never decodes.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from librt.strings import BytesWriter, write_i16_be, write_i64_be, write_i64_le
+from msgspec.structs import replace
+from mypy_extensions import i16
+
+from timeball.cluster.archive import rows
+from timeball.cluster.archive.storage.contents import decode_body
+from timeball.cluster.state.model.records import (
+    Attempt,
+    Execution,
+    ExecutionState,
+    JobState,
+    Outcome,
+)
+from timeball.cluster.state.schema.definitions import Options, RetryPolicy
+
+PACK_ROWS: Final = 128
+MAX_VALUE_BYTES: Final = 2_048
+"""Of a payload and a result together. Larger ones are not copied while their entry is applied."""
+FREQUENT: Final = 8
+"""A shape gets its template with this many executions. Making one costs about as many rows."""
+MAX_BYTES: Final = 4 * 1024 * 1024
+"""The known shapes are forgotten when they take this much memory."""
+_TEMPLATE_BYTES: Final = 2_000
+
+_SUCCEEDED: Final = ExecutionState.SUCCEEDED
+_ATTEMPT_SUCCEEDED: Final = Outcome.SUCCEEDED
+_COMPLETED: Final = JobState.COMPLETED
+_INT_64: Final = 0xD3
+_BIN_16: Final = 0xC5
+_STR_16: Final = 0xDA
+_HOLE: Final[Any] = msgspec.Raw(b"\xc1hole\xc1")
+_HOLES: Final = 21
+_ROW_HOLES: Final = "position job nominal_ms finished_ms lag_ms duration_ms"
+_JOB_HOLES: Final = "id payload created_ms partition_key"
+_EXECUTION_HOLES: Final = "job nominal_ms due_ms sequence token finished_ms result"
+_ATTEMPT_HOLES: Final = "token claimed_ms started_ms finished_ms"
+
+Shape = tuple[str, str, Options, RetryPolicy, int, int, int, int, int, int, int, bool]
+
+
+class Template:
+    """The encoded row of one shape, cut at its holes."""
+
+    def __init__(self, shape: Shape) -> None:
+        self.shape = shape
+        self.uses = 0
+        self.parts: list[bytes] = []
+        """Empty until `learn` has succeeded."""
+        self.head: object = None
+        """`Group.row`, encoded."""
+
+    def learn(self, fields: object) -> None:
+        """Make the template from the fields of a row that has its shape."""
+        (row,) = rows.decode_rows(rows.encode([fields]))
+        job, execution = decode_body(row.body)
+        execution = execution or job.execution
+        attempt = _with_holes(execution.attempts[0], _ATTEMPT_HOLES)
+        execution = _with_holes(replace(execution, attempts=[attempt]), _EXECUTION_HOLES)
+        job = _with_holes(replace(job, execution=execution), _JOB_HOLES)
+        whole = _with_holes(replace(row, body=rows.as_body((job, None))), _ROW_HOLES)
+        parts = rows.encode(whole).split(bytes(_HOLE))
+        if len(parts) == _HOLES + 1:  # or one of its values looks like a hole
+            self.parts, self.head = parts, rows.as_body(replace(row, body=rows.as_body(None)))
+
+
+def _with_holes(record: Any, names: str) -> Any:
+    return replace(record, **dict.fromkeys(names.split(), _HOLE))
+
+
+class Templates:
+    """The shapes that a node has seen lately."""
+
+    def __init__(self) -> None:
+        self._by_shape: dict[Shape, Template] = {}
+        self._last: Template | None = None
+        self.bytes = 0
+
+    def of(self, execution: Execution) -> Template | None:
+        """Return the template for an execution's shape; None if it is no ordinary success.
+
+        Each stored field of the three records must be tested here, be in the shape, or be a hole.
+        """
+        job, attempt = execution.job, execution.tries
+        if not (
+            isinstance(attempt, Attempt)
+            and attempt.outcome is _ATTEMPT_SUCCEEDED
+            and attempt.error is None
+            and len(attempt.progress) + len(attempt.output) == 0
+            and execution.state is _SUCCEEDED
+            and execution.table is None
+            and not (execution.cancel_requested or execution.reason or job.idempotency_key)
+            and job.state is _COMPLETED
+            and job.recurrence is None
+            and len(job.payload) + len(execution.result) <= MAX_VALUE_BYTES
+        ):
+            return None
+        shape: Shape = (
+            job.queue,
+            attempt.worker,
+            job.options,
+            job.retry,
+            job.priority,
+            job.timeout_ms,
+            job.version,
+            job.delay_ms,
+            execution.attempts_used,
+            attempt.lease_ms,
+            attempt.number,
+            attempt.reserved,
+        )
+        template = self._last
+        if template is None or template.shape != shape:
+            template = self._by_shape.get(shape)
+            if template is None:
+                template = self._add(shape, job.size - len(job.payload))
+            self._last = template
+        return template
+
+    def _add(self, shape: Shape, settings_bytes: int) -> Template:
+        if self.bytes >= MAX_BYTES:
+            self._by_shape, self.bytes = {}, 0
+        self.bytes += _TEMPLATE_BYTES + 4 * settings_bytes
+        template = self._by_shape[shape] = Template(shape)
+        return template
+
+
+class _Group:
+    def __init__(self) -> None:
+        self.lags: list[int] = []
+        self.durations: list[int] = []
+
+
+class Packer:
+    """A `Pack` that is being written."""
+
+    def __init__(self, position: int, first: Execution, template: Template) -> None:
+        self._position = position
+        self._finished_ms = first.finished_ms
+        self._queue = first.job.queue
+        self._count = 0
+        self._body = BytesWriter()
+        self._jobs = BytesWriter()
+        self._template, self._group = template, _Group()
+        """Of the latest row."""
+        self._groups = {template: self._group}
+
+    def takes(self, execution: Execution) -> bool:
+        """Return whether an execution may be the next in this pack."""
+        return (
+            self._count < PACK_ROWS
+            and execution.finished_ms == self._finished_ms
+            and execution.job.queue == self._queue
+        )
+
+    def add(self, execution: Execution, template: Template) -> None:
+        """Append the row of an execution, filling the holes in the order of the layouts."""
+        job, attempt, out, parts = execution.job, execution.latest, self._body, template.parts
+        lag, duration = lag_ms(execution, attempt), duration_ms(attempt)
+        _write_int(out, parts[0], self._position + self._count)
+        _write_int(out, parts[1], job.id)
+        _write_int(out, parts[2], execution.nominal_ms)
+        _write_int(out, parts[3], execution.finished_ms)
+        _write_int(out, parts[4], lag)
+        _write_int(out, parts[5], duration)
+        _write_int(out, parts[6], job.id)
+        _write_sized(out, parts[7], _BIN_16, job.payload)
+        _write_int(out, parts[8], job.created_ms)
+        _write_sized(out, parts[9], _STR_16, job.partition_key.encode())
+        _write_int(out, parts[10], job.id)
+        _write_int(out, parts[11], execution.nominal_ms)
+        _write_int(out, parts[12], execution.due_ms)
+        _write_int(out, parts[13], execution.sequence)
+        _write_int(out, parts[14], attempt.token)
+        _write_int(out, parts[15], execution.finished_ms)
+        _write_sized(out, parts[16], _BIN_16, execution.result)
+        _write_int(out, parts[17], attempt.token)
+        _write_int(out, parts[18], attempt.claimed_ms)
+        _write_int(out, parts[19], attempt.started_ms)
+        _write_int(out, parts[20], attempt.finished_ms)
+        out.write(parts[21])
+        write_i64_le(self._jobs, job.id)
+        if template is not self._template:
+            group = self._groups.get(template)
+            if group is None:
+                group = self._groups[template] = _Group()
+            self._template, self._group = template, group
+        self._group.lags.append(lag)
+        self._group.durations.append(duration)
+        self._count += 1
+
+    def finish(self) -> rows.Pack:
+        """Return the pack, ready to be encoded."""
+        groups: list[Any] = [
+            (template.head, group.lags, group.durations) for template, group in self._groups.items()
+        ]
+        body, jobs = self._body.getvalue(), self._jobs.getvalue()
+        return rows.Pack(
+            self._position, self._count, self._finished_ms, self._queue, body, jobs, groups
+        )
+
+
+def lag_ms(execution: Execution, last: Attempt) -> int:
+    """Return `Row.lag_ms`."""
+    return max(0, last.claimed_ms - execution.due_ms)
+
+
+def duration_ms(last: Attempt) -> int:
+    """Return `Row.duration_ms`."""
+    return max(0, last.finished_ms - (last.started_ms or last.claimed_ms))
+
+
+def _write_int(out: BytesWriter, before: bytes, value: int) -> None:
+    out.write(before)
+    out.append(_INT_64)
+    write_i64_be(out, value)
+
+
+def _write_sized(out: BytesWriter, before: bytes, kind: int, value: bytes) -> None:
+    out.write(before)
+    out.append(kind)
+    write_i16_be(out, i16(len(value)))
+    out.write(value)
