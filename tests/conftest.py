@@ -14,6 +14,7 @@ import pytest_asyncio
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from support import patient_node
 from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 
@@ -129,6 +130,7 @@ async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncItera
     Tests that use it run in the session's loop: `pytest.mark.asyncio(loop_scope="session")`.
     """
     cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("cluster"))
+    cluster.launcher = patient_node.LAUNCHER
     async with cluster:
         yield cluster
     for name in cluster.names:

@@ -138,6 +138,9 @@ def _toml(value: Any) -> str:
 class LocalCluster:
     """Starts, signals and stops the node processes of one cluster."""
 
+    launcher: Sequence[str] = ()
+    """A command that each node is started through, such as one that sets a limit."""
+
     def __init__(self, config: Path, *, check_host: bool = False) -> None:
         """Load a configuration whose nodes are all on this machine.
 
@@ -145,8 +148,6 @@ class LocalCluster:
         """
         self._server_options = ("--check-host",) if check_host else ()
         self.config = config
-        self.launcher: Sequence[str] = ()
-        """A command that each node is started through, such as one that sets a limit."""
         self.settings: Settings = load_settings(config)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._session: aiohttp.ClientSession | None = None

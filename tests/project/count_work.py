@@ -68,6 +68,14 @@ async def take_over(_session, node):
     assert node.group.dispatcher.ready_depth("q0") == 1
 
 
+async def due_together(session, count, node):
+    with not_counted():
+        schedule = {"type": "at", "time": session.now_ms() + 60_000}
+        await session.create([{"queue": f"q{n}", "schedule": schedule} for n in range(count)])
+    await asyncio.sleep(61)
+    assert node.group.dispatcher.ready_depth(f"q{count - 1}") == 1
+
+
 async def held_back_keys(session, count, _node):
     """A scrape, while all but one job of each key is held back."""
     with not_counted():
@@ -107,6 +115,7 @@ WORKLOADS = {
     "list": with_queues(lambda session, _: session.request("GET", "/v1/queues?limit=10")),
     "digest": with_queues(lambda session, _: session.request("GET", "/v1/cluster?digest=true")),
     "take-over": with_queues(take_over),
+    "due-together": due_together,
     "held-back-keys": held_back_keys,
     "one-worker-for-all-sets": one_worker_for_all_sets,
     "cancelled-backfill": cancelled_backfill,

@@ -69,6 +69,21 @@ async def test_a_killed_leader_comes_back_and_catches_up():
 
 
 @virtual
+async def test_restart_of_a_follower_costs_no_election():
+    for seed in range(5):
+        cluster = await Cluster(seed=seed).start()
+        await cluster.propose(b"one")
+        leader, term = cluster.leader, cluster.leader.consensus.term
+        for follower in cluster.followers():
+            await follower.consensus.stop()
+            follower.up = False
+            await asyncio.sleep(2)
+            await cluster.start(follower.name)
+            await cluster.propose(b"more")
+        assert (cluster.leader, leader.consensus.term) == (leader, term)
+
+
+@virtual
 async def test_wiped_follower_receives_a_snapshot():
     cluster = await Cluster(snapshot_entries=20, trailing_entries=5).start()
     for number in range(50):

@@ -37,6 +37,7 @@ from timeball.cluster.raft.transport.tcp import TcpNetwork
 
 SECRET = b"the secret of the cluster"
 CLUSTER = "c" * 32
+STEP_S = 0.01
 SETTINGS = RaftSettings(handshake_timeout_s=0.3, max_unauthenticated=5, idle_timeout_s=0.8)
 
 
@@ -78,6 +79,13 @@ class Net:
         self.receivers: dict[str, Receiver] = {}
         self.writers: list[asyncio.StreamWriter] = []
         self.foundings: dict[str, str] = {}
+        self.now_s = 0.0
+
+    async def keep_time(self) -> None:
+        """Advance the members' clock in steps, so that it stands still while the host stalls."""
+        while True:
+            await asyncio.sleep(STEP_S)
+            self.now_s += STEP_S
 
     async def start(self, name: str, secret: bytes = SECRET, **over: Any) -> TcpNetwork:
         members = {**self.members, **over.pop("members", {})}
@@ -87,7 +95,7 @@ class Net:
             over.pop("cluster", CLUSTER),
             secret,
             over.pop("settings", SETTINGS),
-            asyncio.get_running_loop().time,
+            lambda: self.now_s,
             random.Random(name),
             founding=lambda: self.foundings.get(name, ""),
         )
@@ -103,7 +111,7 @@ class Net:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         while not condition():  # noqa: ASYNC110 - what happens in sockets sets no event
             await asyncio.sleep(0.005)
 
@@ -111,7 +119,9 @@ async def until(condition: Callable[[], Any]) -> None:
 @pytest_asyncio.fixture
 async def net() -> AsyncIterator[Net]:
     net = Net()
+    keeping_time = asyncio.create_task(net.keep_time())
     yield net
+    keeping_time.cancel()
     for writer in net.writers:
         writer.transport.abort()
     for network in net.networks.values():
@@ -128,7 +138,7 @@ async def read_frame(reader: asyncio.StreamReader) -> bytes:
 
 async def assert_closed(reader: asyncio.StreamReader) -> None:
     """Assert that the other side closes the connection without sending more."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(30):
         try:
             assert await reader.read() == b""
         except ConnectionResetError:
@@ -173,8 +183,9 @@ async def test_restarted_peer_is_reconnected_quickly(net: Net):
     await b.stop()
     await until(lambda: net.receivers["a"].disconnected)
     await net.start("b")
-    async with asyncio.timeout(2):
-        await until(lambda: len(net.receivers["a"].connected) == 2)
+    restarted_s = net.now_s
+    await until(lambda: len(net.receivers["a"].connected) == 2)
+    assert net.now_s - restarted_s < 2
 
 
 # Defect H1 of decision 0002.
@@ -218,7 +229,8 @@ async def test_idle_connection_is_kept_alive_by_pings(net: Net):
     await net.start("a")
     await net.start("b")
     await until(lambda: net.receivers["a"].connected)
-    await asyncio.sleep(SETTINGS.idle_timeout_s * 2)
+    connected_s = net.now_s
+    await until(lambda: net.now_s > connected_s + 2 * SETTINGS.idle_timeout_s)
     assert net.receivers["a"].disconnected == []
 
 
@@ -393,7 +405,7 @@ async def test_forged_replayed_or_corrupted_frame_closes_the_connection(net: Net
         await read_frame(reader)
         net.receivers["a"].messages.clear()
         writer.write(forge(FrameMac(transcript.key("dialler"))))
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             while await reader.read(1000):
                 pass
         assert [message for _, message in net.receivers["a"].messages] == sound
@@ -405,7 +417,7 @@ async def test_frame_over_the_size_limit_is_rejected_even_from_a_member(net: Net
     await shake_hands(reader, writer)
     await read_frame(reader)
     writer.write((SETTINGS.max_frame_bytes + 1).to_bytes(4, "big"))
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         while await reader.read(1000):
             pass
 
@@ -420,9 +432,9 @@ async def test_slow_unauthenticated_connections_are_closed_at_the_deadline(net: 
             await asyncio.sleep(0.05)
 
     slow = asyncio.create_task(trickle())
-    began = asyncio.get_running_loop().time()
+    began_s = net.now_s
     await assert_closed(reader)
-    assert asyncio.get_running_loop().time() - began < 5
+    assert net.now_s - began_s < 5
     slow.cancel()
     await asyncio.gather(slow, return_exceptions=True)
 

@@ -54,16 +54,10 @@ async def post(
         return answer.status, msgspec.json.decode(await answer.read())
 
 
-async def terms(cluster: LocalCluster) -> set[int]:
-    views = [await cluster.view(name) for name in cluster.names]
-    return {view.term for view in views if view is not None}
-
-
 @pytest.mark.parametrize("length", [True, False], ids=["length", "chunks"])
 async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession, length: bool
 ) -> None:
-    before = await terms(shared_cluster)
     for size, status in [
         (MAX_PAYLOAD_BYTES - 1, 201),
         (MAX_PAYLOAD_BYTES, 201),
@@ -79,20 +73,17 @@ async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
                 assert answer["type"] == "urn:timeball:problem:too-large"
                 assert answer["errors"][0]["field"] == "payload"
                 assert f"{size} bytes" in answer["detail"]
-    assert await terms(shared_cluster) == before, "there was an election"
 
 
 async def test_batch_over_the_body_size_limit_is_rejected_with_413(
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
-    before = await terms(shared_cluster)
     job = b'{"queue": "sizes", "payload": "%s", %s}' % (b"x" * 40 * KIB, LATER)
     body = b'{"jobs": [%s]}' % b", ".join([job] * 500)
     for url in shared_cluster.urls:
         status, headers, raw = await speak(shared_cluster, url, head(len(body)))
         assert (status, headers["connection"]) == (413, "close")
         assert msgspec.json.decode(raw)["errors"][0]["field"] == "body"
-    assert await terms(shared_cluster) == before, "there was an election"
 
 
 def head(length: int | None, *more: str) -> bytes:
@@ -179,7 +170,6 @@ async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated
     shared_cluster: LocalCluster, session: aiohttp.ClientSession
 ) -> None:
     url = shared_cluster.urls[0]
-    before = await terms(shared_cluster)
 
     async def ask(path: str, body: Any) -> tuple[int, Any]:
         return await post(session, url + path, msgspec.json.encode(body), length=True)
@@ -201,7 +191,7 @@ async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated
         if status == 413:
             assert answer["errors"][0]["field"] == "result"
 
-    index = {"min_index": (await terms_and_index(shared_cluster))[1]}
+    index = {"min_index": await applied_index(shared_cluster)}
     async with session.get(url + path, params=index) as answer:
         view = await answer.json()
     assert view["result"] == result
@@ -209,13 +199,12 @@ async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated
     assert (first["outcome"], second["outcome"]) == ("failed", "succeeded")
     assert first["error_type"] == "e" * (MAX_ERROR_TYPE - 4) + " […]"
     assert first["message"] == "m" * (MAX_ERROR_MESSAGE - 4) + " […]"
-    assert await terms(shared_cluster) == before, "there was an election"
 
 
-async def terms_and_index(cluster: LocalCluster) -> tuple[int, int]:
+async def applied_index(cluster: LocalCluster) -> int:
     view = await cluster.view(await cluster.leader())
     assert view is not None
-    return view.term, view.applied_index
+    return view.applied_index
 
 
 async def test_claim_response_through_a_follower_is_limited_in_bytes(

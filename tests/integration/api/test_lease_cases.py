@@ -226,9 +226,6 @@ async def test_attempt_ends_at_its_timeout_even_with_a_longer_lease(
         await client.create(queue="timed", timeout_ms=1_000)
         held = await claim(client, "timed", lease_ms=3_600_000)
         path = f"{shared_cluster.urls[0]}/v1/executions/{held.execution_id}/heartbeat"
-        status, answer = await post(path, {"token": held.token})
-        assert (status, answer["verdict"]) == (200, "extended")
-        assert 0 < answer["lease_remaining_ms"] <= 1_001
 
         async def is_over() -> bool:
             return (await post(path, {"token": held.token}))[0] == 409

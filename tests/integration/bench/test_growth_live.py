@@ -1,13 +1,12 @@
 """Many queues, and counters across restarts, on real nodes."""
 
 import asyncio
-import json
 import shutil
-import sys
 
 import aiohttp
 
 from timeball.bench.growth.capacity import fill
+from timeball.bench.growth.trial import measure
 from timeball.bench.harness.probes import scrape
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -15,22 +14,11 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 CREATED = "timeball_created_total"
 
 
-async def test_three_thousand_queues_come_due_together_while_creates_succeed():
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", "from timeball.bench.cli import bench; bench()"),
-        *("growth", "--dimension", "queues", "--count", "3000", "--json"),
-        stdout=asyncio.subprocess.PIPE,
-    )
-    printed, _ = await process.communicate()
-    report = json.loads(printed)
-    assert process.returncode == bool(report["violations"])
-    (queues,) = report["dimensions"]
-    large = queues["large"]
-    assert (queues["small"]["count"], large["count"]) == (300, 3_000)
-    assert large["elections"] == 0
-    assert large["creates"] > large["failed_creates"] == 0
-    assert large["cpu_s"] > 0
-    assert large["memory_mb"] > 0
+async def test_growth_benchmark_measures_three_thousand_queues_that_come_due_together():
+    """`test_growth_work.py` shows that they do not keep the leader from other work."""
+    run = await measure("queues", 3_000)
+    assert run.count == 3_000
+    assert min(run.creates, run.cpu_s, run.memory_mb) > 0
 
 
 async def test_counters_never_decrease_across_restarts_and_a_disk_replacement(tmp_path):

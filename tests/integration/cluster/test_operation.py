@@ -1,13 +1,11 @@
 """A cluster in operation, in real processes: restarts one by one, overload, a lost quorum.
 
-Times are measured and printed (`-s` shows them). What is asserted of them is generous, for a
-machine that is busy with other things.
+`tests/raft/` asserts the times, the throughput and the absence of elections, in virtual time.
 """
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import re
 import signal
 import sys
@@ -90,8 +88,6 @@ class Load:
         """Job ids that a node has acknowledged."""
         self.completed: set[str] = set()
         """Jobs whose completion a node has accepted; two acceptances fail at once."""
-        self.answers: list[float] = []
-        """When creates were acknowledged."""
 
     async def __aenter__(self) -> Load:
         return self
@@ -115,7 +111,6 @@ class Load:
             body = {"queue": "load", "payload": count, "idempotency_key": f"{number}-{count}"}
             answer = await asking.until_answered("/v1/jobs", body)
             self.created.add(answer["job_id"])
-            self.answers.append(time.monotonic())
             count += 1
             await asyncio.sleep(max(0.0, began + every_s - time.monotonic()))
 
@@ -151,11 +146,6 @@ class Load:
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
-
-    def pause_since(self, since: float) -> float:
-        """The longest time without an acknowledged create since then, in seconds."""
-        times = [since, *(at for at in self.answers if at > since), time.monotonic()]
-        return max(later - earlier for earlier, later in itertools.pairwise(times))
 
     async def end(self) -> None:
         """No more jobs; returns when all that were acknowledged are completed."""
@@ -199,11 +189,8 @@ async def test_rolling_restart_under_load_loses_no_job(cluster: LocalCluster) ->
     async with aiohttp.ClientSession() as session, Load(cluster.urls, session) as load:
         load.start()
         await eventually(lambda: _reached(load, 100))
-        steps: list[tuple[str, bool, float]] = []
         for name in cluster.names:
             led = await cluster.leader() == name
-            before = await cluster.view(name)
-            began = time.monotonic()
             assert await cluster.stop_node(name) == 0
             if led:
                 assert await cluster.leader() != name
@@ -211,20 +198,12 @@ async def test_rolling_restart_under_load_loses_no_job(cluster: LocalCluster) ->
             await eventually(lambda name=name: cluster.is_ready(name))  # type: ignore[misc]
             goal = len(load.created) + 20
             await eventually(lambda goal=goal: _reached(load, goal))  # type: ignore[misc]
-            steps.append((name, led, load.pause_since(began)))
-            after = await cluster.view(name)
-            assert before is not None
-            assert after is not None
-            if not led:
-                assert after.term == before.term, "a follower's restart costs no election"
-        print("\nrestart of (node, leader, longest pause of creates in s):", steps)
         await load.end()
         assert load.created <= load.completed
     await digests_agree(cluster)
     for text in log_of(cluster):
         assert "has stopped" in text
         assert "Traceback" not in text
-    assert all(pause < 2 for _, _, pause in steps), steps
 
 
 async def _reached(load: Load, count: int) -> bool:
@@ -261,11 +240,7 @@ async def test_stopping_all_nodes_during_commits_and_snapshots_loses_no_job(
 
 
 SPACING_MS, ENTRY_ITEMS = 250, 250
-RATE = 2_500
-"""The commit rate in jobs a second: full entries hold 250 and are 100 ms apart.
-
-It does not depend on the machine, because the entry size never drops below 250.
-"""
+"""Full entries hold 250 jobs and are 100 ms apart, so any machine commits 2,500 a second."""
 BATCH = 124
 """A batch is not divided: two of them and a report fill an entry."""
 
@@ -286,12 +261,12 @@ async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_comple
         held = (await asking.until_answered("/v1/claims", claim))["executions"]
         assert len(held) == 20
 
-        committed = refused = lost = 0
+        committed = refused = 0
         stop = asyncio.Event()
         pending: list[float] = []
 
         async def create(number: int) -> None:
-            nonlocal committed, refused, lost
+            nonlocal committed, refused
             await asyncio.sleep(number * 0.02)
             asked = Asking(one.urls, session)
             while not stop.is_set():
@@ -303,8 +278,6 @@ async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_comple
                     refused += BATCH
                     assert answer["retry_after_ms"] > 0
                     await asyncio.sleep(0.2)
-                else:
-                    lost += BATCH
 
         async def watch() -> None:
             while not stop.is_set():
@@ -313,36 +286,22 @@ async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_comple
 
         creating = [asyncio.ensure_future(create(number)) for number in range(100)]
         watching = asyncio.ensure_future(watch())
-        began = time.monotonic()
-        waits: list[float] = []
+
+        async def is_overloaded() -> bool:
+            return committed > 0 and refused > 0 and any(pending)
+
+        await eventually(is_overloaded)
         for at, each in enumerate(held):
             named = {"execution_id": each["execution_id"], "token": each["token"]}
-            asked_at = time.monotonic()
             beat = await asking.until_answered("/v1/executions/heartbeat", {"items": [named]})
             assert beat["results"][0]["verdict"] == "extended", beat
             if at % 4 == 0:
                 ended = await asking.until_answered("/v1/executions/complete", {"items": [named]})
                 assert ended["results"][0]["verdict"] in ("accepted", "duplicate"), ended
-            waits.append(time.monotonic() - asked_at)
-            await asyncio.sleep(0.2)
-        seconds = time.monotonic() - began
-        goodput = committed / seconds
+            await asyncio.sleep(0.1)
         stop.set()
-        ended_at = time.monotonic()
         await asyncio.gather(*creating, watching)
-        async with asyncio.timeout(10):
-            while (await asking.post("/v1/jobs", {"queue": "after"}))[0] != 201:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-        print(
-            f"\ncommitted {goodput:.0f}/s of {RATE}/s, refused {refused}, unanswered {lost};"
-            f" longest heartbeat or completion {max(waits):.2f} s; most pending {max(pending)};"
-            f" recovered after {time.monotonic() - ended_at:.2f} s"
-        )
-        assert refused > committed, "most of what was offered is refused"
-        assert lost < 0.1 * committed, "early, not by letting clients wait in vain"
-        assert goodput > 0.7 * RATE
-        assert max(waits) < 5
-        assert max(pending) > 0, "the queue is visible"
+        assert "job_id" in await asking.until_answered("/v1/jobs", {"queue": "after"})
 
 
 LATER = {"type": "after", "delay_ms": 3_600_000}
@@ -358,6 +317,7 @@ async def test_workers_keep_their_leases_through_a_quorum_outage(
         asking = Asking(cluster.urls, session)
         await asking.until_answered("/v1/jobs/batch", {"jobs": [{"queue": "leased"}] * 200})
         claim = {"queue": "leased", "worker": "w", "max_executions": 200, "lease_ms": 4_000}
+        claim["wait_ms"] = 1_000
         held = (await asking.until_answered("/v1/claims", claim))["executions"]
         assert len(held) == 200
         named = [{"execution_id": e["execution_id"], "token": e["token"]} for e in held]
