@@ -18,6 +18,7 @@ the current request, and reacts to the response.
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
 | 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
 | 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
+| 0.11.0 | `progress` and `warnings` in a report | omits them | `OutputFallback` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """
@@ -42,10 +43,12 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.client.headers import TRACE_HEADERS, is_call
-from timeball.client.messages import DeclarationResult, Failure, Report, Success
+from timeball.client.messages import DeclarationResult, Failure, Report, Success, Suspension
 
 T = TypeVar("T")
-Outcome = TypeVar("Outcome", Success, Failure)
+Outcome = TypeVar("Outcome", Success, Failure, Suspension)
+_REPORT_DETAILS = {"output": "", "progress": None, "warnings": None}
+"""The fields that a report can do without, and their defaults."""
 
 
 def lacks_route(error: TimeballError) -> bool:
@@ -112,23 +115,30 @@ class TaskFilter(NewerField):
         return delivery.task not in self._known
 
 
-class OutputFallback(NewerField, Generic[Outcome]):
-    """Wraps `Client.complete` or `Client.fail`, so that a report counts even without its output."""
+class OutputFallback(Generic[Outcome]):
+    """Wraps a method that reports outcomes, so that they count even without their details."""
 
     def __init__(self, send: Callable[[Sequence[Outcome]], Awaitable[list[Report]]]) -> None:
-        super().__init__("output", 10_000)
         self._send: Callable[[Sequence[Outcome]], Awaitable[list[Report]]] = send
         self._clock = asyncio.get_running_loop().time
+        self._fields = {name: NewerField(name, 10_000) for name in _REPORT_DETAILS}
 
     async def __call__(self, items: Sequence[Outcome]) -> list[Report]:
         """Send a batch of reports."""
-        if not self.is_omitted(self._clock() * 1_000):
+        now_ms, fields = self._clock() * 1_000, self._fields
+        omitted = {name for name, field in fields.items() if field.is_omitted(now_ms)}
+        while True:
+            empty = {name: _REPORT_DETAILS[name] for name in omitted}
             try:
-                return await self._send(items)
+                return await self._send(
+                    [replace(one, **empty) for one in items] if empty else items
+                )
             except InvalidRequest as error:
-                if not self.rejected_by(error, self._clock() * 1_000):
+                now_ms = self._clock() * 1_000
+                rejected = {name for name in fields if fields[name].rejected_by(error, now_ms)}
+                if rejected <= omitted:
                     raise
-        return await self._send([replace(item, output="") for item in items])
+                omitted |= rejected
 
 
 def comparing_headers(body: bytes | None, error: TimeballError) -> bytes | None:

@@ -12,11 +12,11 @@ _BAR_WIDTH = 10
 
 
 def running_progress(view: ExecutionView) -> str | None:
-    """Render the progress of an execution's open attempt, if it has reported any."""
-    if not view.attempts or view.attempts[-1].outcome != "open":
+    """Render the progress of an execution's running or suspended attempt, if it has any."""
+    if view.progress is None or view.finished_at is not None:
         return None
-    value = view.attempts[-1].progress
-    return None if value is None else format_progress(value)
+    latest = view.attempts[-1]
+    return format_progress(view.progress) if latest.outcome == "open" or latest.suspended else None
 
 
 def format_progress(value: Any) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -10,6 +11,8 @@ from contextvars import ContextVar
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, overload
+
+import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
@@ -21,9 +24,17 @@ from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.hooks.calling import EXECUTION
 from timeball.client.messages import Delivery, NewStep, StepContext
+from timeball.client.sensitive import Masker, arguments_in, names_in
 from timeball.client.times import Duration, duration_ms
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps
 from timeball.client.workflows.steps import Steps
+
+log = logging.getLogger("timeball.worker")
+
+MASKER_NOTE = "masker"
+_BAD_PROGRESS_NOTE = "bad progress"
+_MAX_WARNINGS = 10
+_MAX_WARNING_CHARS = 1_000
 
 
 class RetryLater(Exception):
@@ -160,6 +171,7 @@ class ExecutionContext(DurableMethods):
         "packed_progress",
         "retry_on",
         "tell_progress",
+        "warnings",
         "worker_access",
     )  # fmt: skip
 
@@ -184,6 +196,8 @@ class ExecutionContext(DurableMethods):
         """What hooks and error trackers have done. A handler's process sends them to the worker."""
         self.durable = None
         """The checkpoints, once the handler has made a durable call (for the worker)."""
+        self.warnings: tuple[str, ...] | None = None
+        """What the report will carry; not None if the cluster may add some (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -263,6 +277,7 @@ class ExecutionContext(DurableMethods):
             created = create(self)
             with _lock:
                 self.durable = self.durable or created
+                self.warnings = self.warnings or ()
         return self.durable
 
     def _follow_ups(self) -> FollowUps:
@@ -282,18 +297,53 @@ class ExecutionContext(DurableMethods):
         """Publish this attempt's progress, which is shown with the execution.
 
         Call it as often as you like, from any thread. The latest value is sent with every
-        heartbeat, the first time within about a second. A value set just before the handler ends
-        may not be sent.
+        heartbeat, the first time within about a second, and with the attempt's outcome.
 
         Args:
             value: JSON-compatible data of at most 1 KiB, such as ``{"rows": 12_000}``. A percentage
-                such as ``40``, or ``{"done": 3, "total": 10}``, is shown as a bar.
-
-        Raises:
-            TypeError: The value is not JSON-compatible.
-            ValueError: It is too large, too deeply nested, or contains NaN or infinity.
+                such as ``40``, or ``{"done": 3, "total": 10}``, is shown as a bar. Any other value
+                is ignored, with a warning on the execution.
         """
-        self.set_packed_progress(pack_progress(value))
+        try:
+            packed = pack_progress(value)
+        except (TypeError, ValueError) as error:
+            if _BAD_PROGRESS_NOTE not in self.notes:  # each value would give another text
+                self.notes[_BAD_PROGRESS_NOTE] = True
+                self.warn(f"a progress value was ignored: {error}")
+        else:
+            self.set_packed_progress(packed)
+
+    def warn(self, text: str) -> None:
+        """Log a warning, and store it with the execution when this attempt ends or suspends.
+
+        Call it from any thread. Sensitive arguments are masked. A text that the execution already
+        has is ignored, as is any after the first 10 of a run. A text has at most 1,000 characters.
+        """
+        if not isinstance(text, str):
+            raise TypeError(f"warn takes a string, got {type(text).__name__}")
+        if (masker := self.masker()) is not None:
+            text = masker.mask(text)
+        text = text[:_MAX_WARNING_CHARS].encode(errors="replace").decode()
+        delivered = self.delivery.durable
+        with _lock:
+            known = self.warnings or ()
+            is_known = text in known or (delivered is not None and text in delivered.warnings)
+            if is_known or len(known) >= _MAX_WARNINGS:
+                return
+            self.warnings = (*known, text)
+        log.warning("execution %s: %s", self.execution_id, text)
+
+    def masker(self) -> Masker | None:
+        """Return the masker; None if the job has no sensitive arguments (for the worker)."""
+        if MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
+            self.notes[MASKER_NOTE] = Masker(names, arguments_in(self.payload))
+        return self.notes.get(MASKER_NOTE)
+
+    def annotations(self) -> dict[str, Any]:
+        """Return the fields `progress` and `warnings` of the attempt's report (for the worker)."""
+        packed = self.packed_progress
+        progress = None if packed is None else msgspec.Raw(packed)
+        return {"progress": progress, "warnings": self.warnings}
 
     def add_output(self, data: bytes, replaces: bytes = b"") -> None:
         """Append to the attempt's output, from any thread (the worker does this)."""

@@ -9,20 +9,15 @@ from contextlib import suppress
 from typing import Any
 
 from timeball.client.handlers.backtraces import is_frame
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import MASKER_NOTE, ExecutionContext
 from timeball.client.sensitive import Masker, arguments_in, names_in
 
-_NOTE = "masker"
 _STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"asctime"}
 
 
 def masker_of(context: ExecutionContext | None) -> Masker | None:
     """Return the masker of an attempt; None if its job has no sensitive arguments."""
-    if context is None:
-        return None
-    if _NOTE not in context.notes and names_in(context.payload):
-        mark_sensitive(context, ())
-    return context.notes.get(_NOTE)
+    return None if context is None else context.masker()
 
 
 def mark_sensitive(
@@ -30,7 +25,9 @@ def mark_sensitive(
 ) -> None:
     """Mask a task's own sensitive arguments too, which a payload made by hand does not list."""
     payload = context.payload
-    context.notes[_NOTE] = Masker({*names, *names_in(payload)}, arguments_in(payload), decoded)
+    context.notes[MASKER_NOTE] = Masker(
+        {*names, *names_in(payload)}, arguments_in(payload), decoded
+    )
 
 
 def mask_traceback(masker: Masker, parts: list[str]) -> list[str]:

@@ -11,7 +11,7 @@ It exchanges pickles with its worker over one pipe:
                      Stack        where the handler was when its lease was lost
                      Notes        the attempt's `notes`, if it has any
                      ClientCall   a call of `context.sync_client`
-                     Finished     the outcome
+                     Finished     the outcome, with the last progress and the warnings
 
 When the pipe closes, the worker is dead. The running handler is notified that its lease is lost,
 and the process kills itself and its descendants after `ORPHAN_GRACE_MS`.
@@ -139,6 +139,8 @@ class Finished(NamedTuple):
     outcome: bytes | Failed | Suspension | None
     left_children: bool
     follow_ups: EncodedFollowUps | None
+    progress: bytes | None = None
+    warnings: tuple[str, ...] | None = None
 
 
 def serve(pipe: Connection) -> None:
@@ -239,7 +241,8 @@ class _Child:
             if context.notes:
                 self._send(Notes(context.token, context.notes))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
-            self._send(Finished(outcome, process_tree.has_children(), follow_ups))
+            last = (context.packed_progress, context.warnings)
+            self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
 
     def _send(
         self, message: Finished | Progress | Logged | Record | Stack | Notes | ClientCall

@@ -92,7 +92,7 @@ class ProcessPool:
         process = self._take()
         reusable = False
         try:
-            outcome, left_children, follow_ups = process.handle(
+            outcome, left_children, follow_ups, progress, warnings = process.handle(
                 run, context, self._loop, self._target
             )
             reusable = not (left_children or context.is_interrupted or self._closed)
@@ -104,6 +104,9 @@ class ProcessPool:
                 self._idle.append(process)
             else:
                 self._discard(process)
+        context.packed_progress = progress or context.packed_progress
+        if warnings is not None:  # middleware may have added some
+            context.warnings = (*(context.warnings or ()), *warnings)
         if isinstance(outcome, Failed):
             raise RemoteError(outcome)
         if isinstance(outcome, Suspension):

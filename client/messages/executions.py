@@ -133,6 +133,8 @@ class ExecutionView(Answer, frozen=True):
     unread_messages: int = 0
     parent_id: str | None = None
     """The execution that called this one."""
+    warnings: tuple[str, ...] = ()
+    """What its worker or the cluster has noticed that is probably a mistake, oldest first."""
 
     @property
     def progress(self) -> Any:

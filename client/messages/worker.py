@@ -150,6 +150,9 @@ class Success(Request, frozen=True, omit_defaults=True):
     `steps` are added to the execution's workflow, whose later steps wait for them; outside a
     workflow they start a new one. Their `after` can name only each other. `output` is as in
     `Failure`.
+
+    `progress` is the attempt's last one, as in `Beat`. `warnings` are stored with the execution. If
+    the field is present, even empty, the response has the execution's other warnings.
     """
 
     execution_id: str
@@ -159,6 +162,8 @@ class Success(Request, frozen=True, omit_defaults=True):
     jobs: list[NewJob] | None = None
     steps: dict[str, NewStep] | None = None
     output: str = ""
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
 
 
 class Successes(Request, frozen=True):
@@ -177,7 +182,8 @@ class Failure(Request, frozen=True, omit_defaults=True):
     `retry_after_ms` overrides the retry policy's delay. `non_retryable` prevents further attempts.
     `output` is what the attempt printed or logged. If it or `backtrace` is too long, its end is
     kept. With `timeout` "stopped", the attempt's outcome is `timed_out`. With "running", only the
-    error and the output are stored, and the lease continues.
+    error and the output are stored, and the lease continues. `progress` and `warnings` are stored
+    as in `Success`.
     """
 
     execution_id: str
@@ -190,6 +196,8 @@ class Failure(Request, frozen=True, omit_defaults=True):
     backtrace: str = ""
     output: str = ""
     timeout: TimeoutState | None = None
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
 
 
 class Failures(Request, frozen=True):
@@ -222,6 +230,8 @@ class SingleSuccess(Request, frozen=True, omit_defaults=True):
     jobs: list[NewJob] | None = None
     steps: dict[str, NewStep] | None = None
     output: str = ""
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
 
 
 class SingleFailure(Request, frozen=True, omit_defaults=True):
@@ -236,6 +246,8 @@ class SingleFailure(Request, frozen=True, omit_defaults=True):
     backtrace: str = ""
     output: str = ""
     timeout: TimeoutState | None = None
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
 
 
 ReportVerdict = Literal["accepted", "duplicate", "stale", "finished", "unknown"]
@@ -261,6 +273,8 @@ class Report(Answer, frozen=True, omit_defaults=True):
 
     Also if a suspension was refused. Its lease then continues, and `status` is that of the cause.
     """
+    warnings: tuple[str, ...] = ()
+    """For a success or a suspension that has `warnings`: the other warnings of its execution."""
 
 
 class Reports(Answer, frozen=True):

@@ -34,6 +34,7 @@ from timeball.client.messages import (
     CheckpointWrite,
     Delivery,
     Failure,
+    Report,
     Success,
     Suspension,
 )
@@ -203,27 +204,36 @@ class InlineWorker:
         self, context: ExecutionContext, blocking: bool, *, claim: bool
     ) -> tuple[BaseException | None, Delivery | None]:
         """Run and report an attempt. Return its error, and the next delivery."""
-        node, delivery = self._node, context.delivery
+        delivery = context.delivery
         try:
             result = await self._call(context, blocking)
             if isinstance(result, Suspension):
-                report, following = node.step(node.report(result, claim))
+                report, following = self._report(context, result, claim)
                 assert not report.refusal, report.refusal
                 return None, following
             success = Success(delivery.execution_id, delivery.token, result)
             if context.follow_ups is not None:
                 success = replace(success, **context.follow_ups.fields())
             try:
-                report, following = node.step(node.report(success, claim))
+                report, following = self._report(context, success, claim)
             except TimeballError as rejection:
                 raise FollowUpsRefused(f"the cluster rejected it ({rejection})") from rejection
         except Exception as error:  # noqa: BLE001 (it is the attempt's outcome)
             fields = failed(error, context)._asdict()
             failure = Failure(delivery.execution_id, delivery.token, **fields)
-            return error, node.step(node.report(failure, claim))[1]
+            return error, self._report(context, failure, claim)[1]
         if report.refusal:
             return RuntimeError(f"the cluster refused the completion: {report.refusal}"), following
         return None, following
+
+    def _report(
+        self, context: ExecutionContext, outcome: Success | Failure | Suspension, claim: bool
+    ) -> tuple[Report, Delivery | None]:
+        outcome = replace(outcome, **context.annotations())
+        report, following = self._node.step(self._node.report(outcome, claim))
+        for text in report.warnings:
+            context.warn(text)
+        return report, following
 
     async def _call(
         self, context: ExecutionContext, blocking: bool

@@ -15,6 +15,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 
 from timeball.client.api.client import Client
@@ -24,6 +25,7 @@ from timeball.client.handlers.context import post
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
+from timeball.client.older_servers import OutputFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
@@ -71,6 +73,7 @@ class Interruptions:
         """By token. Some of these handlers may have stopped."""
         self.unsent: list[tuple[Lease, TimeoutState]] = []
         self._client = client
+        self._fail = OutputFallback[Failure](client.fail)
         self._keeper = keeper
         self._reporter = reporter
         self._counts = counts
@@ -143,7 +146,8 @@ class Interruptions:
             if self._needs_notice(entry):
                 try:
                     failure = self._failure(entry.lease, "running")
-                    await client.fail([failure], timeout_ms=timeout_ms)
+                    fail = partial(client.fail, timeout_ms=timeout_ms)
+                    await OutputFallback[Failure](fail)([failure])
                     entry.noticed = True
                 except TimeballError as error:
                     log.debug("could not report a timeout: %s", error)
@@ -221,12 +225,13 @@ class Interruptions:
             backtrace=error.stack and f"{error.stack}AttemptTimedOut: {error.why}\n",
             output=output.text() if output is not None and kept else "",
             timeout=state,
+            **lease.context.annotations(),
         )
 
     async def _send(self, batch: list[tuple[Lease, TimeoutState]]) -> None:
         for failures in count():
             try:
-                await self._client.fail([self._failure(*one) for one in batch])
+                await self._fail([self._failure(*one) for one in batch])
                 return
             except InvalidRequest:
                 self._keeper.timeouts_refused()

@@ -33,6 +33,7 @@ from timeball.cluster.state.apply import (
     unclaimed_expiry,
     workers,
 )
+from timeball.cluster.state.apply.annotations import annotate
 from timeball.cluster.state.apply.declarations import declare_job
 from timeball.cluster.state.apply.durable import checkpoints, children, room, suspension
 from timeball.cluster.state.apply.notifications import rules as notification_rules
@@ -188,6 +189,7 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.SendMessage: checkpoints.send_message,
     operations.Suspend: suspension.suspend,
     operations.EndSleep: suspension.end_sleep,
+    operations.Annotate: annotate,
 }
 
 

@@ -156,6 +156,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("finished", view.finished_at),
             ("attempts", describe_attempts(view)),
             ("result", None if view.result is None else output.compact(view.result)),
+            *(("warning", text) for text in view.warnings),
         ]
     )
     if not view.attempts:

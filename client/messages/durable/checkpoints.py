@@ -103,6 +103,8 @@ class Durable(Answer, frozen=True):
 
     generation: int
     checkpoints: list[Checkpoint]
+    warnings: tuple[str, ...] = ()
+    """Those that the execution already has, which a worker need not log again."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):
@@ -140,7 +142,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     - `delay_ms`: after this long
     - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
 
-    `started_ms` and `output` are as in `Success`.
+    `started_ms`, `output`, `progress` and `warnings` are as in `Success`.
     """
 
     execution_id: str
@@ -151,6 +153,8 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     value: Any = None
     started_ms: _TimeMs | None = None
     output: str = ""
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
 
 
 class Suspensions(Request, frozen=True):

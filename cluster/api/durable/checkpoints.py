@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PermissionDenied, TimeballError
+from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import NO_JOB, Call
 from timeball.cluster.api.durable.errors import require_level, write_error
@@ -89,8 +90,9 @@ async def write_checkpoints(call: Call) -> HandlerResult:
 )
 async def suspend(call: Call) -> HandlerResult:
     items: list[messages.Suspension] = call.body().items
+    annotate(call, [(item.execution_id, item) for item in items])
     outcomes = await _propose(call, items, _parse_suspension, operations.Suspend)
-    results = [_render_suspension(*pair) for pair in zip(items, outcomes, strict=True)]
+    results = [_render_suspension(call, *pair) for pair in zip(items, outcomes, strict=True)]
     return HandlerResult(messages.Reports(results))
 
 
@@ -239,7 +241,7 @@ def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:
 
 
 def _render_suspension(
-    item: messages.Suspension, outcome: ItemResult | TimeballError
+    call: Call, item: messages.Suspension, outcome: ItemResult | TimeballError
 ) -> messages.Report:
     if outcome is ItemResult.UNKNOWN_CHECKPOINT:
         outcome = conflict_at("waiting_for", "write each checkpoint before waiting for it")
@@ -248,4 +250,7 @@ def _render_suspension(
     if isinstance(outcome, TimeballError):
         shown_id = item.execution_id[:MAX_ID_SHOWN]
         return messages.Report(shown_id, "stale", outcome.http_status, refusal=outcome.detail)
-    return render_report(item.execution_id, outcome)
+    report = render_report(item.execution_id, outcome)
+    if outcome is ItemResult.ACCEPTED and item.warnings is not None:
+        return replace(report, warnings=other_warnings(call, item.execution_id, item.warnings))
+    return report

@@ -22,6 +22,7 @@ from timeball.client.errors import (
     OutcomeUnknown,
     TimeballError,
 )
+from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.ids import decode_execution_id
@@ -69,7 +70,16 @@ _VERDICTS: Final[dict[ItemResult, tuple[messages.ReportVerdict, int]]] = {
 
 Ids = list[str]
 Items = list[Any]
-Verdicts = Sequence[ItemResult | Refused]
+
+
+class _Warned:
+    """An accepted success, with warnings for its worker."""
+
+    def __init__(self, warnings: tuple[str, ...]) -> None:
+        self.warnings = warnings
+
+
+Verdicts = Sequence[ItemResult | Refused | _Warned]
 PendingVerdicts = Awaitable[Verdicts]
 BatchOperation = Callable[[list[Any]], operations.AnyOperation]
 Reporter = Callable[[Call, Ids, Items, str], PendingVerdicts]
@@ -147,8 +157,35 @@ def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdict
             return None
         return success
 
+    annotated = _annotate(call, ids, items)
     pending = _report(call, ids, items, build, operations.Succeed)
-    return _with_follow_ups(call, pending, follow_ups) if follow_ups else pending
+    if follow_ups:
+        pending = _with_follow_ups(call, pending, follow_ups)
+    if not annotated:
+        return pending
+    sent = {at: items[at].warnings for at in annotated if items[at].warnings is not None}
+    return _with_warnings(call, ids, pending, sent) if sent else pending
+
+
+def _annotate(call: Call, ids: Ids, items: Items) -> list[int]:
+    """Propose the progress and warnings of the reports that have any, and return their places."""
+    places: list[int] = []
+    for place, item in enumerate(items):
+        if item.progress is not None or item.warnings is not None:
+            places.append(place)
+    if places:
+        annotate(call, [(ids[place], items[place]) for place in places])
+    return places
+
+
+async def _with_warnings(
+    call: Call, ids: Ids, pending: PendingVerdicts, sent: dict[int, tuple[str, ...]]
+) -> Verdicts:
+    verdicts = list(await pending)
+    for place, known in sent.items():
+        if verdicts[place] is _ACCEPTED and (others := other_warnings(call, ids[place], known)):
+            verdicts[place] = _Warned(others)
+    return verdicts
 
 
 async def _with_follow_ups(
@@ -184,6 +221,7 @@ def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
             raise InvalidRequest.at(f"{prefix.format(place)}timeout", why)
         return _failure(job, nominal_ms, item, pack_output(call, item.output))
 
+    _annotate(call, ids, items)
     return _report(call, ids, items, build, operations.Fail)
 
 
@@ -379,9 +417,11 @@ def clip_beginning(text: str, max_length: int) -> str:
 
 
 def render_report(
-    execution_id: str, verdict: ItemResult | Refused, place: int | None = None
+    execution_id: str, verdict: ItemResult | Refused | _Warned, place: int | None = None
 ) -> messages.Report:
     """Render a verdict, with the HTTP status that the single form would respond with."""
+    if isinstance(verdict, _Warned):
+        return _Report(execution_id, "accepted", 200, place, "", verdict.warnings)
     if isinstance(verdict, Refused):
         return _Report(execution_id[:MAX_ID_SHOWN], "stale", 409, place, verdict.detail)
     if verdict is _RESULT_REFUSED:

@@ -62,7 +62,7 @@ def delivered_table(
         for one in table.checkpoints.values()
         if caller is None or caller.may_resume(execution, one)
     ]
-    return messages.Durable(table.generation, checkpoints)
+    return messages.Durable(table.generation, checkpoints, table.warnings)
 
 
 def worker_checkpoint(

@@ -12,6 +12,7 @@ from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workfl
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.views.durable import Caller, delivered_table, parent_id, waits_of
+from timeball.cluster.api.views.execution_warnings import warnings_of
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
@@ -154,6 +155,7 @@ def execution_view(
         checkpoints=0 if table is None else len(table.checkpoints),
         unread_messages=0 if table is None else table.unread,
         parent_id=None if table is None else parent_id(caller, table),
+        warnings=() if table is None else warnings_of(execution),
     )
 
 
@@ -253,5 +255,5 @@ def rendered_size(execution: Execution) -> int:
     texts = sum(len(one.error_type) + len(one.message) + len(one.backtrace) for one in errors)
     rest = sum(_ATTEMPT_BYTES + len(one.progress) + len(one.output) for one in attempts)
     table = execution.table
-    waits = 0 if table is None else _ATTEMPT_BYTES * len(table.waiting_for)
+    waits = 0 if table is None else _ATTEMPT_BYTES * len(table.waiting_for) + table.warning_bytes
     return len(execution.result) + texts + rest + waits

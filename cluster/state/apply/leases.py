@@ -21,7 +21,8 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.apply.budget import may_grow, shed_details
+from timeball.cluster.state.apply.annotations import set_progress
+from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import room
 from timeball.cluster.state.apply.executions import finish, lease_execution, reschedule
 from timeball.cluster.state.apply.queues import admit
@@ -29,6 +30,7 @@ from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
 from timeball.cluster.state.indexes.durable import Need, Shortage
 from timeball.cluster.state.model import dead_reasons
+from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
@@ -162,6 +164,8 @@ def _lease(
     else:
         number = execution.latest.number + 1
         attempt = Attempt(token, worker, lease_ms, claimed_ms, number, reserve)
+        if store.level >= feature_levels.ANNOTATIONS and _continues_attempt(execution):
+            attempt.progress = execution.latest.progress
         execution.tries = (*_attempts_to_keep(execution), attempt)
         store.recharge(execution)
     job, due_ms = execution.job, execution.due_ms
@@ -169,6 +173,12 @@ def _lease(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""
     )
     return True
+
+
+def _continues_attempt(execution: Execution) -> bool:
+    """Whether the next lease resumes a suspension, perhaps after a worker has released it."""
+    table = execution.table
+    return table is not None and table.has_suspended and execution.latest.outcome in UNCOUNTED
 
 
 def _attempts_to_keep(execution: Execution) -> tuple[Attempt, ...]:
@@ -233,14 +243,7 @@ def _report_progress(
         return ItemResult.UNKNOWN
     if execution.token != token or token not in store.leased:
         return _stale_or_finished(execution, token)
-    if len(progress) > limits.MAX_PROGRESS_BYTES:
-        return ItemResult.TOO_LARGE
-    grows = len(progress) > len(execution.latest.progress)
-    if grows and not may_grow(store, execution.job.queue, len(progress)):
-        return ItemResult.TOO_LARGE
-    execution.latest.progress = progress
-    store.recharge(execution)
-    return _ACCEPTED
+    return _ACCEPTED if set_progress(store, execution, progress) else ItemResult.TOO_LARGE
 
 
 def succeed(store: Store, operation: Succeed) -> list[ItemResult]:

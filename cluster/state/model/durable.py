@@ -17,7 +17,9 @@ from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     MAX_MAILBOX_BYTES,
     MAX_TABLE_BYTES,
+    MAX_WARNING_CHARS,
     PAST_MESSAGE_IDS,
+    WARNINGS_KEPT,
     Checkpoint,
     CheckpointKind,
     CheckpointStatus,
@@ -31,6 +33,7 @@ TABLE_BYTES: Final = 1_500
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
+_LEVEL_7_FIELDS, _LEVEL_9_FIELDS = 11, 14
 _PENDING: Final = CheckpointStatus.PENDING
 
 
@@ -59,6 +62,8 @@ class Table:
         "suspended",
         "unread",
         "waiting_for",
+        "warning_bytes",
+        "warnings",
     )
 
     def __init__(self) -> None:
@@ -97,6 +102,9 @@ class Table:
         self._past_message_ids: tuple[str, ...] = ()
         """The latest messages that earlier generations received."""
         self._past_bytes = 0
+        self.warnings: tuple[str, ...] = ()
+        """The latest distinct ones, oldest first."""
+        self.warning_bytes = 0
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -115,12 +123,16 @@ class Table:
             self.debt,
             dict(self.queues),
             self.scope,
+            self.warnings,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
-        """Return the fields of `stored`, without those of feature level 9 while they are empty."""
+        """Return the fields of `stored`, without those of later feature levels while unused."""
         fields = astuple(self.stored())
-        return fields if self.debt or self.queues or self.scope else fields[:-3]
+        if any(fields[_LEVEL_9_FIELDS:]):
+            return fields
+        is_level_9 = self.debt or self.queues or self.scope
+        return fields[: _LEVEL_9_FIELDS if is_level_9 else _LEVEL_7_FIELDS]
 
     @staticmethod
     def from_record(record: TableRecord) -> Table:
@@ -137,6 +149,8 @@ class Table:
         table.overdraws = record.overdraws
         table.debt = record.debt
         table.queues, table.scope = dict(record.queues), record.scope
+        for warning in record.warnings:
+            table.warn(warning)
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -149,12 +163,25 @@ class Table:
     def size(self) -> int:
         """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
-        return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + self._past_bytes
+        texts = self._past_bytes + self.warning_bytes
+        return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + texts
 
     @property
     def messages(self) -> list[Message]:
         """The unread messages. Those of one name are in the order in which they were sent."""
         return [message for of_name in self._mailbox.values() for message in of_name]
+
+    @property
+    def unread_names(self) -> Iterable[str]:
+        """The distinct names of the unread messages."""
+        return self._mailbox.keys()
+
+    def warn(self, text: str) -> None:
+        """Add a warning, unless it is there."""
+        text = text[:MAX_WARNING_CHARS]
+        if text not in self.warnings:
+            self.warnings = (*self.warnings, text)[-WARNINGS_KEPT:]
+            self.warning_bytes = sum(map(warning_bytes, self.warnings))
 
     def has_message(self, message_id: str) -> bool:
         """Return whether a message with this id is unread or was received."""
@@ -276,6 +303,11 @@ def checkpoint_bytes(checkpoint: Checkpoint) -> int:
 def message_bytes(message: Message) -> int:
     """Return what a message counts toward `MAX_MAILBOX_BYTES`."""
     return len(message.value) + _text_bytes(message.name + message.id)
+
+
+def warning_bytes(text: str) -> int:
+    """Return what a warning is charged for."""
+    return _ID_BYTES + _text_bytes(text)
 
 
 def _text_bytes(text: str) -> int:

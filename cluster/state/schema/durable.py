@@ -25,6 +25,8 @@ MAX_NAME_CHARS: Final = 256
 """The name of a checkpoint, and the name and id of a message."""
 PAST_MESSAGE_IDS: Final = 1_000
 """How many ids of received messages survive a restart."""
+WARNINGS_KEPT: Final = 20
+MAX_WARNING_CHARS: Final = 1_000
 
 FOREVER_MS: Final = MAX_TIME_MS
 """The due time of a suspended execution that waits without a deadline."""
@@ -124,6 +126,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     debt: int = 0  # feature level 9, like the next two
     queues: dict[int, tuple[str, ...]] = {}
     scope: Scope = ()
+    warnings: tuple[str, ...] = ()  # feature level 10
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -162,6 +165,16 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     restart: bytes | None = None
     started_ms: int = 0
     output: bytes = b""
+
+
+class Annotation(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a report adds to its outcome: the last progress (MessagePack; b"": none), warnings."""
+
+    job: int
+    nominal_ms: int
+    token: int
+    progress: bytes = b""
+    warnings: tuple[str, ...] = ()
 
 
 class WriteStatus(enum.IntEnum):

@@ -57,3 +57,5 @@ OVERLAP_WITH_TRIGGERS: Final = 8  # a late timetable respects runs that were tri
 SEPARATE_DEAD_RUNS: Final = 9  # a schedule's history has one entry for each deleted dead letter
 DRAINING_BUDGET: Final = 9  # quotas cover work in progress, and a full cluster drains
 SCOPED_OPERATIONS: Final = 9  # the effects of a request stay within its API key's queues
+
+ANNOTATIONS: Final = 10  # warnings, and the last progress of an attempt

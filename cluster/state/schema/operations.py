@@ -27,7 +27,7 @@ from timeball.cluster.state.schema.bulk import BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
-from timeball.cluster.state.schema.durable import CheckpointWrite, Suspension
+from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
@@ -885,6 +885,15 @@ class StageLetter(Operation, frozen=True, tag=65):
 
     number: int
     part: bytes
+
+
+class Annotate(Operation, frozen=True, tag=66):
+    """Store the progress and warnings of the reports that follow in the log. Result: None."""
+
+    LEVEL = feature_levels.ANNOTATIONS
+    ITEMS = "items"
+
+    items: Sequence[Annotation]
 
 
 class Scoped(Operation, frozen=True, tag=70):

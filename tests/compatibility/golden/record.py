@@ -279,7 +279,11 @@ class Recorder:
         targets = [one for one in everything if one.table] or everything
         target = rng.choice(rng.choice([targets, targets, everything]))
         names = list(target.table.checkpoints) if target.table else []
-        match rng.randrange(12):
+        match rng.randrange(13):
+            case 12:
+                notes = blob(rng, 0, 9, 2_000), (f"é{rng.randrange(30)}",) * rng.randrange(3)
+                items = [durable.Annotation(*hold, *notes) for hold in self.holds()]
+                return operations.Annotate(items)
             case 0 | 1 | 2 | 3:
                 return operations.WriteCheckpoints([self.write(one) for one in self.holds() * 2])
             case 4 | 5:

@@ -131,7 +131,7 @@ RULES = (
         "output-loses-the-report",
         "A server that rejects output still gets the report.",
         "client/older_servers.py::OutputFallback.__call__",
-        "not self.rejected_by(error, self._clock() * 1_000)",
+        "rejected <= omitted",
         "True",
         ["test_an_old_server_gets_the_reports_without_output"],
     ),

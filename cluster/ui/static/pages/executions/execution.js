@@ -56,6 +56,7 @@ function details(execution, job) {
     job.data?.timetable && job.data.version > 1 ? "Arguments of the schedule now" : "Arguments";
   return html`
     ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
+    ${execution.warnings?.map((text) => notice("warning", text))}
     ${waits && html`<${Waiting} execution=${execution} />`}
     <div class="card body">${summary(execution, job.data)}</div>
     ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
@@ -79,8 +80,9 @@ function details(execution, job) {
 function summary(execution, job) {
   const { job_id, workflow_id, origin, queue } = execution;
   const latest = execution.attempts.at(-1);
+  const inProgress = latest?.outcome === "open" || (latest?.suspended && !execution.finished_at);
   return facts([
-    ["Progress", latest?.outcome === "open" && reportedProgress(latest.progress)],
+    ["Progress", inProgress && reportedProgress(latest.progress)],
     ["Queue", link("queues", queue)],
     job?.timetable
       ? ["Schedule", link("schedules", job_id, job.timetable.name ?? job_id)]
