@@ -25,16 +25,19 @@ from setuptools.command.build_ext import build_ext
 ROOT = Path(__file__).parent
 LAYERS = ("client", "wheel", "cluster", "bench")
 MARKER = "# Compiled with mypyc."
-GROUP = "timeball.wheel.compiled"
-"""The one shared library that holds all compiled modules, so that they call each other directly."""
+GROUP = "timeball.client.compiled"
+"""The one shared library that holds all compiled modules, so that they call each other directly.
+
+It is in the client's package, because importing that needs none of the server's dependencies.
+"""
 COMPILE_REQUIRES = ["msgspec>=0.23,<1", "mypy[mypyc]>=2.4,<3", "mypy-extensions>=1.2"]
 
 TYPES = Path("build/types/timeball")
 """Links to the layers under their import name, because mypy reads directories."""
 GENERATED = Path("build/c")
-MAIN_SOURCE = GENERATED / "timeball/wheel/__native_compiled.c"
-TYPE_DECLARATIONS = GENERATED / "timeball/wheel/__native_compiled.h"
-NAME_DECLARATIONS = GENERATED / "timeball/wheel/__native_internal_compiled.h"
+MAIN_SOURCE = GENERATED / "timeball/client/__native_compiled.c"
+TYPE_DECLARATIONS = GENERATED / "timeball/client/__native_compiled.h"
+NAME_DECLARATIONS = GENERATED / "timeball/client/__native_internal_compiled.h"
 OBJECTS = Path("build/objects")
 """Object files, named by a hash of everything that went into them."""
 

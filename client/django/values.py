@@ -10,7 +10,7 @@ import json
 from typing import Any
 
 from timeball.client.django.tasks_api import normalize_json
-from timeball.client.tasks.simple_calls import is_storable, is_unicode
+from timeball.client.values.simple import is_storable, is_unicode
 
 _TEXT = "$json"
 _MAX_DEPTH = 58

@@ -22,7 +22,6 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.sensitive import MASK, Masker
-from timeball.client.tasks.simple_calls import SimpleCalls
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.plain import (
     Altered,
@@ -34,6 +33,7 @@ from timeball.client.values.plain import (
     with_native_types,
 )
 from timeball.client.values.plain import TypeHint as TypeHint
+from timeball.client.values.simple import SimpleArguments
 from timeball.client.values.value_types import ANY, ValueType
 
 _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
@@ -85,7 +85,7 @@ class Parameters:
         self._needs_only_msgspec = self._others is None and not self._loaded
         self._fields = fields
         simple_types = {name: kind.simple_types for name, kind in self._named.items()}
-        self.simple = SimpleCalls(self.signature, simple_types)
+        self.simple = SimpleArguments(self.signature, simple_types)
         self._type = self._define(frozenset())
         self._partial_types = {frozenset[str](): self._type}
 

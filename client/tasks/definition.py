@@ -438,12 +438,27 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         )
 
     def _handler(self, run_in: RunIn | None) -> Callable[[ExecutionContext], Any]:
-        general: Callable[[ExecutionContext], Any] = partial(run_plain, self._hooks, self._handle)
+        may_be_simple = self._limits is None and not self.sensitive
         if is_async(self.function):
             general = partial(run_async, self._hooks, self._handle_async)
-        if run_in == "process" or self._limits is not None or self.sensitive:
-            return general  # a process needs one that pickles
-        return self._simple.handler(self, general, self._result_type)
+            return self._handle_simple_async if may_be_simple else general
+        if may_be_simple and run_in != "process":  # a process must be sent the hooks
+            return self._handle_simple
+        return partial(run_plain, self._hooks, self._handle)
+
+    def _handle_simple(self, context: ExecutionContext) -> object:
+        if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
+            return run_plain(self._hooks, self._handle, context)
+        function: Callable[..., Any] = self.function
+        result, kind = function(**args), self._result_type
+        return result if type(result) in kind.simple_types else kind.encode(result)
+
+    async def _handle_simple_async(self, context: ExecutionContext) -> object:
+        if self._hooks.of_run or (args := self._simple.decode(context.delivery.payload)) is None:
+            return await run_async(self._hooks, self._handle_async, context)
+        function: Callable[..., Any] = self.function
+        result, kind = await function(**args), self._result_type
+        return result if type(result) in kind.simple_types else kind.encode(result)
 
     def _handle(self, context: ExecutionContext) -> object:
         function: Callable[..., R] = self.function

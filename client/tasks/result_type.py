@@ -42,7 +42,7 @@ class ResultType:
         self._function = function
         self.task = task
         self.is_checked = is_checked
-        self.simple_types: frozenset[type] = frozenset()
+        self.simple_types: frozenset[type] = frozenset({type(None)})
         """The types of results that need no `encode`; known once one has been encoded."""
         _defined[next(_numbers)] = self
 
@@ -112,7 +112,7 @@ class ResultType:
             kind = self.type
         except TypeError:  # `__call__` reports it
             kind = ANY
-        self.simple_types = kind.simple_types
+        self.simple_types |= kind.simple_types
         return kind, has_other_keys(kind.kind)
 
 

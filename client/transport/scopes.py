@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
@@ -27,6 +28,14 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
+
+
+def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Choose the clock for a loop's timers, in monotonic seconds. Any thread may read it.
+
+    uvloop's own does not advance while a callback runs.
+    """
+    return loop.time if isinstance(loop, asyncio.BaseEventLoop) else time.monotonic
 
 
 class PerProcess(Generic[T]):

@@ -23,7 +23,7 @@ from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.runner import HandlerRunner
+from timeball.client.worker.slots import Slots
 
 log = logging.getLogger("timeball.worker")
 
@@ -33,7 +33,7 @@ _MIN_POLL_MS, _MAX_POLL_MS = 2, 500
 class Source(Protocol):
     """The fetcher of a queue."""
 
-    runner: HandlerRunner
+    slots: Slots
 
     def reserve_leases(self) -> bool:
         """Request reserved leases from now on. Return False if that is not possible."""
@@ -41,7 +41,7 @@ class Source(Protocol):
 
 class _Redelivery(NamedTuple):
     lease: Lease
-    runner: HandlerRunner
+    slots: Slots
     suspect: bool
     apart: bool
 
@@ -69,7 +69,7 @@ class Admission:
         self._poll: asyncio.TimerHandle | None = None
 
     def admit(self, leases: list[Lease], claimed: Claimed, source: Source) -> list[Lease]:
-        """Return the leases that can run now. The others are passed to their runner later."""
+        """Return the leases that can run now. The others are passed on later."""
         if not (claimed.expiries or self._interruptions.entries):
             return leases
         tokens = (delivery.token for delivery in claimed.executions)
@@ -84,7 +84,7 @@ class Admission:
                 log.warning("%s: attempt %d lost its worker", self._describe(lease), lost)
             suspect = count > 0 and self._isolate_crashes
             apart = suspect and (count > 1 or delivery.attempt >= delivery.max_attempts)
-            one = _Redelivery(lease, source.runner, suspect, apart)
+            one = _Redelivery(lease, source.slots, suspect, apart)
             if apart and not lease.reserved and source.reserve_leases():
                 self._reporter.release(lease)  # it comes back reserved
             elif (suspect and self._waiting) or not self._try_to_start(one, running):
@@ -136,7 +136,7 @@ class Admission:
             lease = one.lease
             if lease.context.is_interrupted or self._try_to_start(one, running):
                 lease.arrived_ms = self._changed_ms = self._keeper.now_ms()
-                one.runner.add([lease])  # which only reports one that is interrupted
+                one.slots.add([lease])  # which only reports one that is interrupted
             else:
                 self._waiting.append(one)
         if self._waiting:

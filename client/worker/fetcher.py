@@ -28,10 +28,10 @@ from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import Lease, leases_of
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.runner import HandlerRunner
+from timeball.client.worker.slots import Slots
 from timeball.client.worker.upcoming import Upcoming
 
 log = logging.getLogger("timeball.worker")
@@ -96,11 +96,11 @@ class Fetcher:
         self,
         queue: str,
         prefetch: int | None,
-        runner: HandlerRunner,
+        slots: Slots,
         environment: FetcherEnvironment,
         tasks: tuple[str, ...] = (),
     ) -> None:
-        self.runner = runner
+        self.slots = slots
         self.claims: dict[OpenClaim, asyncio.Task[None]] = {}
         self._error: TimeballError | None = None
         self._queue = queue
@@ -142,7 +142,7 @@ class Fetcher:
     @property
     def has_spare_slots(self) -> bool:
         """Whether half of the slots are free, and the queue has no limits that a lease uses up."""
-        return self._may_prefetch and 2 * self.runner.busy <= self.runner.concurrency
+        return self._may_prefetch and 2 * self.slots.busy <= self.slots.concurrency
 
     def wake(self) -> None:
         """Open more claims if there is capacity, once the current callbacks have run."""
@@ -164,7 +164,7 @@ class Fetcher:
 
     def take_unstarted(self) -> list[Lease]:
         """Remove and return the leases that wait for a slot or their due time; from any thread."""
-        return self.runner.take_buffer() + self._upcoming.take_all()
+        return self.slots.take_buffer() + self._upcoming.take_all()
 
     def stop(self) -> None:
         """Stop claiming, and release everything that has not started."""
@@ -187,17 +187,17 @@ class Fetcher:
     def _allowed_prefetch(self) -> int:
         prefetch = self._prefetch
         if prefetch is None and self._may_prefetch:
-            prefetch = self.runner.estimator.prefetch()
+            prefetch = self.slots.estimator.prefetch()
         return prefetch or 0
 
     def _refill(self) -> None:
         self._refill_scheduled = False
-        runner, estimator, now_ms = self.runner, self.runner.estimator, self._keeper.now_ms()
-        estimator.record_progress(runner.finished, self._reporter.commit_latency_s, now_ms)
+        slots, estimator, now_ms = self.slots, self.slots.estimator, self._keeper.now_ms()
+        estimator.record_progress(slots.finished, self._reporter.commit_latency_s, now_ms)
         prefetch = self._allowed_prefetch()
         adaptive = prefetch > 0 and self._prefetch is None
         wait_ms = self._env.wait_ms
-        if self._prefetch and runner.busy == runner.concurrency:
+        if self._prefetch and slots.busy == slots.concurrency:
             # Take only what is ready: a waiting claim would compete with idle workers.
             if self._queue_was_empty:
                 return
@@ -209,17 +209,17 @@ class Fetcher:
         if not self._reporter.allows_claims:
             self._reporter.call_when_acknowledged(self.wake)
             return
-        capacity = runner.concurrency + prefetch
+        capacity = slots.concurrency + prefetch
         part = min(max(-(-capacity // self._max_open), _MIN_CLAIM_SIZE), MAX_BATCH)
-        free = capacity - runner.busy - len(runner.buffer) - self._requested
+        free = capacity - slots.busy - len(slots.buffer) - self._requested
         free -= max(len(self._upcoming) - estimator.started_within(_AHEAD_S), 0)
         # A power of two, so that the leader sees few different requests.
         share = max(estimator.started_within(_SHARE_S), 1) if self._busy else 1
         share = 1 << min(share, MAX_BATCH).bit_length() - 1
-        ahead = adaptive and runner.concurrency > 1  # a single slot runs jobs in order of arrival
+        ahead = adaptive and slots.concurrency > 1  # a single slot runs jobs in order of arrival
         while len(self.claims) < self._max_open:
             size = min(part, free)
-            if size < (part // 2 if self.claims or (adaptive and runner.buffer) else 1):
+            if size < (part // 2 if self.claims or (adaptive and slots.buffer) else 1):
                 return
             request_id, tasks = self._env.client.new_request_id(), self._filter.for_claim(now_ms)
             claim = OpenClaim(request_id, size, wait_ms, now_ms, tasks, share, ahead)
@@ -287,10 +287,9 @@ class Fetcher:
         return await self._request(claim)
 
     async def _accept(self, claim: OpenClaim, claimed: Claimed) -> None:
-        """Pass the deliveries of a response to the runner."""
-        queue, sent_ms, now_ms = self._queue, claim.sent_ms, self._keeper.now_ms()
-        reserved = claimed.reserved
-        leases = [Lease(one, queue, sent_ms, now_ms, reserved) for one in claimed.executions]
+        """Pass the deliveries of a response to the slots."""
+        sent_ms, now_ms = claim.sent_ms, self._keeper.now_ms()
+        leases = leases_of(claimed, self._queue, sent_ms, now_ms)
         self._failures = 0
         self._may_prefetch = claimed.may_prefetch
         self._queue_was_empty = not leases and not claim.wait_ms
@@ -321,8 +320,8 @@ class Fetcher:
             await asyncio.sleep(QUIET_MS / 1_000)  # it counts as open, which delays the next
 
     def _pass_on(self, leases: list[Lease], claimed: Claimed) -> None:
-        self.runner.add(self._env.admission.admit(leases, claimed, self))
-        if self.runner.buffer and self._check is None:
+        self.slots.add(self._env.admission.admit(leases, claimed, self))
+        if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)
 
     def _adapt_open_claims(self, claim: OpenClaim, claimed: Claimed, waited_ms: int) -> None:
@@ -330,7 +329,7 @@ class Fetcher:
         waited_ms -= int(self._reporter.commit_latency_s * 1_000)
         self._busy = granted > 0 and waited_ms < DIRECT_WAIT_MS
         # Responses can overtake each other, so a single slot keeps its order with a single claim.
-        if not granted or self.runner.concurrency == 1:
+        if not granted or self.slots.concurrency == 1:
             self._max_open = 1
         elif not self._busy:
             self._max_open = max(self._max_open - 1, 2)
@@ -344,7 +343,7 @@ class Fetcher:
     # --- not hoarding ------------------------------------------------------------------------
 
     def _schedule_check(self, delay_ms: int) -> None:
-        self._finished_at_check = self.runner.finished
+        self._finished_at_check = self.slots.finished
         due_ms = self._keeper.now_ms() + delay_ms
         self._check = self._loop.call_later(delay_ms / 1_000, self._check_buffer, due_ms)
 
@@ -356,21 +355,21 @@ class Fetcher:
     def _check_buffer(self, due_ms: int) -> None:
         """Act on a buffer whose oldest execution has waited for `MAX_BUFFER_MS`."""
         self._check = None
-        runner, now_ms = self.runner, self._keeper.now_ms()
+        slots, now_ms = self.slots, self._keeper.now_ms()
         try:
-            oldest = runner.buffer[0]
+            oldest = slots.buffer[0]
         except IndexError:
             return
         waited_ms = now_ms - oldest.arrived_ms
         # A full buffer drains in one window. Moving it would take as long, so it gets two.
-        checks = 2 * runner.estimator.window_s * 1_000 / _CHECK_MS
-        draining = len(runner.buffer) <= (runner.finished - self._finished_at_check) * checks
+        checks = 2 * slots.estimator.window_s * 1_000 / _CHECK_MS
+        draining = len(slots.buffer) <= (slots.finished - self._finished_at_check) * checks
         # A late timer means that the whole process was paused: give it one more interval.
         paused = now_ms - due_ms > _CHECK_MS and due_ms - oldest.arrived_ms < 2 * MAX_BUFFER_MS
         if waited_ms < MAX_BUFFER_MS or draining or paused:
             self._schedule_check(_CHECK_MS)
         elif self._prefetch is None:
-            runner.estimator.reset()
+            slots.estimator.reset()
             self._cancel_claims()
             self.release_buffer()
         elif oldest.reserved:

@@ -14,7 +14,8 @@ from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction
 from timeball.client.older_servers import NewerField
 from timeball.client.transport.failover import Backoff
-from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease, clock_of
+from timeball.client.transport.scopes import clock_of
+from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease
 
 log = logging.getLogger("timeball.worker")
 
@@ -79,6 +80,11 @@ class LeaseKeeper:
     def drop(self, lease: Lease) -> None:
         """Stop keeping a lease alive."""
         self.leases.pop(lease.delivery.token, None)
+
+    def drop_all(self, leases: list[Lease]) -> None:
+        """Stop keeping these leases alive."""
+        for lease in leases:
+            self.leases.pop(lease.delivery.token, None)
 
     def lose(self, lease: Lease, why: str) -> None:
         """Give up a lease that the cluster no longer accepts, and interrupt its handler."""

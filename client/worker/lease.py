@@ -7,42 +7,37 @@ deadline too, counted from the handler's start for a reserved lease and from the
 other. The lease may outlast it; see `interruptions`.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.timeouts import time_out
-from timeball.client.messages import Beat, Delivery, Hold
+from timeball.client.messages import Beat, Claimed, Delivery, Hold
 
-BEATS_PER_LEASE = 3
+BEATS_PER_LEASE: Final = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
-NEVER_MS = 1 << 62
-_OUTLIVED = (
+NEVER_MS: Final = 1 << 61
+_OUTLIVED: Final = (
     "the attempt did not end in time while its worker process was replaced; give the job a "
     "timeout_ms, or raise --recycle-drain"
 )
-
-Clock = Callable[[], float]
-"""Returns monotonic seconds; any thread may call it."""
-
-
-def clock_of(loop: asyncio.AbstractEventLoop) -> Clock:
-    """Choose the clock for a loop's timers. uvloop's does not advance while a callback runs."""
-    return loop.time if isinstance(loop, asyncio.BaseEventLoop) else time.monotonic
 
 
 class Lease:
     """A delivery, from its arrival until its report is acknowledged. Times are monotonic."""
 
     __slots__ = (
-        "arrived_ms", "beat_due_ms", "beat_sent_ms", "cancellable", "context", "deadline_ms",
-        "delivery", "extended_ms", "finished", "limit_ms", "progress_due_ms", "queue", "reserved",
-        "slot_taken_s", "started", "started_wall_ms", "task", "timed_out",
+        "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
+        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "limit_ms",
+        "progress_due_ms", "queue", "reserved", "slot_taken_s", "started", "started_wall_ms",
+        "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -54,7 +49,10 @@ class Lease:
         self.reserved = reserved
         """Whether the cluster still regards the attempt as prefetched and not started."""
         self.arrived_ms = now_ms
+        self.handler: HandlerSpec | None = None
+        """Set when it takes a slot, unless it is routed only inside middleware."""
         self.slot_taken_s = 0.0
+        self.began_s = 0.0
         self.started = False
         self.started_wall_ms = 0
         self.finished = False
@@ -80,6 +78,10 @@ class Lease:
     @property
     def hold(self) -> Hold:
         return Hold(self.delivery.execution_id, self.delivery.token)
+
+    def runs_in_loop(self) -> bool:
+        """Whether it needs a task, for its handler or for middleware."""
+        return self.handler is None or self.handler.run_in == "loop"
 
     def start_timeout(self, now_ms: int) -> None:
         """Count `timeout_ms` from now."""
@@ -133,3 +135,9 @@ class Lease:
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:
             self.deadline_ms, self.timed_out = self.limit_ms, True
+
+
+def leases_of(claimed: Claimed, queue: str, sent_ms: int, now_ms: int) -> list[Lease]:
+    """Return the leases of the response to a claim that was sent at `sent_ms`."""
+    reserved = claimed.reserved
+    return [Lease(one, queue, sent_ms, now_ms, reserved) for one in claimed.executions]

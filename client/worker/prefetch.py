@@ -7,26 +7,31 @@ recent throughput: it takes a few round trips of short handlers to build up, and
 none.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import math
+from typing import Final
 
-MAX_BUFFER_MS = 30
+MAX_BUFFER_MS: Final = 30
 """How long an execution may wait for a slot in a buffer that does not drain."""
-MAX_PREFETCH = 6_000
+MAX_PREFETCH: Final = 6_000
 
-_MIN_WINDOW_S, _MAX_WINDOW_S = 0.010, 0.5
-_SHORT_S = 0.025
+_MIN_WINDOW_S: Final = 0.010
+_MAX_WINDOW_S: Final = 0.5
+_SHORT_S: Final = 0.025
 """Longer handlers get no prefetch, unless the round trip is longer still."""
-_LONG_S = 0.1
+_LONG_S: Final = 0.1
 """Longer handlers count as this long, so that one outlier does not disable prefetch for long."""
-_SHORTEST_S = 1e-5
-_MIN_SPAN, _MAX_SPAN = 8, 512
+_SHORTEST_S: Final = 1e-5
+_MIN_SPAN: Final = 8.0
+_MAX_SPAN: Final = 512.0
 """Samples in the moving average. It starts short, to learn quickly, and grows, so that one pause of
 the process does not shrink the claims."""
-_MIN_RECENT_S = 0.05
+_MIN_RECENT_S: Final = 0.05
 """Time constant with which finished handlers are forgotten; at least the window."""
-_RECENT_FACTOR = 3
+_RECENT_FACTOR: Final = 3
 
 
 class PrefetchEstimator:
@@ -37,7 +42,7 @@ class PrefetchEstimator:
         """The time for which the prefetch keeps the slots busy."""
         self._concurrency = concurrency
         self._slot_s = _LONG_S
-        self._span: float = _MIN_SPAN
+        self._span = _MIN_SPAN
         self._recent = 0.0
         self._recent_at_ms = 0
         self._finished = 0
@@ -46,7 +51,7 @@ class PrefetchEstimator:
         """Update the window, and the recent throughput from the total of handlers that ended."""
         self.window_s = min(max(2 * round_trip_s, _MIN_WINDOW_S), _MAX_WINDOW_S)
         age = (now_ms - self._recent_at_ms) / 1_000 / max(self.window_s, _MIN_RECENT_S)
-        self._recent = self._recent * math.exp(-max(age, 0)) + finished - self._finished
+        self._recent = self._recent * math.exp(-max(age, 0.0)) + finished - self._finished
         self._recent_at_ms, self._finished = now_ms, finished
 
     def record(self, slot_s: float) -> None:

@@ -346,8 +346,7 @@ class Reporter:
 
     def _settle(self, outcome: str, leases: list[Lease], responses: Responses) -> None:
         """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""
-        for lease in leases:
-            self._keeper.drop(lease)
+        self._keeper.drop_all(leases)
         if isinstance(responses, ACCESS_ERRORS):
             self._denied(responses)
             for lease in leases:

@@ -22,6 +22,7 @@ from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks.durable.run import DurableRun
 from timeball.client.tasks.durable.writers import writer_of
+from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.checkpoints import CheckpointWriter
 from timeball.client.worker.declarer import Declarer
@@ -29,11 +30,12 @@ from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
-from timeball.client.worker.lease import NEVER_MS, Lease, clock_of
+from timeball.client.worker.lease import NEVER_MS, Lease
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.runner import HandlerRunner, Route, RunnerEnvironment
+from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.signals import is_caused_by_signal
+from timeball.client.worker.slots import Outcome, Route, SlotEnvironment
 from timeball.client.worker.watchdog import Watchdog
 
 log = logging.getLogger("timeball.worker")
@@ -72,7 +74,7 @@ class WorkerOptions(NamedTuple):
     keep_logs: KeepLogs = "failed"
     hold_timeouts: bool = True
     isolate_crashes: bool = True
-    runner: Callable[[str, Route, int, RunnerEnvironment], HandlerRunner] = HandlerRunner
+    on_outcome: Callable[[Lease, Outcome], None] | None = None
 
 
 class Session:
@@ -124,7 +126,7 @@ class Session:
             counts,
             options.gather_ms,
             describe=self._describe,
-            started=lambda lease, ok: self.fetchers[lease.queue].runner.start_settled(lease, ok),
+            started=lambda lease, ok: self.fetchers[lease.queue].slots.start_settled(lease, ok),
             denied=self._fail,
             keep_logs=options.keep_logs,
             notifier=self._notifier,
@@ -139,14 +141,8 @@ class Session:
         enable_own_loggers()
         if options.keep_logs != "none":
             capture_log_records()
-        running = RunnerEnvironment(
-            keeper,
-            reporter,
-            options.middleware,
-            options.wall_clock_ms,
-            client.surroundings.elsewhere,
-            access,
-            interruptions.ended,
+        running = SlotEnvironment(
+            keeper, reporter, options.wall_clock_ms, access, interruptions.ended, options.on_outcome
         )
         fetching = FetcherEnvironment(
             client,
@@ -161,12 +157,17 @@ class Session:
             self._admission,
         )
         self.fetchers: dict[str, Fetcher] = {}
+        self._runners: list[HandlerRunner] = []
         for queue, served in queues.items():
-            runner = options.runner(queue, observed(served.route), served.concurrency, running)
-            self.fetchers[queue] = fetcher = Fetcher(
-                queue, served.prefetch, runner, fetching, served.tasks
+            route, outside = observed(served.route), client.surroundings.elsewhere
+            runner = HandlerRunner(
+                queue, route, served.concurrency, options.middleware, outside, running
             )
-            runner.on_capacity = fetcher.wake
+            self._runners.append(runner)
+            self.fetchers[queue] = fetcher = Fetcher(
+                queue, served.prefetch, runner.slots, fetching, served.tasks
+            )
+            fetcher.slots.on_capacity = fetcher.wake
         described = [
             ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
             for queue, served in queues.items()
@@ -199,8 +200,8 @@ class Session:
 
     def running(self) -> list[Lease]:
         """List the leases whose handlers have not ended; from any thread."""
-        in_slots = [lease for one in self.fetchers.values() for lease in list(one.runner.running)]
-        return list({*in_slots, *self.interruptions.running()})
+        in_slots = [lease for one in self.fetchers.values() for lease in list(one.slots.running)]
+        return list(dict.fromkeys(in_slots + self.interruptions.running()))
 
     def _may_stay(self, context: ExecutionContext) -> bool:
         """Whether a short sleep in its slot neither delays other work nor endangers its job."""
@@ -216,11 +217,11 @@ class Session:
 
     def is_full(self) -> bool:
         """Return whether every slot is occupied; from any thread."""
-        return all(one.runner.busy >= one.runner.concurrency for one in self.fetchers.values())
+        return all(one.slots.busy >= one.slots.concurrency for one in self.fetchers.values())
 
     def held(self) -> list[Lease]:
         """List the leases that are running, waiting or not yet reported; from any thread."""
-        return list({*self.running(), *list(self._keeper.leases.values())})
+        return list(dict.fromkeys(self.running() + list(self._keeper.leases.values())))
 
     def limit_running(self, limit_ms: int) -> None:
         """Let the running attempts that have no timeout continue for at most this long."""
@@ -231,7 +232,7 @@ class Session:
                 self._keeper.beat_by(lease, now_ms)
 
     def _interrupted(self, lease: Lease) -> None:
-        self.fetchers[lease.queue].runner.interrupt(lease)
+        self.fetchers[lease.queue].slots.interrupt(lease)
         self.interruptions.watch(lease)
 
     def _claimed(self, count: int, instruction: Instruction | None) -> None:
@@ -304,7 +305,8 @@ class Session:
                 task.cancel()
             for fetcher in fetchers:
                 fetcher.close()
-                fetcher.runner.close()
+            for runner in self._runners:
+                runner.close()
         await asyncio.wait(tasks)
         await self.registration.sign_off()
         if self.error is not None:
@@ -316,20 +318,19 @@ class Session:
 
     async def _drain(self, fetchers: list[Fetcher]) -> None:
         """Release what has not started, let handlers finish, interrupt the rest, report all."""
-        runners = [fetcher.runner for fetcher in fetchers]
         self._admission.close()
         for fetcher in fetchers:
             fetcher.stop()
-            fetcher.runner.on_capacity = self._changed.set
+            fetcher.slots.on_capacity = self._changed.set
 
         def idle() -> bool:
             return all(map(self.interruptions.is_given_up, self.running()))
 
         if not await self._wait_until(idle, lambda: self._stop_by_ms):
-            for runner in runners:
-                for lease in list(runner.running):
+            for fetcher in fetchers:
+                for lease in list(fetcher.slots.running):
                     lease.context.stop()
-                    runner.interrupt(lease)
+                    fetcher.slots.interrupt(lease)
             cancel_by_ms = self._keeper.now_ms() + CANCEL_GRACE_MS
             if not await self._wait_until(idle, lambda: cancel_by_ms):
                 left = [self._describe(lease) for lease in self.running()]

@@ -5,6 +5,8 @@ clock from the response's arrival. So no execution starts early, whatever this m
 says and however long the response took.
 """
 
+# Compiled with mypyc.
+
 from __future__ import annotations
 
 import asyncio
@@ -12,16 +14,16 @@ import contextlib
 import heapq
 import math
 from collections.abc import Callable
-from itertools import count, groupby
-from operator import attrgetter
+from itertools import count
+from typing import Any, Final
 
 from timeball.client.messages import Claimed
-from timeball.client.worker.lease import Lease, clock_of
+from timeball.client.transport.scopes import clock_of
+from timeball.client.worker.lease import Lease
 
-_ROUNDING_S = 1e-6
-TICK_MS = 3
+_ROUNDING_S: Final = 1e-6
+TICK_MS: Final = 3
 """The least time between two wake-ups. Waking costs as much as several short handlers."""
-_due_ms = attrgetter("delivery.due_ms")
 
 
 class Upcoming:
@@ -31,8 +33,9 @@ class Upcoming:
         self._due = due
         self._loop = asyncio.get_running_loop()
         self._clock = clock_of(self._loop)
-        self._groups: list[tuple[float, int, list[Lease], Claimed]] = []
-        """A heap of the leases of each due time. The thread that removes a group owns it."""
+        self._groups: list[tuple[Any, ...]] = []
+        """A heap of a due time, a sequence number, that time's leases and their response. The
+        thread that removes a group owns it."""
         self._order = count()
         self._fired_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -44,15 +47,19 @@ class Upcoming:
         """Keep the leases of a response that are not due yet, and return the others."""
         now_s = self._clock()
         ready: list[Lease] = []
-        for due_ms, same_time in groupby(leases, _due_ms):
-            if due_ms <= claimed.now_ms:
-                ready += same_time
+        group: list[Lease] = []
+        now_ms, group_ms, due_s = claimed.now_ms, 0, 0.0
+        for lease in leases:
+            due_ms = lease.delivery.due_ms
+            if due_ms <= now_ms:
+                ready.append(lease)
                 continue
-            group, due_s = list(same_time), now_s + (due_ms - claimed.now_ms) / 1_000
-            arrived_ms = int(due_s * 1_000)
-            for lease in group:
-                lease.arrived_ms = arrived_ms
-            heapq.heappush(self._groups, (due_s, next(self._order), group, claimed))
+            if due_ms != group_ms:
+                self._push(group, due_s, claimed)
+                group, group_ms, due_s = [], due_ms, now_s + (due_ms - now_ms) / 1_000
+            lease.arrived_ms = int(due_s * 1_000)
+            group.append(lease)
+        self._push(group, due_s, claimed)
         self._set_timer()
         return ready
 
@@ -68,6 +75,10 @@ class Upcoming:
         """Forget all leases."""
         self.take_all()
         self._set_timer()
+
+    def _push(self, group: list[Lease], due_s: float, claimed: Claimed) -> None:
+        if group:
+            heapq.heappush(self._groups, (due_s, next(self._order), group, claimed))
 
     def _set_timer(self) -> None:
         if self._timer is not None:

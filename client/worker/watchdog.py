@@ -135,7 +135,7 @@ class Watchdog:
 
     def _warn(self, blocked_ms: int) -> None:
         task = asyncio.current_task(self._loop)
-        running = [lease for one in self._fetchers for lease in list(one.runner.running)]
+        running = [lease for one in self._fetchers for lease in list(one.slots.running)]
         culprits = [lease for lease in running if task is not None and lease.task is task]
         frame = sys._current_frames().get(self._loop_thread)
         log.warning(

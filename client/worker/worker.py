@@ -1,6 +1,6 @@
 """The public `Worker`: its options, the queues that it serves, and how it is started and stopped.
 
-    Fetcher ──▶ buffer ──▶ HandlerRunner ──▶ Reporter
+    Fetcher ──▶ Slots ──▶ HandlerRunner ──▶ Reporter
        └──────── LeaseKeeper: heartbeats until the report is acknowledged ────┘
 
 A worker outlives any outage: it repeats claims and reports, with jitter, until they are answered.
@@ -40,9 +40,9 @@ from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.routing import tasks_in
 from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.declarer import Declarer
-from timeball.client.worker.runner import Route
 from timeball.client.worker.session import GRACE_MS, QueueOptions, Session, WorkerOptions
 from timeball.client.worker.signals import on_stop_signal
+from timeball.client.worker.slots import Route
 
 CONCURRENCY = 10
 """Handlers of one queue that run at a time, by default."""

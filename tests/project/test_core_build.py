@@ -39,7 +39,9 @@ def compiled_beside(source: Path) -> list[Path]:
 def shared_code() -> list[Path]:
     """Return the shared library with the code of all compiled modules."""
     return [
-        path for suffix in EXTENSION_SUFFIXES for path in (ROOT / "wheel").glob(f"*__mypyc{suffix}")
+        path
+        for suffix in EXTENSION_SUFFIXES
+        for path in (ROOT / "client").glob(f"*__mypyc{suffix}")
     ]
 
 

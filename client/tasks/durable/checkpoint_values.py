@@ -12,9 +12,9 @@ from weakref import WeakKeyDictionary
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.tasks.definition import Task
-from timeball.client.tasks.simple_calls import is_storable
 from timeball.client.values.annotations import resolve, signature_of
 from timeball.client.values.plain import to_builtins, to_plain
+from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ValueType, compare_result, decode_result
 
 RAISED_KEY = "$raised"

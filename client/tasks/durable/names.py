@@ -11,7 +11,7 @@ from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS
 from timeball.client.tasks.durable.branches import is_ordered
 from timeball.client.tasks.durable.calls import DurableCall
-from timeball.client.tasks.simple_calls import is_unicode
+from timeball.client.values.simple import is_unicode
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")

@@ -64,7 +64,8 @@ class HostedWorker(Worker):
     def observe(self, probe: Probe | None) -> None:
         """Let a probe watch this worker, before it starts."""
         if probe is not None:
-            self._probe, self._options = probe, self._options._replace(runner=probe.runner)
+            self._probe = probe
+            self._options = self._options._replace(on_outcome=probe.count_outcome)
 
     def declare_for(self, modules: Sequence[str], force: bool) -> None:
         """Set the modules whose periodic tasks it declares; see `Declarer`."""

@@ -30,7 +30,7 @@ RULES = (
     Mutant(
         "a-last-attempt-runs-before-its-start",
         "A worker runs a reserved last attempt only after its start is committed.",
-        "client/worker/runner.py::_needs_committed_start",
+        "client/worker/slots.py::needs_committed_start",
         "lease.delivery.attempt >= lease.delivery.max_attempts",
         "False",
         [POISON],
@@ -95,7 +95,7 @@ RULES = (
         "a-job-delivered-ahead-starts-at-once",
         "A worker waits until an execution that was delivered ahead is due.",
         "client/worker/upcoming.py::Upcoming.hold",
-        "if due_ms <= claimed.now_ms:",
+        "if due_ms <= now_ms:",
         "if True:",
         ["test_steady_stream_of_jobs_is_delivered_ahead_and_none_starts_early"],
     ),

@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,8 +14,8 @@ from timeball.client.handlers.outcomes import is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.worker.hosting.health.metrics import OTHER, Counters
 from timeball.client.worker.lease import Lease
-from timeball.client.worker.runner import HandlerRunner, is_released
 from timeball.client.worker.session import QueueOptions, Session
+from timeball.client.worker.slots import Outcome, is_released
 
 HEALTH_VARIABLE = "TIMEBALL_WORKER_HEALTH"
 BLOCKED_NOT_READY_S = 2.0
@@ -55,12 +55,6 @@ class Probe:
         self._lock = threading.Lock()
         self._beat_s = 0.0
 
-    def runner(self, *arguments: Any) -> HandlerRunner:
-        """Create a runner whose attempts are counted."""
-        runner = _CountingRunner(*arguments)
-        runner.probe = self
-        return runner
-
     def watch(self, session: Session, queues: Mapping[str, QueueOptions]) -> None:
         """Observe a worker that has just started. Its tasks are listed before their first job."""
         self._tasks = {queue: frozenset(served.tasks) for queue, served in queues.items()}
@@ -71,6 +65,18 @@ class Probe:
         session.registration.interval_ms = session.registration.timeout_ms = _CONTACT_MS
         self._beat()
         self._session = session
+
+    def count_outcome(self, lease: Lease, outcome: Outcome) -> None:
+        """Count an attempt whose handler has ended."""
+        if not isinstance(outcome, BaseException):
+            name = "succeeded"
+        elif lease.context.suspending:
+            name = "suspended"
+        elif is_released(outcome, lease.context):
+            name = "released"
+        else:
+            name = "failed" if is_final(outcome, lease.context) else "retried"
+        self.count_attempt(lease, name)
 
     def count_attempt(self, lease: Lease, outcome: str) -> None:
         """Count an attempt that has started, under `outcome` unless its lease was lost."""
@@ -96,7 +102,7 @@ class Probe:
         if (session := self._session) is None:
             return Report(counters=counters)
         slots = {
-            queue: (fetcher.runner.busy, 0 if session.stopping else fetcher.runner.concurrency)
+            queue: (fetcher.slots.busy, 0 if session.stopping else fetcher.slots.concurrency)
             for queue, fetcher in session.fetchers.items()
         }
         return Report(self._condition(session), slots, counters)
@@ -113,7 +119,7 @@ class Probe:
             return Condition(problem, live=blocked_s < BLOCKED_NOT_LIVE_S)
         stuck = [lease.queue for lease in session.interruptions.stuck()]
         for queue, fetcher in session.fetchers.items():
-            if stuck.count(queue) >= fetcher.runner.concurrency:
+            if stuck.count(queue) >= fetcher.slots.concurrency:
                 return Condition(f"all slots of queue {queue!r} are stuck", live=False)
         if session.registration.problem:
             return Condition(session.registration.problem)
@@ -123,19 +129,3 @@ class Probe:
         if session.instruction is not None:
             return Condition(f"the cluster has instructed it to be {session.instruction}")
         return Condition()
-
-
-class _CountingRunner(HandlerRunner):
-    probe: Probe
-
-    def _report(self, lease: Lease, outcome: msgspec.Raw | BaseException | None) -> None:
-        if not isinstance(outcome, BaseException):
-            name = "succeeded"
-        elif lease.context.suspending:
-            name = "suspended"
-        elif is_released(outcome, lease.context):
-            name = "released"
-        else:
-            name = "failed" if is_final(outcome, lease.context) else "retried"
-        self.probe.count_attempt(lease, name)
-        super()._report(lease, outcome)

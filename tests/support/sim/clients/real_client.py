@@ -15,10 +15,11 @@ from support.sim.loop import Process, SimLoop
 from timeball.client import Client
 from timeball.client.api.environment import Surroundings
 from timeball.client.handlers import outcomes
+from timeball.client.transport import scopes
 from timeball.client.transport.async_http import drive
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
-from timeball.client.worker import lease, registration
+from timeball.client.worker import registration
 
 
 def real_client(
@@ -83,11 +84,10 @@ class _Transport:
 
 @contextlib.contextmanager
 def deterministic_workers(loop: SimLoop) -> Iterator[None]:
-    """Keep the real clock, the host's name, file paths and object addresses out of workers."""
+    """Keep the real clock, the host's name and file paths out of workers."""
     with (
-        mock.patch.object(lease, "time", SimpleNamespace(monotonic=loop.time)),
+        mock.patch.object(scopes, "time", SimpleNamespace(monotonic=loop.time)),
         mock.patch.object(registration, "socket", SimpleNamespace(gethostname=lambda: "simulated")),
         mock.patch.object(outcomes, "backtrace_of", return_value="a simulated backtrace"),
-        mock.patch.object(lease.Lease, "__hash__", lambda self: self.delivery.token),
     ):
         yield

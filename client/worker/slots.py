@@ -1,0 +1,286 @@
+"""The slots of one queue, the buffer that feeds them, and what happens when a handler ends.
+
+    buffer ──▶ slot ──▶ (last attempt: commit its start) ──▶ handler ──▶ slot free, report
+                                                               ├ returned      complete
+                                                               ├ raised        fail
+                                                               ├ suspended     suspend
+                                                               ├ interrupted   release
+                                                               └ lease lost    see `interruptions`
+
+`runner` calls the handlers. That part is not compiled, so that their stacks can be read.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import deque
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+import msgspec
+
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
+from timeball.client.handlers.executors import HandlerSpec
+from timeball.client.handlers.run_hooks import has_called_failure_hooks
+from timeball.client.transport.scopes import clock_of
+from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.lease import Lease
+from timeball.client.worker.prefetch import PrefetchEstimator
+from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.shared_task import SHARED_S, SharedTask
+from timeball.client.worker.signals import is_caused_by_signal
+
+Route: TypeAlias = Callable[[ExecutionContext], HandlerSpec]
+"""Chooses the handler of a delivery; raises if there is none."""
+
+Outcome: TypeAlias = msgspec.Raw | BaseException | None
+"""An encoded result, an error, or None for no result."""
+
+_ANNOUNCE_MS: Final = 25
+"""The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
+short, that heartbeat waits for the next multiple of this time, so that most need none."""
+
+
+class SlotEnvironment:
+    """What the slots of a worker's queues share.
+
+    `lost` gets a lease that was lost or has timed out, when its handler has ended. `on_outcome`
+    gets every outcome before it is reported.
+    """
+
+    def __init__(
+        self,
+        keeper: LeaseKeeper,
+        reporter: Reporter,
+        wall_clock_ms: Callable[[], int],
+        access: WorkerAccess,
+        lost: Callable[[Lease], None],
+        on_outcome: Callable[[Lease, Outcome], None] | None,
+    ) -> None:
+        self.keeper: Final = keeper
+        self.reporter: Final = reporter
+        self.wall_clock_ms: Final = wall_clock_ms
+        self.access: Final = access
+        self.lost: Final = lost
+        self.on_outcome: Final = on_outcome
+
+
+class Slots:
+    """Passes buffered leases to `launch` as slots become free.
+
+    `route` is None if middleware must see a lease, or its routing error, first. Threads take leases
+    from `buffer` too. The thread that removes a lease owns it.
+    """
+
+    def __init__(
+        self,
+        concurrency: int,
+        route: Route | None,
+        launch: Callable[[Lease], None],
+        environment: SlotEnvironment,
+    ) -> None:
+        self.concurrency: Final = concurrency
+        self.busy = 0
+        """Occupied slots."""
+        self.buffer: Final[deque[Lease]] = deque()
+        self.running: Final[dict[Lease, None]] = {}
+        """The leases that occupy slots."""
+        self.estimator: Final = PrefetchEstimator(concurrency)
+        self.finished = 0
+        """Handlers that have ended so far."""
+        self.on_capacity: Callable[[], None] = lambda: None
+        """Called when a lease has left a slot or the buffer."""
+        self.starting_tasks = 0
+        """Tasks that were launched and have not taken their first step."""
+        self._route: Final = route
+        self._launch: Final = launch
+        self._env: Final = environment
+        self._loop: Final = asyncio.get_running_loop()
+        self._clock: Final = clock_of(self._loop)
+        self._variables: Final = contextvars.copy_context()
+        self._awaiting_start: Final[set[Lease]] = set()
+        self._sharing = False
+        """Whether the latest handler has ended soon enough to leave its task to another."""
+        self._fill_deferred = False
+        self._ahead_of_fill: Lease | None = None
+        """The latest lease that has begun while free slots were left empty."""
+
+    # --- called by the fetcher and the worker ------------------------------------------------
+
+    def add(self, leases: list[Lease]) -> None:
+        """Run these leases in order, as slots become free."""
+        self.buffer.extend(leases)
+        self._fill()
+
+    def take_buffer(self) -> list[Lease]:
+        """Empty the buffer; from any thread."""
+        taken = []
+        while (lease := self._pop()) is not None:
+            taken.append(lease)
+        return taken
+
+    def interrupt(self, lease: Lease) -> None:
+        """End the handler of a lease whose context is interrupted, or keep it from starting."""
+        if lease.finished:
+            return
+        if lease.task is not None and lease.cancellable:
+            lease.task.cancel("the execution was interrupted")
+        elif lease in self._awaiting_start:
+            self._awaiting_start.remove(lease)
+            self._env.reporter.release(lease)  # its start may still be committed
+            self._free(lease)
+        elif lease not in self.running:
+            try:
+                self.buffer.remove(lease)
+            except ValueError:
+                return  # a thread has just taken it, and sees the interrupt
+            self._report(lease, ExecutionCancelled())
+            self.on_capacity()
+
+    def start_settled(self, lease: Lease, committed: bool) -> None:
+        """Run the handler of a last attempt if the cluster has committed its start."""
+        if lease in self._awaiting_start:
+            self._awaiting_start.remove(lease)
+            if not committed:
+                lease.context.lose("the cluster did not accept its start")
+            self._launch(lease)
+
+    # --- called by the runner ----------------------------------------------------------------
+
+    def begin(self, lease: Lease) -> None:
+        """Mark the handler as started; from any thread. Raises if it must not start."""
+        lease.began_s = self._clock()
+        now_ms = int(lease.began_s * 1_000)
+        if lease.deadline_ms <= now_ms:
+            lease.expire()
+        if lease.context.is_interrupted:
+            raise ExecutionCancelled
+        self._sharing = False
+        if self._fill_deferred:
+            self._ahead_of_fill = lease
+        lease.started = True
+        lease.context.worker_access = self._env.access
+        lease.started_wall_ms = self._env.wall_clock_ms()
+        if lease.reserved and lease.delivery.timeout_ms:
+            lease.start_timeout(now_ms)
+            if self.estimator.handlers_are_short:
+                now_ms += _ANNOUNCE_MS - now_ms % _ANNOUNCE_MS
+            self._env.keeper.beat_by(lease, now_ms)
+
+    def end(self, lease: Lease) -> float:
+        """Record that the handler has ended, and return the time; from any thread."""
+        now_s = self._clock()
+        slot_s = now_s - lease.slot_taken_s
+        if lease is self._ahead_of_fill:  # it never waited, so more slots would not have helped
+            slot_s *= 1 + min(self.concurrency - self.busy, len(self.buffer))
+        self.estimator.record(slot_s)
+        if lease.limit_ms <= int(now_s * 1_000):  # it blocked the timer that would have said so
+            lease.timed_out = True
+            lease.expire()
+        return now_s
+
+    def end_in_task(self, lease: Lease, outcome: Outcome, shared: SharedTask) -> Lease | None:
+        """End and report a handler. Return the lease that its task runs next, if any."""
+        now_s = self.end(lease)
+        self._sharing = now_s - lease.began_s < SHARED_S
+        successor = None
+        if self.buffer and not self.starting_tasks and shared.is_reusable(lease, outcome, now_s):
+            successor = self.take_successor(now_s)
+        if successor is None:
+            self.finish(lease, outcome)
+            return None
+        self.leave(lease, outcome)
+        if needs_committed_start(successor) or not successor.runs_in_loop():
+            self.dispatch(successor)
+            return None
+        return successor
+
+    def take_successor(self, now_s: float) -> Lease | None:
+        """Put the next lease into the slot of a handler that has ended; from any thread."""
+        lease = self._pop()
+        if lease is not None:
+            lease.slot_taken_s = now_s
+            self.running[lease] = None
+            if self._route is not None:
+                try:  # noqa: SIM105 (`suppress` takes longer than the routing)
+                    lease.handler = self._route(lease.context)
+                except Exception:  # noqa: BLE001, S110 (the runner routes again and raises it)
+                    pass
+        return lease
+
+    def dispatch(self, lease: Lease) -> None:
+        """Start a lease that has a slot."""
+        if needs_committed_start(lease) and not lease.context.is_interrupted:
+            self._awaiting_start.add(lease)
+            self._env.reporter.start(lease)
+        else:
+            self._launch(lease)
+
+    def leave(self, lease: Lease, outcome: Outcome) -> None:
+        """Report a lease whose slot has a successor."""
+        self.running.pop(lease, None)
+        self._report(lease, outcome)
+        self.on_capacity()
+
+    def finish(self, lease: Lease, outcome: Outcome) -> None:
+        """Report a lease, and free its slot."""
+        self._report(lease, outcome)
+        self._free(lease)
+
+    def _pop(self) -> Lease | None:
+        try:
+            return self.buffer.popleft()
+        except IndexError:
+            return None
+
+    def _fill(self) -> None:
+        while self.busy < self.concurrency and self.buffer and not self._fill_deferred:
+            if self._sharing and self.starting_tasks:  # that task will probably run these too
+                self._fill_deferred = True
+                self._loop.call_soon(self._resume_filling, context=self._variables)
+            elif (lease := self.take_successor(self._clock())) is not None:
+                self.busy += 1
+                self.dispatch(lease)
+
+    def _resume_filling(self) -> None:
+        self._fill_deferred, self._ahead_of_fill = False, None
+        self._fill()
+
+    def _free(self, lease: Lease) -> None:
+        self.running.pop(lease, None)
+        self.busy -= 1
+        self._fill()
+        self.on_capacity()
+
+    def _report(self, lease: Lease, outcome: Outcome) -> None:
+        env, context = self._env, lease.context
+        if env.on_outcome is not None:
+            env.on_outcome(lease, outcome)
+        lease.finished, lease.task = True, None
+        self.finished += 1
+        if context.error is not None:
+            env.lost(lease)
+        elif not isinstance(outcome, BaseException):
+            env.reporter.complete(lease, outcome)
+        elif context.suspending:
+            env.reporter.suspend(lease)
+        elif is_released(outcome, context) and not has_called_failure_hooks(context):
+            env.reporter.release(lease)
+        else:
+            env.reporter.fail(lease, outcome)
+
+
+def is_released(error: BaseException, context: ExecutionContext) -> bool:
+    """Whether a handler that raised this was only interrupted, so its attempt does not count."""
+    return is_caused_by_signal(error) or (
+        context.is_interrupted and isinstance(error, (ExecutionCancelled, asyncio.CancelledError))
+    )
+
+
+def needs_committed_start(lease: Lease) -> bool:
+    """Whether this is a reserved last attempt. The cluster does not count one that it never saw
+    start, so running it before that could exceed `max_attempts`."""
+    return lease.reserved and lease.delivery.attempt >= lease.delivery.max_attempts
