@@ -19,6 +19,9 @@ the current request, and reacts to the response.
 | 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
 | 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
 | 0.11.0 | `progress` and `warnings` in a report | omits them | `OutputFallback` |
+| 0.11.0 | `drop` in a suspension | omits it | `OutputFallback` |
+| 0.11.0 | `call_hash` in a checkpoint | omits it | `NewerField` in `worker.checkpoints` |
+| 0.11.0 | `drop` in a checkpoint | says so in its error | `needing_durable_tasks` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """
@@ -47,7 +50,7 @@ from timeball.client.messages import DeclarationResult, Failure, Report, Success
 
 T = TypeVar("T")
 Outcome = TypeVar("Outcome", Success, Failure, Suspension)
-_REPORT_DETAILS = {"output": "", "progress": None, "warnings": None}
+_REPORT_DETAILS = {"output": "", "progress": None, "warnings": None, "drop": None}
 """The fields that a report can do without, and their defaults."""
 
 
@@ -65,6 +68,8 @@ def needing_durable_tasks() -> Iterator[None]:
         no_route = isinstance(error, MethodNotAllowed) or error.detail.startswith("no route")
         if no_route or messages.FieldError("from_checkpoint", "unknown field") in error.errors:
             raise Conflict("this cluster is too old for durable tasks: upgrade it") from error
+        if any(x.field.endswith("].drop") and x.detail == "unknown field" for x in error.errors):
+            raise InvalidRequest.at("drop", "this cluster is too old for it: upgrade it") from error
         raise
 
 

@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from timeball.client.api.client import Client
 from timeball.client.errors import (
     ACCESS_ERRORS,
@@ -22,6 +24,7 @@ from timeball.client.errors import (
 )
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
+from timeball.client.older_servers import NewerField
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 
@@ -51,6 +54,7 @@ class CheckpointWriter:
         self._batch_size = MAX_BATCH
         self._sendable = asyncio.Event()
         self._unsettled: set[asyncio.Future[CheckpointResult]] = set()
+        self._hashes = NewerField("call_hash", 10_000)
         self._closed = False
 
     async def write(self, item: CheckpointWrite) -> CheckpointResult:
@@ -89,7 +93,9 @@ class CheckpointWriter:
 
     async def _send(self, batch: list[_Write]) -> None:
         """Send a batch once. Halve a rejected batch to find the bad item."""
-        items = [write.item for write in batch]
+        items, now_ms = [write.item for write in batch], self._loop.time() * 1_000
+        if omits_hashes := self._hashes.is_omitted(now_ms):
+            items = [replace(item, call_hash=0) for item in items]
         try:
             results = await self._client.write_checkpoints(items, timeout_ms=_TIMEOUT_MS)
         except ACCESS_ERRORS as error:
@@ -97,7 +103,9 @@ class CheckpointWriter:
             for write in batch:
                 self._lose(write, f"the cluster has denied access ({error})")
         except (InvalidRequest, Conflict) as error:
-            if isinstance(error, InvalidRequest) and (half := len(batch) // 2):
+            if not omits_hashes and self._hashes.rejected_by(error, now_ms):
+                await self._send(batch)
+            elif isinstance(error, InvalidRequest) and (half := len(batch) // 2):
                 await self._send(batch[:half])
                 await self._send(batch[half:])
             else:

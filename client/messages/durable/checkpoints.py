@@ -33,6 +33,7 @@ CheckpointKind = Literal["value", "sleep", "receive", "call"]
 CheckpointStatus = Literal["pending", "done", "timed_out", "failed"]
 """Only a receive times out, and only a call fails. Only "pending" ever changes."""
 _DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
+_Names = Annotated[list[CheckpointName], Meta(max_length=MAX_CHECKPOINTS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)]
 
 
@@ -43,6 +44,9 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     - `sleep` is done after `delay_ms`, or at `until_ms`
     - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
     - `call` creates `job`, and ends with it
+
+    `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
+    checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
     """
 
     execution_id: str
@@ -55,6 +59,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     message: CheckpointName | None = None
     timeout_ms: _DelayMs | None = None
     job: NewJob | None = None
+    call_hash: Annotated[int, Meta(ge=0, lt=2**53)] = 0
+    drop: _Names | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -93,6 +99,9 @@ class Checkpoint(Answer, frozen=True, omit_defaults=True):
     child_id: str = ""
     """The execution id of a call's child."""
     error: ChildError | None = None
+    call_hash: int = 0
+    end_ms: int = 0
+    """The cluster's time at which a wait has ended, or its deadline while it is pending."""
 
 
 class Durable(Answer, frozen=True):
@@ -139,7 +148,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     """Ends a lease without using an attempt. Exactly one of three fields says when to resume.
 
     - `waiting_for`: when any of these checkpoints is no longer pending
-    - `delay_ms`: after this long
+    - `delay_ms`: after this long; `drop` is then as in `CheckpointWrite`
     - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
 
     `started_ms`, `output`, `progress` and `warnings` are as in `Success`.
@@ -147,7 +156,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
 
     execution_id: str
     token: Token
-    waiting_for: Annotated[list[CheckpointName], Meta(max_length=MAX_CHECKPOINTS)] | None = None
+    waiting_for: _Names | None = None
     delay_ms: _DelayMs | None = None
     restart: bool = False
     value: Any = None
@@ -155,6 +164,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     output: str = ""
     progress: Any = None
     warnings: tuple[str, ...] | None = None
+    drop: _Names | None = None
 
 
 class Suspensions(Request, frozen=True):

@@ -29,7 +29,7 @@ from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
 from timeball.cluster.state.model.durable import checkpoint_bytes
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointWrite,
@@ -46,9 +46,9 @@ _OTHER_QUEUE: Final = "job.queue: this API key may not use the queue of this cal
 _KINDS: Final = {name: kind for kind, name in KIND_NAMES.items()}
 _OTHER_FIELDS: Final = {
     "value": ("delay_ms", "until_ms", "message", "timeout_ms", "job"),
-    "sleep": ("value", "message", "timeout_ms", "job"),
-    "receive": ("value", "delay_ms", "job"),
-    "call": ("value", "delay_ms", "until_ms", "message", "timeout_ms"),
+    "sleep": ("value", "message", "timeout_ms", "job", "drop"),
+    "receive": ("value", "delay_ms", "job", "drop"),
+    "call": ("value", "delay_ms", "until_ms", "message", "timeout_ms", "drop"),
 }
 """The fields that a checkpoint of each kind does not take."""
 _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
@@ -142,9 +142,11 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     kind = _KINDS[item.kind]
     head = (*_identity(call, item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
+    call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
-        value = pack_value(item.value, "value")
-        return CheckpointWrite(*head, value), size + len(value)
+        value, drop = pack_value(item.value, "value"), _parse_drop(call, item)
+        size += len(value) + (_names_bytes("drop", drop) if drop else 0)
+        return CheckpointWrite(*head, value, call_hash=call_hash, drop=drop), size
     if kind is CheckpointKind.CALL:
         execution = call.services.state.execution(head[0], head[1])
         if execution and execution.table and item.name in execution.table.checkpoints:
@@ -152,7 +154,7 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
                 raise PermissionDenied(_OTHER_QUEUE)
             return CheckpointWrite(*head), size  # a poll, whose job must not matter any more
         child = _parse_child(call, item.job)
-        return CheckpointWrite(*head, child=child), size + weight_of(child)
+        return CheckpointWrite(*head, child=child, call_hash=call_hash), size + weight_of(child)
     is_sleep = kind is CheckpointKind.SLEEP
     field, delay_ms = ("delay_ms", item.delay_ms) if is_sleep else ("timeout_ms", item.timeout_ms)
     if (delay_ms is None) == (item.until_ms is None) and (is_sleep or delay_ms is not None):
@@ -163,8 +165,34 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
         delay_ms=-1 if delay_ms is None else delay_ms,
         until_ms=0 if item.until_ms is None else max(item.until_ms, 1),
         message=message,
+        call_hash=call_hash,
     )
     return write, size + 4 * len(message)
+
+
+def _has_facts(call: Call) -> bool:
+    return call.services.state.level >= feature_levels.REPLAY_FACTS
+
+
+def _parse_drop(call: Call, item: Item) -> tuple[str, ...]:
+    """Dropping a call cancels its child, so the caller must be allowed to make that call."""
+    if not item.drop:
+        return ()
+    if not _has_facts(call):
+        raise conflict_at("drop", "dropping a wait needs feature level 10: upgrade every node")
+    execution = call.services.state.execution(*_identity(call, item.execution_id))
+    if execution is not None and execution.table is not None:
+        for stored in map(execution.table.checkpoints.get, item.drop):
+            if stored is not None and not call.may_resume(execution, stored):
+                raise PermissionDenied(_OTHER_QUEUE)
+    return tuple(item.drop)
+
+
+def _names_bytes(field: str, names: Sequence[str]) -> int:
+    size = sum(len(name.encode()) + 3 for name in names)
+    if size > 2 * MAX_OPERATION_BYTES:
+        raise InvalidRequest.at(field, "the names exceed 512 KiB: wait for fewer at once")
+    return size
 
 
 def _parse_child(call: Call, job: messages.NewJob | None) -> operations.NewJob:
@@ -188,13 +216,13 @@ def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension
         raise InvalidRequest.at("value", "allowed only with `restart`")
     value = pack_value(item.value, "value") if item.restart else None
     output = pack_output(call, item.output) if item.output else b""
-    names_bytes = sum(len(name.encode()) + 3 for name in names)
-    if names_bytes > 2 * MAX_OPERATION_BYTES:
-        raise InvalidRequest.at("waiting_for", "the names exceed 512 KiB: wait for fewer at once")
+    if item.drop and item.delay_ms is None:
+        raise InvalidRequest.at("drop", "allowed only with `delay_ms`")
+    drop = _parse_drop(call, item) if _has_facts(call) else ()  # a snooze must not fail for it
+    names_bytes = _names_bytes("waiting_for", names) + _names_bytes("drop", drop)
     job, nominal_ms = _identity(call, item.execution_id)
-    suspension = Suspension(
-        job, nominal_ms, item.token, names, item.delay_ms or 0, value, item.started_ms or 0, output
-    )
+    head = job, nominal_ms, item.token, names, item.delay_ms or 0
+    suspension = Suspension(*head, value, item.started_ms or 0, output, drop)
     return suspension, _OVERHEAD_BYTES + names_bytes + len(value or b"") + len(output)
 
 

@@ -128,7 +128,9 @@ class Table:
 
     def stored_fields(self) -> tuple[object, ...]:
         """Return the fields of `stored`, without those of later feature levels while unused."""
-        fields = astuple(self.stored())
+        generation, checkpoints, *rest = astuple(self.stored())
+        checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
+        fields = (generation, checkpoints, *rest)
         if any(fields[_LEVEL_9_FIELDS:]):
             return fields
         is_level_9 = self.debt or self.queues or self.scope
@@ -206,13 +208,7 @@ class Table:
         name = checkpoint.name
         previous = self.checkpoints.get(name)
         if previous is not None:
-            self.checkpoint_bytes -= checkpoint_bytes(previous)
-            self.children.pop(name, None)
-            receivers = self._receivers.get(previous.message)
-            if receivers is not None:
-                receivers.pop(name, None)
-                if not receivers:
-                    del self._receivers[previous.message]
+            self._unindex(previous)
         self.checkpoints[name] = checkpoint
         self.checkpoint_bytes += checkpoint_bytes(checkpoint)
         if checkpoint.message_id:
@@ -222,6 +218,15 @@ class Table:
                 self.children[name] = checkpoint.child[0]
             elif checkpoint.kind is CheckpointKind.RECEIVE:
                 self._receivers.setdefault(checkpoint.message, OrderedDict())[name] = None
+
+    def _unindex(self, checkpoint: Checkpoint) -> None:
+        self.checkpoint_bytes -= checkpoint_bytes(checkpoint)
+        self.children.pop(checkpoint.name, None)
+        receivers = self._receivers.get(checkpoint.message)
+        if receivers is not None:
+            receivers.pop(checkpoint.name, None)
+            if not receivers:
+                del self._receivers[checkpoint.message]
 
     def note_end(self, child_id: int, queue: str) -> None:
         """Record the queue in which a child has ended."""
@@ -260,13 +265,20 @@ class Table:
 
     def drop(self, names: set[str]) -> None:
         """Remove checkpoints. The messages that they received return to the mailbox's front."""
-        returned = [
-            Message(one.message, one.message_id, one.value, one.finished_ms)
-            for one in self.checkpoints.values()
-            if one.message_id and one.name in names
-        ]
-        kept = [one for one in self.checkpoints.values() if one.name not in names]
-        self._fill(kept, returned + self.messages, self._past_message_ids)
+        dropped = [self.checkpoints[name] for name in names if name in self.checkpoints]
+        if any(one.message_id for one in dropped):
+            returned = [
+                Message(one.message, one.message_id, one.value, one.finished_ms)
+                for one in self.checkpoints.values()
+                if one.message_id and one.name in names
+            ]
+            kept = [one for one in self.checkpoints.values() if one.name not in names]
+            self._fill(kept, returned + self.messages, self._past_message_ids)
+        else:  # the common case does not depend on the size of the table
+            for one in dropped:
+                self._unindex(self.checkpoints.pop(one.name))
+                if one.child is not None:
+                    self.queues.pop(one.child[0], None)
         self.recent_failures = [name for name in self.recent_failures if name not in names]
 
     def clear(self) -> None:

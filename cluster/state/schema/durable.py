@@ -75,6 +75,13 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The job id and nominal time of a call's child."""
     error: AttemptError | None = None
     """Why a call failed: its child's last error, or one of the `CHILD_` types."""
+    call_hash: int = 0  # feature level 10
+    """Identifies the call that created it (0: unknown). Only workers interpret it."""
+
+    @property
+    def end_ms(self) -> int:
+        """When it ended or, while it is pending, its deadline. A deadline may be settled late."""
+        return min(self.finished_ms or self.until_ms, self.until_ms or self.finished_ms)
 
     def remaining_ms(self, now_ms: int) -> int | None:
         """Return the time until the deadline; None if it is settled or has no deadline."""
@@ -135,6 +142,8 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     A `VALUE` has `value`. A `SLEEP` lasts until `until_ms` or, if that is 0, for `delay_ms`. A
     `RECEIVE` has `message`, and may have a deadline given in the same way (a `delay_ms` of -1:
     none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce.
+
+    Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.durable.checkpoints`.
     """
 
     job: int
@@ -147,6 +156,8 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until_ms: int = 0
     message: str = ""
     child: NewJob | None = None
+    call_hash: int = 0  # feature level 10, like the next
+    drop: tuple[str, ...] = ()
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -154,7 +165,8 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The execution waits until one of the checkpoints `waiting_for` is settled or, if none is named,
     for `delay_ms`. With `restart` (MessagePack), it first drops its checkpoints and stores that
-    value as `RESTART_NAME`. `started_ms` and `output` are as in a success.
+    value as `RESTART_NAME`. `started_ms` and `output` are as in a success. If it names no
+    checkpoint to wait for, it first removes those in `drop`.
     """
 
     job: int
@@ -165,6 +177,7 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     restart: bytes | None = None
     started_ms: int = 0
     output: bytes = b""
+    drop: tuple[str, ...] = ()  # feature level 10
 
 
 class Annotation(msgspec.Struct, frozen=True, array_like=True, gc=False):

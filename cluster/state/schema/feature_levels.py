@@ -59,3 +59,4 @@ DRAINING_BUDGET: Final = 9  # quotas cover work in progress, and a full cluster 
 SCOPED_OPERATIONS: Final = 9  # the effects of a request stay within its API key's queues
 
 ANNOTATIONS: Final = 10  # warnings, and the last progress of an attempt
+REPLAY_FACTS: Final = 10  # checkpoints have the hash of their call, and can be dropped

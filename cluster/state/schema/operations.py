@@ -830,9 +830,11 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
     items: Sequence[CheckpointWrite]
 
     def required_level(self) -> int:
-        """Return the highest level that the operation or one of the children needs."""
+        """Return the highest level that the operation or one of its items needs."""
         children = [item.child for item in self.items if item.child is not None]
-        return max([self.LEVEL, *(child.required_level() for child in children)])
+        has_facts = any(item.call_hash or item.drop for item in self.items)
+        level = feature_levels.REPLAY_FACTS if has_facts else self.LEVEL
+        return max([level, *(child.required_level() for child in children)])
 
 
 class Suspend(Operation, frozen=True, tag=62):
@@ -842,6 +844,10 @@ class Suspend(Operation, frozen=True, tag=62):
     ITEMS = "items"
 
     items: Sequence[Suspension]
+
+    def required_level(self) -> int:
+        """Return the level that the operation or one of its items needs."""
+        return feature_levels.REPLAY_FACTS if any(item.drop for item in self.items) else self.LEVEL
 
 
 class SendMessage(Operation, frozen=True, tag=63):

@@ -314,7 +314,12 @@ class Recorder:
             {"child": msgspec.structs.replace(self.job(), idempotency_key="", key_rule=None)},
         ]
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
-        return durable.CheckpointWrite(*hold, name, kind, **parts[kind])
+        facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}
+        return durable.CheckpointWrite(*hold, name, kind, **parts[kind], **facts)
+
+    def unwanted(self) -> tuple[str, ...]:
+        names = [kind + letter for kind in "0123" for letter in "abc"]
+        return tuple(self.rng.sample(names, self.rng.choice([0, 0, 4])))
 
     def suspension(self, hold: tuple[int, int, int]) -> durable.Suspension:
         rng, execution = self.rng, self.machine.execution(*hold[:2])
@@ -322,7 +327,8 @@ class Recorder:
         pending = [one.name for one in stored if not one.finished_ms or rng.random() < 0.1]
         restart = blob(rng, 1, 90) if rng.random() < 0.1 else None
         delay_ms, output = rng.choice([0, 700]), blob(rng, 0, 30)
-        return durable.Suspension(*hold, tuple(pending), delay_ms, restart, self.now_ms, output)
+        rest = delay_ms, restart, self.now_ms, output, self.unwanted()
+        return durable.Suspension(*hold, tuple(pending), *rest)
 
     def apply(self, index: int, operations: list[AnyOperation]) -> None:
         entry = encode_entry(self.now_ms, operations)

@@ -70,7 +70,7 @@ RULES = (
     Mutant(
         "durable-late-message-beats-timeout",
         "A message after the deadline stays in the mailbox.",
-        f"{CHECKPOINTS}::_send",
+        f"{CHECKPOINTS}::_receiver",
         "tables.settle_if_due(store, execution, receive) is receive",
         "True",
         ["test_of_a_message_and_a_timeout_exactly_one_wins"],
@@ -194,5 +194,21 @@ RULES = (
         "max(len(batch) // 2, 1)",
         "MAX_BATCH",
         ["test_batch_of_checkpoints_that_times_out_is_sent_again_in_smaller_ones"],
+    ),
+    Mutant(
+        "durable-dropped-message-waits-beside-a-receive",
+        "The message of a dropped receive goes to the next one that waits.",
+        f"{CHECKPOINTS}::drop",
+        "table.first_message(one.message)",
+        "None",
+        ["test_the_messages_of_dropped_receives_go_to_the_next_ones_in_order"],
+    ),
+    Mutant(
+        "durable-dropped-child-goes-on",
+        "Dropping a call cancels its child.",
+        f"{CHECKPOINTS}::drop",
+        "if x.name in table.children",
+        "if False",
+        ["test_dropping_a_call_cancels_its_child"],
     ),
 )

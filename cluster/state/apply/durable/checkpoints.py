@@ -6,13 +6,15 @@ time: a message in an entry before it is received, and any later one stays in th
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import budget
-from timeball.cluster.state.apply.durable import children, room, tables
+from timeball.cluster.state.apply.durable import children, overdraft, room, tables
+from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt
 from timeball.cluster.state.model.durable import (
@@ -98,6 +100,10 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         return Written(WriteStatus.NO_ROOM, refusal=refusal)
     if item.child is not None:
         checkpoint = children.call(store, execution, checkpoint, item.child)
+    elif item.drop:  # the task has only chosen among its waits, so it has not handled a failure
+        drop(store, execution, item.drop)
+        tables.table_of(store, execution).put(checkpoint)
+        store.recharge(execution)
     else:
         tables.add(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
@@ -106,13 +112,34 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend)
 
 
+def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:
+    """Remove checkpoints that a task no longer wants, if they exist.
+
+    A child that has not ended is cancelled. A message goes to the next receive, or to the mailbox.
+    """
+    table = execution.table
+    if table is None:
+        return
+    dropped = [table.checkpoints[name] for name in names if name in table.checkpoints]
+    size_before = table.size
+    abandon(store, [table.children[x.name] for x in dropped if x.name in table.children], ())
+    table.drop({one.name for one in dropped})
+    for one in dropped:
+        message = table.first_message(one.message)
+        if message is not None and (receive := _receiver(store, execution, table, message)):
+            table.remove_first_message(message.name)
+            tables.settle(store, execution, _received(receive, message))
+    store.recharge(execution)
+    overdraft.repay(store, execution, size_before - table.size)
+
+
 def _is_valid(store: Store, item: CheckpointWrite) -> bool:
     kind, has_deadline = item.kind, item.until_ms > 0 or item.delay_ms >= 0
     return (
         _is_name(item.name)
         and 0 <= item.until_ms <= limits.MAX_TIME_MS
         and -1 <= item.delay_ms <= limits.MAX_DURATION_MS
-        and (not item.value or kind is CheckpointKind.VALUE)
+        and (not (item.value or item.drop) or kind is CheckpointKind.VALUE)
         and (kind is CheckpointKind.RECEIVE or has_deadline is (kind is CheckpointKind.SLEEP))
         and (_is_name(item.message) if kind is CheckpointKind.RECEIVE else not item.message)
         and (item.child is not None) is (kind is CheckpointKind.CALL)
@@ -126,7 +153,8 @@ def _is_name(text: str) -> bool:
 
 def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
     if item.kind is CheckpointKind.VALUE:
-        return Checkpoint(item.name, item.kind, CheckpointStatus.DONE, now_ms, now_ms, item.value)
+        head = item.name, item.kind, CheckpointStatus.DONE
+        return Checkpoint(*head, now_ms, now_ms, item.value, call_hash=item.call_hash)
     until_ms = item.until_ms
     if not until_ms and item.delay_ms >= 0:
         until_ms = min(now_ms + item.delay_ms, limits.MAX_TIME_MS)
@@ -138,6 +166,7 @@ def _new_checkpoint(item: CheckpointWrite, now_ms: int) -> Checkpoint:
         until_ms=until_ms,
         at_instant=item.until_ms > 0,
         message=item.message,
+        call_hash=item.call_hash,
     )
 
 
@@ -173,10 +202,19 @@ def _send(store: Store, operation: SendMessage) -> Written:
     if len(operation.value) > durable.MAX_VALUE_BYTES:
         return Written(WriteStatus.TOO_LARGE)
     message = Message(operation.name, operation.message_id, operation.value, store.log_time_ms)
+    if (receive := _receiver(store, execution, table, message)) is not None:
+        return _deliver(store, execution, table, _received(receive, message))
+    return _keep(store, execution, table, message)
+
+
+def _receiver(
+    store: Store, execution: Execution, table: Table, message: Message
+) -> Checkpoint | None:
+    """Return the oldest receive that still waits for a message. Older ones time out."""
     while (receive := table.first_receiver(message.name)) is not None:
         if tables.settle_if_due(store, execution, receive) is receive:
-            return _deliver(store, execution, table, _received(receive, message))
-    return _keep(store, execution, table, message)
+            break
+    return receive
 
 
 def _deliver(store: Store, execution: Execution, table: Table, received: Checkpoint) -> Written:

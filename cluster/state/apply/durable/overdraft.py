@@ -90,6 +90,14 @@ def _forgive(store: Store, queue: str) -> None:
     release_paid(store)
 
 
+def repay(store: Store, execution: Execution, freed: int) -> None:
+    """Reduce the debt of an execution whose table has shrunk by `freed` bytes."""
+    debt = table_of(store, execution).debt
+    if debt:
+        store.durable.add_debt(execution, -min(max(freed, 0), debt))
+        release_paid(store)
+
+
 def release_paid(store: Store) -> None:
     """Take the overdraft from the holders that owe nothing and have no child that holds it."""
     holders = store.durable.holders

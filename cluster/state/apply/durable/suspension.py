@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import overdraft, room, tables
+from timeball.cluster.state.apply.durable import checkpoints, overdraft, room, tables
 from timeball.cluster.state.apply.executions import finish, reschedule
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.expiry import expires_ms
@@ -46,6 +46,8 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         verdict = _check(store, execution, item)
     if verdict is not ItemResult.ACCEPTED:
         return verdict
+    if item.drop and not (item.waiting_for or execution.cancel_requested):
+        checkpoints.drop(store, execution, item.drop)
     leases.refund_attempt(store, execution, Outcome.SUSPENDED, item.started_ms, item.output)
     if execution.cancel_requested:
         finish(store, execution, TransitionEvent.SUSPEND, ExecutionState.CANCELLED)
@@ -107,9 +109,7 @@ def _restart(store: Store, execution: Execution, value: bytes) -> None:
     execution.attempts_used = 0
     kind, status = CheckpointKind.VALUE, CheckpointStatus.DONE
     tables.add(store, execution, Checkpoint(RESTART_NAME, kind, status, now_ms, now_ms, value))
-    if table.debt:
-        store.durable.add_debt(execution, -min(max(size_before - table.size, 0), table.debt))
-        overdraft.release_paid(store)
+    overdraft.repay(store, execution, size_before - table.size)
 
 
 def end_sleep(store: Store, operation: EndSleep) -> ChangeStatus:
