@@ -3,35 +3,33 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from timeball.bench.archive.commands import archive
-from timeball.bench.bulk.commands import bulk
+from timeball.bench.bulk import bulk
 from timeball.bench.chaos.commands import chaos
 from timeball.bench.demo.report import render
 from timeball.bench.demo.run import Outcome, run_demo
 from timeball.bench.durable.commands import durable
 from timeball.bench.growth.commands import capacity, growth
-from timeball.bench.hangups.commands import hangups
+from timeball.bench.hangups import hangups
 from timeball.bench.harness.console import (
     EXIT_BROKEN,
+    Show,
     json_option,
     keep_option,
     report_console,
     run_in_directory,
 )
-from timeball.bench.history.commands import history
+from timeball.bench.history import history
 from timeball.bench.load.commands import bench
-from timeball.bench.members.commands import members
-from timeball.bench.ratios.commands import schedule_apply, workflow
-from timeball.bench.restore.commands import restore
+from timeball.bench.members.trial import members
+from timeball.bench.ratios import schedule_apply, workflow
+from timeball.bench.restore import restore
 from timeball.bench.timetables.commands import timetables
 from timeball.bench.ui.commands import ui
-from timeball.client.errors import TimeballError
-from timeball.cluster.dev.local_cluster import NodeFailed
 from timeball.cluster.dev.time_limits import in_time
 
 __all__ = ["bench", "demo"]
@@ -54,9 +52,6 @@ bench.add_command(workflow)
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""
 
-_EXPECTED_ERRORS = (TimeoutError, NodeFailed, TimeballError)
-"""Errors that are reported in one line, because they are not bugs in the demo."""
-
 
 @click.command()
 @json_option
@@ -67,7 +62,7 @@ def demo(as_json: bool, keep: Path | None) -> None:
     Takes under a minute. Exits with 0 if every guarantee held and every planned failure occurred,
     and with 1 otherwise.
     """
-    outcome = run_in_directory("demo", _in_time, _EXPECTED_ERRORS, keep)
+    outcome = run_in_directory("demo", _in_time, keep)
     if as_json:
         click.echo(outcome.as_json())
     else:
@@ -75,5 +70,5 @@ def demo(as_json: bool, keep: Path | None) -> None:
     sys.exit(EXIT_BROKEN if outcome.failures else 0)
 
 
-async def _in_time(directory: Path, show: Callable[[str], None]) -> Outcome:
+async def _in_time(directory: Path, show: Show) -> Outcome:
     return await in_time("the end of the demo", run_demo(directory, show), LIMIT_S)

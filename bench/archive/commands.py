@@ -12,16 +12,12 @@ import click
 import msgspec
 
 from timeball.bench.archive import content, searches, under_load
-from timeball.bench.harness.console import (
-    EXIT_BROKEN,
-    run_or_exit,
-)
+from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
 from timeball.bench.load.driver import RunFailed, Show
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.progress import progress_display
 from timeball.bench.load.results import Figures
 from timeball.bench.load.scenarios import Options
-from timeball.cluster.dev.local_cluster import NodeFailed
 
 _rate = click.option(
     "--rate",
@@ -100,7 +96,7 @@ def search_by_content(executions: int) -> None:
 
 
 def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:
-    expected = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+    expected = (RunFailed, GeneratorFailed)
     with tempfile.TemporaryDirectory(prefix="timeball-bench-") as path, progress_display() as show:
         figures = run_or_exit(measure(Path(path), show), expected)
     click.echo(msgspec.json.encode(figures))

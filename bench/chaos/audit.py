@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from timeball.bench.durable import faults, shop
-from timeball.bench.history import checks
+from timeball.bench.harness import numbered_jobs
 from timeball.bench.verify.checkers import Case, Finding
 from timeball.client import Client, NotFound
 from timeball.client.messages import FoundExecution
@@ -64,7 +64,7 @@ async def scan_node(
 ) -> list[FoundExecution]:
     """Check that a node can read and search its history, and return that of `queues`."""
     case = expected.case("readable")
-    report = await checks.check_node(node, expected.history, since_ms, COMPLETE_S)
+    report = await numbered_jobs.check_node(node, expected.history, since_ms, COMPLETE_S)
     case.examined += len(expected.history)
     if report.history != "complete":
         case.violated(name, f"its history is {report.history} after {COMPLETE_S:g} s")
@@ -98,7 +98,7 @@ def _searches(
     """Yield the filters of a search, and the same as a predicate."""
     yield {"task": shop.ship.name}, lambda one: one.task == shop.ship.name
     yield {"args": {"label": "flaky"}}, lambda one: _arguments(one).get("label") == "flaky"
-    yield {"text": "fiftieth"}, lambda one: one.queue == checks.QUEUE and one.state == "dead"
+    yield {"text": "fiftieth"}, lambda one: one.queue == numbered_jobs.QUEUE and one.state == "dead"
     items = [item for one in scan if (item := _arguments(one).get("item"))]
     for item in items[:: len(items) // _SEARCHED_ITEMS + 1]:
         yield {"args": {"item": item}}, _has_item(item)
@@ -151,7 +151,9 @@ def check_outcomes(
             case.violated(execution_id, violation)
 
     case = expected.case("notifications")
-    case.examined = dead = sum(one.queue == checks.QUEUE and one.state == "dead" for one in scan)
+    case.examined = dead = sum(
+        one.queue == numbered_jobs.QUEUE and one.state == "dead" for one in scan
+    )
     sent = [_arguments(one)["notification"] for one in scan if one.queue == NOTIFICATION_QUEUE]
     notified = sum(one.get("count", 0) for one in sent)
     if not notified <= dead <= notified + unreported:

@@ -26,7 +26,6 @@ from timeball.bench.harness.console import (
     report_console,
     run_or_exit,
 )
-from timeball.cluster.dev.local_cluster import NodeFailed
 
 ROUND_S = 180.0
 """Maximum length of a round. Long runs use several, to bound the recorded history."""
@@ -103,7 +102,7 @@ def chaos(
     click.echo(f"seed {chosen}", err=True)
     with progress_printer() as show:
         running = _rounds(minutes * 60, chosen, mix, kinds, keep, show)
-        rounds = run_or_exit(running, (NodeFailed, TimeoutError))
+        rounds = run_or_exit(running)
     report = summarise(chosen, rounds)
     if as_json:
         click.echo(msgspec.json.encode(report))

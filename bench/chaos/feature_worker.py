@@ -12,17 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from timeball.bench.durable import shop
-from timeball.bench.history import checks
-from timeball.client import (
-    App,
-    ExecutionContext,
-    NewJob,
-    NonRetryable,
-    Outbox,
-    Retry,
-    Task,
-    Worker,
-)
+from timeball.bench.harness import numbered_jobs
+from timeball.client import App, ExecutionContext, NewJob, NonRetryable, Outbox, Retry, Task, Worker
 from timeball.client.messages.notifications import NOTIFICATION_QUEUE
 
 ITEMS, LIMITED, RELAYED, HOARD = "items", "limited", "relayed", "hoard"
@@ -35,11 +26,11 @@ OUTBOX_FILE = "outbox.sqlite"
 
 
 class Refused(NonRetryable):
-    """The error that `history.checks` expects of a dead letter."""
+    """The error that `numbered_jobs` expects of a dead letter."""
 
 
 async def _history_job(run: ExecutionContext) -> int:
-    if (result := checks.result_of(run.payload["number"])) is None:
+    if (result := numbered_jobs.result_of(run.payload["number"])) is None:
         raise Refused("every fiftieth job fails")
     return result
 
@@ -77,7 +68,7 @@ def main(name: str, history: Path, lease_ms: int, urls: list[str]) -> None:
     relayed = relayed_task(Outbox(history.with_name(OUTBOX_FILE)))
     worker = Worker(urls=urls, name=name, lease_ms=lease_ms)
     worker.serve_tasks([shop.fulfil, shop.ship, relayed])
-    worker.serve(checks.QUEUE, _history_job).serve(HOARD, _hoard)
+    worker.serve(numbered_jobs.QUEUE, _history_job).serve(HOARD, _hoard)
     for queue in (ITEMS, LIMITED, NOTIFICATION_QUEUE):
         worker.serve(queue, _item)
     with shop.recording(name, history):

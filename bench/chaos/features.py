@@ -17,7 +17,7 @@ from timeball.bench.chaos import feature_worker
 from timeball.bench.chaos.audit import Expected, search
 from timeball.bench.chaos.feature_worker import ITEMS, LIMITED, RELAYED, RETRY
 from timeball.bench.durable import shop
-from timeball.bench.history import checks
+from timeball.bench.harness import numbered_jobs
 from timeball.bench.members.checks import STEPS
 from timeball.client import Client, Outbox, OutcomeUnknown, PermissionDenied, TimeballError
 from timeball.client.messages import After, Debounce, NewJob, NewStep
@@ -36,7 +36,7 @@ QUOTA = 5
 RULE = "dead-letters"
 RUNAWAY = "runaway"
 """A queue without workers, for bulk actions."""
-QUEUES = (ITEMS, LIMITED, RELAYED, RUNAWAY, NOTIFICATION_QUEUE, checks.QUEUE, shop.QUEUE)
+QUEUES = (ITEMS, LIMITED, RELAYED, RUNAWAY, NOTIFICATION_QUEUE, numbered_jobs.QUEUE, shop.QUEUE)
 
 
 def patient_client(urls: list[str], api_key: str | None = None) -> Client:
@@ -67,7 +67,7 @@ class Features:
         """Create the outbox, the quota and the notification rule."""
         await asyncio.to_thread(self._outbox.create_tables)
         await self._client.update_queue(LIMITED, max_pending=QUOTA)
-        died = NotificationCondition("job_died", queues=[checks.QUEUE])
+        died = NotificationCondition("job_died", queues=[numbered_jobs.QUEUE])
         job = NotificationJob(retry=RETRY)
         await self._client.put_notification_rule(RULE, died, job, group_ms=1_000)
 
@@ -190,7 +190,7 @@ class Features:
     async def _submit_and_search(self, number: int) -> None:
         """Every node must find a job by its argument, while it runs and moves to the archive."""
         numbers = range(number * BATCH, (number + 1) * BATCH)
-        results = await self._client.create_many([checks.job_of(one) for one in numbers])
+        results = await self._client.create_many([numbered_jobs.job_of(one) for one in numbers])
         known, case = self.expected.history, self.expected.case("search")
         known |= {
             n: one.execution_id for n, one in zip(numbers, results, strict=True) if one.job_id
@@ -201,7 +201,9 @@ class Features:
 
         async def find(name: str, node: Client) -> None:
             with suppress(TimeballError):  # it is down, or knows no leader
-                found, history = await search(node, queue=checks.QUEUE, args={"number": wanted})
+                found, history = await search(
+                    node, queue=numbered_jobs.QUEUE, args={"number": wanted}
+                )
                 ids = {one.execution_id for one in found}
                 case.examined += 1
                 if history == "complete" and ids != {known[wanted]}:

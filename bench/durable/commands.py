@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from timeball.bench.durable import faults, sleepers, speed
-from timeball.bench.harness.console import exit_with_json, keep_option, run_in_directory
-from timeball.client.errors import TimeballError
-from timeball.cluster.dev.local_cluster import NodeFailed
+from timeball.bench.harness.console import keep_option
+from timeball.bench.harness.runner import Report, Runner, run_trial
 
 _COUNTS = {"speed": 200, "length": 1_000, "sleepers": 100_000, "faults": 1_000}
 _MAX_COUNTS = {"speed": 10_000, "length": 10_000, "sleepers": 1_000_000, "faults": 100_000}
@@ -42,17 +40,13 @@ def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> 
     if size > _MAX_COUNTS[mode]:
         raise click.BadParameter(f"at most {_MAX_COUNTS[mode]} for {mode}", param_hint="--count")
 
-    async def run(
-        directory: Path, show: Callable[[str], None]
-    ) -> speed.Speed | speed.Length | sleepers.Sleepers | faults.Report:
+    async def run(runner: Runner) -> Report:
         if mode == "speed":
-            return await speed.measure_speed(size, directory, show)
+            return await speed.measure_speed(size, runner)
         if mode == "length":
-            return await speed.measure_length(size, directory, show)
+            return await speed.measure_length(size, runner)
         if mode == "sleepers":
-            return await sleepers.measure_sleepers(size, seconds, directory, show)
-        return await faults.run_trial(size, directory, show)
+            return await sleepers.measure_sleepers(size, seconds, runner)
+        return await faults.inject_faults(size, runner)
 
-    expected = (NodeFailed, ProcessLookupError, TimeballError, TimeoutError)
-    report = run_in_directory("durable", run, expected, keep)
-    exit_with_json(report, report.violations)
+    run_trial("durable", run, keep)

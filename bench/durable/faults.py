@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 
 from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil, read_events
 from timeball.bench.harness.polling import POLL_S
+from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.client import Client, TaskFailed
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -94,28 +95,22 @@ def order_violations(order: int, result: str, events: list[Event]) -> list[str]:
     return found
 
 
-async def run_trial(runs: int, directory: Path, show: Callable[[str], None]) -> Report:
+async def inject_faults(runs: int, runner: Runner) -> Report:
     """Run the trial. Raises `WaitTimedOut` if the orders make no progress."""
-    show("Starting three nodes")
-    async with LocalCluster.in_directory(directory) as cluster, Client(cluster.urls) as client:
-        trial = _Trial(cluster, client, directory, show)
-        try:
-            await trial.run(runs)
-        finally:
-            await trial.end_workers()
+    cluster = await runner.cluster()
+    trial = _Trial(cluster, await runner.client(cluster.urls), runner)
+    await trial.run(runs)
+    await runner.aclose()
     return judge(trial.results, trial.events(), trial.faults)
 
 
 class _Trial:
-    def __init__(
-        self, cluster: LocalCluster, client: Client, directory: Path, show: Callable[[str], None]
-    ) -> None:
+    def __init__(self, cluster: LocalCluster, client: Client, runner: Runner) -> None:
         self.results: dict[int, str] = {}
         self.faults: list[Fault] = []
         self._cluster = cluster
         self._client = client
-        self._directory = directory
-        self._show = show
+        self._runner = runner
         self._workers: dict[str, WorkerProcess] = {}
         self._release = 1
         self._redeployed = asyncio.Event()
@@ -129,18 +124,15 @@ class _Trial:
             orders = []
             for number, kind in enumerate(kinds):
                 wave = range(number * runs // len(kinds), (number + 1) * runs // len(kinds))
-                gate = self._directory / f"fault-{number}"
+                gate = self._runner.directory / f"fault-{number}"
                 orders.append(group.create_task(self._order(wave[0], 0, str(gate))))
                 holder = await in_time("a charge to start", self._holder(wave[0]), LIMIT_S)
                 for place, order in enumerate(wave[1:]):
                     orders.append(group.create_task(self._order(order, place / ORDERS_PER_S)))
                 await asyncio.sleep(random.uniform(0.5, 1) * len(wave) / ORDERS_PER_S)
                 await in_time(f"the end of {kind}", self._inject(kind, holder, gate), LIMIT_S)
-            self._show("Waiting for the last runs")
+            self._runner.show("Waiting for the last runs")
             await in_time("the last runs", asyncio.wait(orders), LIMIT_S)
-
-    async def end_workers(self) -> None:
-        await asyncio.gather(*(worker.end() for worker in self._workers.values()))
 
     def events(self) -> list[Event]:
         return read_events(worker.history for worker in self._workers.values())
@@ -175,7 +167,7 @@ class _Trial:
             await self._event("stored", 0)
         started = {event.order for event in self.events()}
         self.faults.append(Fault(kind, len(started - self.results.keys())))
-        self._show(f"{kind}, with {self.faults[-1].runs_in_progress} runs in progress")
+        self._runner.show(f"{kind}, with {self.faults[-1].runs_in_progress} runs in progress")
         if kind == "kill_leader":
             leader = await self._cluster.leader()
             await self._cluster.kill(leader)
@@ -195,7 +187,7 @@ class _Trial:
         await asyncio.to_thread(gate.touch)
 
     async def _add_worker(self) -> None:
-        worker = WorkerProcess(f"worker-{len(self._workers) + 1}", self._directory)
+        worker = self._runner.worker(f"worker-{len(self._workers) + 1}")
         self._workers[worker.name] = worker
         arguments = (",".join(self._cluster.urls), worker.name, worker.history, self._release)
         await worker.start_module("timeball.bench.durable", *map(str, arguments), str(LEASE_MS))

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import AsyncExitStack
-from pathlib import Path
 
 import msgspec
 
 from timeball.bench.durable.shop import hibernate
 from timeball.bench.harness.probes import Usage, read_family_usage
-from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.bench.harness.runner import STEP_LIMIT_S, Runner
 from timeball.client import Client
 from timeball.client.messages import MAX_BATCH
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time
 
-LIMIT_S = 900.0
 _DAY_MS = 86_400_000
 
 
@@ -47,27 +42,21 @@ class Sleepers(msgspec.Struct):
         return [] if asleep else ["not all executions sleep without a slot"]
 
 
-async def measure_sleepers(
-    count: int, seconds: float, directory: Path, show: Callable[[str], None]
-) -> Sleepers:
+async def measure_sleepers(count: int, seconds: float, runner: Runner) -> Sleepers:
     """Measure for `seconds` without executions, and again while `count` of them sleep."""
-    async with AsyncExitStack() as stack:
-        show("Starting three nodes and a worker")
-        cluster = await stack.enter_async_context(LocalCluster.in_directory(directory))
-        client = await stack.enter_async_context(Client(cluster.urls))
-        worker = WorkerProcess("worker", directory)
-        stack.push_async_callback(worker.end)
-        arguments = (",".join(cluster.urls), worker.name, str(worker.history), "1", "10000")
-        await worker.start_module("timeball.bench.durable", *arguments)
-        await (await hibernate.submit(client, 0)).result(wait_ms=60_000)
-        pids = [*map(cluster.pid, cluster.names), worker.pid]
-        show("Measuring the empty cluster")
-        empty = await _load(pids, seconds)
-        show(f"Putting {count} executions to sleep")
-        await in_time("all executions to sleep", _fill(client, count), LIMIT_S)
-        show("Measuring while they sleep")
-        sleeping = await _load(pids, seconds)
-        return Sleepers(count, *await _counts(client), empty, sleeping)
+    cluster = await runner.cluster()
+    client, worker = await runner.client(cluster.urls), runner.worker("worker")
+    arguments = (",".join(cluster.urls), worker.name, str(worker.history), "1", "10000")
+    await worker.start_module("timeball.bench.durable", *arguments)
+    await (await hibernate.submit(client, 0)).result(wait_ms=60_000)
+    pids = [*map(cluster.pid, cluster.names), worker.pid]
+    runner.show("Measuring the empty cluster")
+    empty = await _load(pids, seconds)
+    runner.show(f"Putting {count} executions to sleep")
+    await in_time("all executions to sleep", _fill(client, count), STEP_LIMIT_S)
+    runner.show("Measuring while they sleep")
+    sleeping = await _load(pids, seconds)
+    return Sleepers(count, *await _counts(client), empty, sleeping)
 
 
 async def _fill(client: Client, count: int) -> None:

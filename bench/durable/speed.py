@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from pathlib import Path
+from collections.abc import Awaitable
 from statistics import median
 
 import msgspec
 
+from timeball.bench.harness.runner import Runner
 from timeball.client import Client, Worker, current_execution, task
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 STEPS = 10
 SLEEP_S = 2
@@ -78,27 +76,27 @@ async def listen() -> float:
     return await run.checkpoint("now", _now)
 
 
-async def measure_speed(runs: int, directory: Path, show: Callable[[str], None]) -> Speed:
+async def measure_speed(runs: int, runner: Runner) -> Speed:
     """Measure `runs` concurrent runs. The other counts are in proportion to it."""
-    async with _working(directory, runs, show) as client:
+    client = await _start_working(runner, runs)
 
-        async def sleep() -> float:
-            return await (await nap.submit(client)).result(wait_ms=WAIT_MS)
+    async def sleep() -> float:
+        return await (await nap.submit(client)).result(wait_ms=WAIT_MS)
 
-        show("Timing checkpoints")
-        await _run(client, STEPS)
-        lone = [await _timed(_run(client, STEPS)) for _ in range(max(runs // 10, 1))]
-        together = await _timed(asyncio.gather(*(_run(client, STEPS) for _ in range(runs))))
-        show("Timing sleeps")
-        late = await asyncio.gather(*(sleep() for _ in range(max(runs // 4, 1))))
-        show("Timing messages")
-        messages = []
-        for _ in range(max(runs // 20, 1)):
-            job = await listen.submit(client)
-            await asyncio.sleep(1)
-            sent = time.time()
-            await job.send_message("message", 1)
-            messages.append(await job.result(wait_ms=WAIT_MS) - sent)
+    runner.show("Timing checkpoints")
+    await _run(client, STEPS)
+    lone = [await _timed(_run(client, STEPS)) for _ in range(max(runs // 10, 1))]
+    together = await _timed(asyncio.gather(*(_run(client, STEPS) for _ in range(runs))))
+    runner.show("Timing sleeps")
+    late = await asyncio.gather(*(sleep() for _ in range(max(runs // 4, 1))))
+    runner.show("Timing messages")
+    messages = []
+    for _ in range(max(runs // 20, 1)):
+        job = await listen.submit(client)
+        await asyncio.sleep(1)
+        sent = time.time()
+        await job.send_message("message", 1)
+        messages.append(await job.result(wait_ms=WAIT_MS) - sent)
     return Speed(
         peer="timeball",
         step_ms=_ms(median(lone) / STEPS),
@@ -109,28 +107,22 @@ async def measure_speed(runs: int, directory: Path, show: Callable[[str], None])
     )
 
 
-async def measure_length(checkpoints: int, directory: Path, show: Callable[[str], None]) -> Length:
+async def measure_length(checkpoints: int, runner: Runner) -> Length:
     """Alternate between runs with `checkpoints` and with a tenth of them."""
     counts = (max(checkpoints // 10, 1), checkpoints)
-    async with _working(directory, 1, show) as client:
-        show(f"Timing runs with {counts[0]} and {counts[1]} checkpoints")
-        await _run(client, STEPS)
-        rounds = [[await _timed(_run(client, count)) for count in counts] for _ in range(3)]
+    client = await _start_working(runner, 1)
+    runner.show(f"Timing runs with {counts[0]} and {counts[1]} checkpoints")
+    await _run(client, STEPS)
+    rounds = [[await _timed(_run(client, count)) for count in counts] for _ in range(3)]
     short, long = map(median, zip(*rounds, strict=True))
     return Length(counts, (_ms(short), _ms(long)), round(long / short, 1))
 
 
-@asynccontextmanager
-async def _working(
-    directory: Path, concurrency: int, show: Callable[[str], None]
-) -> AsyncIterator[Client]:
-    show("Starting three nodes")
-    async with (
-        LocalCluster.in_directory(directory) as cluster,
-        Client(cluster.urls) as client,
-        Worker(client, tasks=[steps, nap, listen], concurrency=concurrency),
-    ):
-        yield client
+async def _start_working(runner: Runner, concurrency: int) -> Client:
+    client = await runner.client((await runner.cluster()).urls)
+    worker = Worker(client, tasks=[steps, nap, listen], concurrency=concurrency)
+    await runner.enter_async_context(worker)
+    return client
 
 
 async def _run(client: Client, count: int) -> None:

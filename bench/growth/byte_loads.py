@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from timeball.bench.growth.session import QUEUE, Json, Refused, Session, WorkloadFailed
+from timeball.bench.growth.session import QUEUE, Json, Refused, Session
+from timeball.bench.harness.console import WorkloadFailed
 from timeball.client.messages import MAX_ERROR_MESSAGE
 
 ITEMS: Final = 50

@@ -11,8 +11,9 @@ import aiohttp
 import msgspec
 
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS, ITEMS, ByteLoad
-from timeball.bench.growth.session import Refused, WorkloadFailed
+from timeball.bench.growth.session import Refused
 from timeball.bench.growth.trial import session_with
+from timeball.bench.harness.console import WorkloadFailed
 from timeball.bench.harness.probes import memory_cap, read_peak_mib, scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 from timeball.cluster.dev.time_limits import waiting_for

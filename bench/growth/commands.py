@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import click
 import msgspec
@@ -13,15 +13,14 @@ from rich.table import Table
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
 from timeball.bench.growth.capacity import Filled, fill
 from timeball.bench.growth.dimensions import DIMENSIONS
-from timeball.bench.growth.session import WorkloadFailed
 from timeball.bench.growth.trial import FACTOR, Growth, measure
 from timeball.bench.harness.console import (
+    Show,
     json_option,
     progress_printer,
     report_console,
     run_or_exit,
 )
-from timeball.cluster.dev.local_cluster import NodeFailed
 from timeball.cluster.runtime.open_files import raise_open_files_limit
 
 
@@ -50,7 +49,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     raise_open_files_limit()
     with progress_printer() as show:
         measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, show)
-        results = run_or_exit(measuring, (WorkloadFailed, NodeFailed, TimeoutError))
+        results = run_or_exit(measuring)
     violations = [line for result in results for line in result.violations]
     if as_json:
         rows = [
@@ -66,9 +65,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     sys.exit(1 if violations else 0)
 
 
-async def _measure_all(
-    dimensions: Sequence[str], count: int | None, show: Callable[[str], None]
-) -> list[Growth]:
+async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show) -> list[Growth]:
     results = []
     for name in dimensions:
         if name in BYTE_DIMENSIONS:
@@ -126,7 +123,7 @@ def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
     acknowledged was lost.
     """
 
-    async def fill_each(show: Callable[[str], None]) -> list[Filled]:
+    async def fill_each(show: Show) -> list[Filled]:
         results = []
         for name in dimensions or BYTE_DIMENSIONS:
             show(f"{name}: filling three nodes of {memory_mib} MiB")
@@ -134,7 +131,7 @@ def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
         return results
 
     with progress_printer() as show:
-        results = run_or_exit(fill_each(show), (WorkloadFailed, NodeFailed, TimeoutError))
+        results = run_or_exit(fill_each(show))
     violations = [line for result in results for line in result.violations]
     if as_json:
         click.echo(msgspec.json.encode({"dimensions": results, "violations": violations}))

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from timeball.bench.harness.console import WorkloadFailed
 from timeball.client.messages import MAX_BATCH
 
 Json: TypeAlias = dict[str, Any]
@@ -21,10 +22,6 @@ _CLAIMS_PER_WAVE: Final = 500
 """Waiting claims opened together: less than the listen backlog of a node."""
 _POLL_S: Final = 0.1
 _MAX_MS: Final = 60_000
-
-
-class WorkloadFailed(Exception):
-    """The cluster refused a request, or returned less work than was submitted."""
 
 
 class Refused(WorkloadFailed):

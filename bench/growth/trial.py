@@ -14,7 +14,8 @@ import msgspec
 
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
 from timeball.bench.growth.dimensions import DIMENSIONS
-from timeball.bench.growth.session import Send, Session, WorkloadFailed
+from timeball.bench.growth.session import Send, Session
+from timeball.bench.harness.console import WorkloadFailed
 from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 from timeball.cluster.dev.time_limits import in_time

@@ -7,17 +7,21 @@ import signal
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import click
-import msgspec
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
+from timeball.client.errors import TimeballError
+from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
+
 T = TypeVar("T")
+Show = Callable[[str], None]
+"""Reports progress."""
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
@@ -26,6 +30,21 @@ _BENCH = str(Path(__file__).parent.parent)
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print the report as one JSON object."
 )
+
+
+class WorkloadFailed(Exception):
+    """The cluster or a command did not do what a benchmark requested."""
+
+
+_EXPECTED_ERRORS = (
+    ChangeRefused,
+    NodeFailed,
+    ProcessLookupError,
+    TimeballError,
+    TimeoutError,
+    WorkloadFailed,
+)
+"""Errors that are reported in one line, because they are not bugs in a benchmark."""
 
 
 def keep_option(what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -48,7 +67,7 @@ def prepare_keep(keep: Path | None) -> Path | None:
 
 
 @contextmanager
-def progress_printer() -> Iterator[Callable[[str], None]]:
+def progress_printer() -> Iterator[Show]:
     """Yield a function that reports progress on stderr: live on a terminal, else line by line."""
     console = Console(stderr=True)
     if not console.is_terminal:
@@ -74,8 +93,8 @@ async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     return await running
 
 
-def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception], ...]) -> T:
-    """Run to the end; on an interrupt or an `expected` error, report it and exit the process."""
+def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception], ...] = ()) -> T:
+    """Run to the end. Report an interrupt, or a usual or `expected` error, and exit."""
     try:
         return asyncio.run(_until_signalled(running))
     except (asyncio.CancelledError, KeyboardInterrupt):
@@ -83,7 +102,7 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
         errors = list(_leaf_exceptions(error))
-        if not all(isinstance(leaf, expected) for leaf in errors):
+        if not all(isinstance(leaf, _EXPECTED_ERRORS + expected) for leaf in errors):
             raise
         for line in dict.fromkeys(f"FAILED: {_describe(leaf)}" for leaf in errors):
             click.echo(line, err=True)
@@ -92,9 +111,9 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
 
 def run_in_directory(
     name: str,
-    run: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, T]],
-    expected: tuple[type[Exception], ...],
+    run: Callable[[Path, Show], Coroutine[Any, Any, T]],
     keep: Path | None = None,
+    expected: tuple[type[Exception], ...] = (),
 ) -> T:
     """Like `run_or_exit`, passing `run` a progress printer and `keep` or a temporary directory."""
     keep = prepare_keep(keep)
@@ -108,12 +127,6 @@ def run_in_directory(
 def report_console(width: int) -> Console:
     """Return a console for stdout. `width` applies if that is not a terminal."""
     return Console(width=None if sys.stdout.isatty() else width)
-
-
-def exit_with_json(report: msgspec.Struct, violations: Sequence[str]) -> NoReturn:
-    """Print a report and its violations as one JSON object. Exit with 1 if there are any."""
-    click.echo(msgspec.json.encode(msgspec.structs.asdict(report) | {"violations": violations}))
-    sys.exit(EXIT_BROKEN if violations else 0)
 
 
 def _describe(error: BaseException) -> str:

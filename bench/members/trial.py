@@ -6,15 +6,18 @@ import asyncio
 import itertools
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from pathlib import Path
 
+import click
 import msgspec
 
 from timeball.bench.chaos.round import LOGGED_ERRORS
+from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, node_observer
 from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.runner import Runner, run_trial
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.members import checks, worker
 from timeball.bench.verify.checkers import CHECKERS
@@ -74,14 +77,13 @@ class Report(msgspec.Struct):
 class Trial:
     """One run, in a directory of its own."""
 
-    def __init__(
-        self, rate: int, pause_s: float, directory: Path, show: Callable[[str], None]
-    ) -> None:
-        self._rate, self._pause_s, self._directory, self._show = rate, pause_s, directory, show
+    def __init__(self, rate: int, pause_s: float, runner: Runner) -> None:
+        self._rate, self._pause_s = rate, pause_s
+        self._directory, self._show = runner.directory, runner.show
         self._report = Report(kept_in_memory=min(_IN_MEMORY, int(rate * pause_s)))
         limits = {"keep_finished": self._report.kept_in_memory}
         self._cluster = LocalCluster.in_directory(
-            directory, names=["a"], secure=True, limits=limits
+            runner.directory, names=["a"], secure=True, limits=limits
         )
         first = self._cluster.settings.node("a")
         ports = (port for port in free_ports(12) if port not in (first.raft.port, first.http.port))
@@ -228,3 +230,21 @@ async def _periodic_jobs(client: Client) -> list[str]:
         if len(jobs) == len(worker.PERIODS_MS):
             return jobs
         await asyncio.sleep(IDLE_POLL_S)
+
+
+@click.command()
+@click.option("--rate", type=click.IntRange(1, 10_000), default=1_000, help="Jobs per second.")
+@click.option(
+    "--pause",
+    type=click.FloatRange(1, 600),
+    default=10,
+    help="Seconds of load before each change, and after the last.",
+)
+@keep_option("logs, data and recorded histories")
+def members(rate: int, pause: float, keep: Path | None) -> None:
+    """Go from one node to three, five and three other ones under load, with TLS and API keys.
+
+    Prints one JSON object. Exits with 1 if a call fails, a job is lost, accepted twice or more than
+    2 s late, or one of the last nodes lacks any history.
+    """
+    run_trial("members", lambda runner: Trial(rate, pause, runner).run(), keep)

@@ -24,7 +24,6 @@ from timeball.bench.harness.console import (
 from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S
 from timeball.bench.timetables.report import render, summarise
 from timeball.bench.timetables.trial import TimetablesTrial
-from timeball.cluster.dev.local_cluster import NodeFailed
 
 WIDTH = 140
 
@@ -89,7 +88,7 @@ def timetables(
     trial = TimetablesTrial(chosen, minutes * 60, counts, int(spacing), pause)
     with progress_printer() as show:
         runner = RoundRunner(directory, trial, show)
-        done = run_or_exit(runner.execute(1), (NodeFailed, TimeoutError))
+        done = run_or_exit(runner.execute(1))
     assert runner.run is not None
     report = summarise(chosen, done, runner.run)
     if as_json:

@@ -9,17 +9,14 @@ from typing import Any
 import click
 import msgspec
 
-from timeball.bench.harness.console import (
-    run_in_directory,
-)
+from timeball.bench.harness.console import Show, run_in_directory
 from timeball.bench.load.driver import RunFailed
 from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.scenarios import Options
 from timeball.bench.ui.open_overviews import compare_fire_lag
 from timeball.bench.ui.page_loads import SMALL, compare_page_loads
-from timeball.cluster.dev.local_cluster import NodeFailed
 
-_EXPECTED_ERRORS = (RunFailed, GeneratorFailed, NodeFailed, TimeoutError)
+_EXPECTED_ERRORS = (RunFailed, GeneratorFailed)
 _rounds = click.option(
     "--rounds",
     type=click.IntRange(min=1),
@@ -66,5 +63,5 @@ def overviews(rate: int, seconds: int, rounds: int) -> None:
     _run(lambda directory, show: compare_fire_lag(directory, options, rounds, show))
 
 
-def _run(measure: Callable[[Path, Callable[[str], None]], Coroutine[Any, Any, object]]) -> None:
-    click.echo(msgspec.json.encode(run_in_directory("ui", measure, _EXPECTED_ERRORS)))
+def _run(measure: Callable[[Path, Show], Coroutine[Any, Any, object]]) -> None:
+    click.echo(msgspec.json.encode(run_in_directory("ui", measure, expected=_EXPECTED_ERRORS)))

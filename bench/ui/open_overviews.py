@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import statistics
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from timeball.bench.harness.console import Show
 from timeball.bench.load.driver import Driver, RunFailed
 from timeball.bench.load.results import fire_lags
 from timeball.bench.load.scenarios import Options, observe_fire_lag
@@ -56,7 +57,7 @@ async def _p99_ms(driver: Driver, options: Options) -> float:
 
 
 async def compare_fire_lag(
-    directory: Path, options: Options, rounds: int, show: Callable[[str], None]
+    directory: Path, options: Options, rounds: int, show: Show
 ) -> dict[str, Any]:
     """Return the p99 of every run, and the ratio of the medians. The overviews use the leader."""
     closed, opened, responses = [], [], []

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import aiohttp
 
+from timeball.bench.harness.console import Show
 from timeball.bench.load.driver import RunFailed
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client.messages import MAX_BATCH
@@ -160,9 +161,7 @@ def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
     }
 
 
-async def compare_page_loads(
-    directory: Path, size: int, rounds: int, show: Callable[[str], None]
-) -> dict[str, Any]:
+async def compare_page_loads(directory: Path, size: int, rounds: int, show: Show) -> dict[str, Any]:
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
     async with AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()

@@ -7,14 +7,14 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from timeball.bench import hangups
 from timeball.bench.cli import bench
-from timeball.bench.hangups import trial
 
 
 def test_pollers_that_disconnect_every_second_leave_no_leases_or_waiters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(trial, "AFTER_S", 3.0)  # a lease that is not released lasts ten minutes
+    monkeypatch.setattr(hangups, "AFTER_S", 3.0)  # a lease that is not released lasts ten minutes
     result = CliRunner().invoke(bench, "hangups --pollers 60 --seconds 3 --jobs 60")
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)

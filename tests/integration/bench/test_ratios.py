@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.bench.cli import bench
-from timeball.bench.ratios.report import Ratio
+from timeball.bench.ratios import Ratio
 
 
 @pytest.mark.parametrize(

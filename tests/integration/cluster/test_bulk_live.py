@@ -5,7 +5,8 @@ import json
 
 from click.testing import CliRunner
 
-from timeball.bench.bulk.trial import LATE_JOBS, Trial
+from timeball.bench.bulk import LATE_JOBS, Trial
+from timeball.bench.harness.runner import Runner
 from timeball.client import NewJob, SyncClient
 from timeball.client.cli import main
 from timeball.client.messages import After
@@ -13,7 +14,7 @@ from timeball.cluster.dev.local_cluster import LocalCluster
 
 
 async def test_bulk_cancel_is_exact_when_the_leader_is_killed_half_way(tmp_path):
-    report = await Trial(2_000, tmp_path, lambda _: None).run()
+    report = await Trial(2_000, Runner(tmp_path, lambda _: None)).run()
     assert (report.previewed, report.changed, report.cancelled) == (2_000,) * 3
     assert report.archived == [2_000] * 2
     assert (report.late_left, report.idle_lost) == (LATE_JOBS, 0)

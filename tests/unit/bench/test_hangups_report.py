@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from timeball.bench.hangups.trial import Memory, Report
+from timeball.bench.hangups import Memory, Report
 
 GOOD = Report(
     pollers=1_000,

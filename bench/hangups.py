@@ -8,20 +8,49 @@ would outlast the run, and a consumed attempt would show in the delivery.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AsyncExitStack
-from pathlib import Path
+import contextlib
+import random
+import socket
+import struct
+from collections import Counter
+from collections.abc import Sequence
 from statistics import median
+from typing import Literal, get_args
 
 import aiohttp
+import click
 import msgspec
 
-from timeball.bench.hangups.pollers import QUEUE, HangupMode, HangupPollers
 from timeball.bench.harness.probes import Samples, read_usage, scrape
+from timeball.bench.harness.runner import Runner, run_trial, violated
 from timeball.client.api.client import Client
 from timeball.client.messages import Hold, NewJob, Success
+from timeball.cluster.config import Address
 from timeball.cluster.dev.local_cluster import LocalCluster
 
+HangupMode = Literal["reset", "close", "half"]
+"""How a poller disconnects: it resets the connection, closes it regardless of any response, or
+closes it after the first bytes of a response, if one arrives.
+"""
+
+MODES: tuple[HangupMode, ...] = get_args(HangupMode)
+QUEUE = "hangups"
+WAIT_MS = 30_000
+LEASE_MS = 600_000
+"""Longer than any run, so an unreleased lease cannot expire before it is detected."""
+MAX_EXECUTIONS = 3
+"""Maximum executions per claim."""
+SPREAD_S = 1.0
+"""The period over which a wave's pollers arrive evenly. The next wave follows at once."""
+MIN_HOLD_S = 0.02
+MAX_HOLD_S = 0.5
+"""Maximum of the random time from a claim to its disconnect."""
+IN_TIME_S = 0.9
+"""A poller that disconnects later than this, because the machine was slow, proves nothing: a client
+that has had its response for a second is assumed to have read it.
+"""
+FIRST_BYTES = 40
+_RESET = struct.pack("ii", 1, 0)
 AFTER_S = 1.0
 """How soon after a wave nothing may be leased to it."""
 WAVE_S = 1.0
@@ -38,7 +67,70 @@ first share of the waves to the end of the last: allocators take and return it i
 LIMITS = {"claim_memory_ms": 5_000, "keep_finished": 2_000, "request_memory": 1_000}
 """Short retention, so that a node's memory use settles early in the warm-up."""
 
-Progress = Callable[[str], None]
+
+class HangupPollers:
+    """Waves of pollers, spread over the nodes and the ways of disconnecting.
+
+    They use raw sockets, because a client library would read a response as soon as it arrived.
+    """
+
+    def __init__(self, addresses: Sequence[Address], seed: int) -> None:
+        self._addresses = addresses
+        self._random = random.Random(seed)
+        self.hung_up: Counter[HangupMode] = Counter()
+        self.overslept: set[str] = set()
+        """Worker names of the pollers that disconnected too late."""
+        self.refused = 0
+        """Connections that a node did not accept."""
+
+    async def wave(self, name: str, count: int) -> None:
+        """Run one wave of pollers with a common name prefix, until all have disconnected."""
+        await asyncio.gather(
+            *(self._poll_and_hang_up(name, place, count) for place in range(count))
+        )
+
+    async def _poll_and_hang_up(self, name: str, place: int, count: int) -> None:
+        worker = f"{name}-{place}"
+        address = self._addresses[place % len(self._addresses)]
+        mode = MODES[place // len(self._addresses) % len(MODES)]
+        hold_s = self._random.uniform(MIN_HOLD_S, MAX_HOLD_S)
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(SPREAD_S * place / count)
+        with socket.socket() as connection:
+            connection.setblocking(False)
+            try:
+                await loop.sock_connect(connection, (address.host, address.port))
+                sent_s = loop.time()
+                await loop.sock_sendall(connection, _claim(address, worker))
+            except OSError:
+                self.refused += 1
+                return
+            await asyncio.sleep(hold_s)
+            if mode == "reset":
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+            elif mode == "half":
+                with contextlib.suppress(BlockingIOError):  # no response yet
+                    connection.recv(FIRST_BYTES)
+        self.hung_up[mode] += 1
+        if loop.time() - sent_s > IN_TIME_S:
+            self.overslept.add(worker)
+
+
+def _claim(address: Address, worker: str) -> bytes:
+    body = msgspec.json.encode(
+        {
+            "queue": QUEUE,
+            "worker": worker,
+            "max_executions": MAX_EXECUTIONS,
+            "wait_ms": WAIT_MS,
+            "lease_ms": LEASE_MS,
+        }
+    )
+    head = (
+        f"POST /v1/claims HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\n"
+        f"Content-Length: {len(body)}\r\n\r\n"
+    )
+    return head.encode() + body
 
 
 class Memory(msgspec.Struct, frozen=True):
@@ -79,65 +171,51 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def violations(self) -> list[str]:
         """Why the trial failed, one sentence each; empty when it succeeded."""
-        left = sum(self.left_by_wave.values())
-        found = [
-            (left, f"{left} leases were still held one second after their pollers disconnected"),
-            (
-                self.attempts_burnt,
-                (f"{self.attempts_burnt} attempts were consumed by disconnected pollers"),
-            ),
-            (self.expired, f"{self.expired} leases expired"),
-            (self.waiting_claims, f"{self.waiting_claims} claims were still waiting at the end"),
-            (self.leased, f"{self.leased} executions were still leased at the end"),
-            (
-                self.created - self.completed,
-                (f"only {self.completed} of {self.created} jobs completed"),
-            ),
-            (self.refused, f"{self.refused} pollers could not connect"),
-            (
-                self.overslept >= self.pollers * self.waves,
-                "inconclusive: every poller disconnected too late",
-            ),
-            (not self.given_back, "inconclusive: no poller was ever granted a lease"),
-        ]
-        reasons = [text for wrong, text in found if wrong]
-        return reasons + [
-            f"node {name} grew from {memory.first} to {memory.last} MiB"
-            for name, memory in self.rss_mb.items()
-            if not memory.flat
-        ]
+        left, burnt = sum(self.left_by_wave.values()), self.attempts_burnt
+        completed, created = self.completed, self.created
+        is_conclusive = self.overslept < self.pollers * self.waves
+        checks = {
+            f"{left} leases were still held one second after their pollers disconnected": not left,
+            f"{burnt} attempts were consumed by disconnected pollers": not burnt,
+            f"{self.expired} leases expired": not self.expired,
+            f"{self.waiting_claims} claims were still waiting at the end": not self.waiting_claims,
+            f"{self.leased} executions were still leased at the end": not self.leased,
+            f"only {completed} of {created} jobs completed": completed == created,
+            f"{self.refused} pollers could not connect": not self.refused,
+            "inconclusive: every poller disconnected too late": is_conclusive,
+            "inconclusive: no poller was ever granted a lease": self.given_back > 0,
+        }
+        for name, memory in self.rss_mb.items():
+            checks[f"node {name} grew from {memory.first} to {memory.last} MiB"] = memory.flat
+        return violated(checks)
 
 
 class Trial:
     """One run against three nodes of its own."""
 
-    def __init__(self, pollers: int, waves: int, jobs_per_s: int, show: Progress) -> None:
+    def __init__(self, pollers: int, waves: int, jobs_per_s: int, runner: Runner) -> None:
         self._pollers = pollers
         self._waves = waves
         self._jobs_per_s = jobs_per_s
-        self._show = show
+        self._runner = runner
         self._left: dict[str, int] = {}
         self._rss: dict[str, list[float]] = {}
         self._created = 0
         self._done: set[str] = set()
         self._attempts_used = 0
 
-    async def run(self, directory: Path) -> Report:
-        """Run the trial with all its files in `directory`. Cluster and client errors propagate."""
-        async with AsyncExitStack() as stack:
-            self._show("Starting three nodes")
-            cluster = await stack.enter_async_context(
-                LocalCluster.in_directory(directory, cluster="hangups", limits=LIMITS)
-            )
-            client = await stack.enter_async_context(Client(cluster.urls))
-            session = await stack.enter_async_context(aiohttp.ClientSession())
-            pollers = HangupPollers([node.http for node in cluster.settings.nodes], seed=0)
-            leader = cluster.url(await cluster.leader())
-            before = await scrape(session, leader)
-            await self._run_waves(cluster, client, pollers)
-            await cluster.caught_up()  # a node that is behind would still show leases
-            after = await scrape(session, leader)
-            at_end = [await scrape(session, url) for url in cluster.urls]
+    async def run(self) -> Report:
+        """Cluster and client errors propagate."""
+        cluster = await self._runner.cluster(cluster="hangups", limits=LIMITS)
+        client = await self._runner.client(cluster.urls)
+        session = await self._runner.enter_async_context(aiohttp.ClientSession())
+        pollers = HangupPollers([node.http for node in cluster.settings.nodes], seed=0)
+        leader = cluster.url(await cluster.leader())
+        before = await scrape(session, leader)
+        await self._run_waves(cluster, client, pollers)
+        await cluster.caught_up()  # a node that is behind would still show leases
+        after = await scrape(session, leader)
+        at_end = [await scrape(session, url) for url in cluster.urls]
         return Report(
             pollers=self._pollers,
             waves=self._waves,
@@ -169,7 +247,8 @@ class Trial:
                     waves.create_task(self._wave(client, pollers, f"ghost-{wave}"))
                     await asyncio.sleep(WAVE_S)
                     self._sample_memory(cluster)
-                    self._show(f"Wave {wave + 1}: {len(self._done)} of {self._created} jobs done")
+                    done = f"{len(self._done)} of {self._created} jobs done"
+                    self._runner.show(f"Wave {wave + 1}: {done}")
             stop.set()
             await asyncio.sleep(AFTER_S)
             held = await _held_by(client, "ghost-")  # leases left after their wave
@@ -245,3 +324,31 @@ async def _held_by(client: Client, name: str) -> list[tuple[str, Hold]]:
 
 def _grown(name: str, before: Samples, after: Samples) -> int:
     return round(after[name] - before.get(name, 0.0))
+
+
+@click.command()
+@click.option(
+    "--pollers",
+    type=click.IntRange(min=1, max=5_000),
+    default=1_000,
+    help="Number of pollers that disconnect each second.",
+)
+@click.option(
+    "--seconds",
+    type=click.IntRange(min=1, max=3_600),
+    default=60,
+    help="Duration of the run. Each second has a new wave of pollers.",
+)
+@click.option(
+    "--jobs",
+    type=click.IntRange(min=1, max=10_000),
+    default=200,
+    help="Jobs created per second.",
+)
+def hangups(pollers: int, seconds: int, jobs: int) -> None:
+    """Disconnect long-polling workers while jobs arrive, and check that no lease is left behind.
+
+    Prints one JSON object. Exits with 1 if a lease outlived its poller by a second, an attempt was
+    consumed, a claim is still waiting at the end, a job did not complete, or a node's memory grew.
+    """
+    run_trial("hangups", lambda runner: Trial(pollers, seconds, jobs, runner).run())

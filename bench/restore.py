@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+import click
 import msgspec
 
+from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_timeball, run_trial, violated
 from timeball.client import Client
 from timeball.client.messages import MAX_BATCH, After, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -20,13 +20,8 @@ PENDING, LOAD = "pending", "load"
 NEW_NODES = ("n1", "n2", "n3", "n4", "n5")
 LOAD_BATCH = 20
 LOAD_PAUSE_S = 0.02
-STEP_LIMIT_S = 900.0
 _FILLERS = 3
 _WEEK_MS = 7 * 86_400_000
-
-
-class CommandFailed(Exception):
-    """`timeball cluster backup` or `timeball restore` failed."""
 
 
 class Report(msgspec.Struct):
@@ -54,16 +49,16 @@ class Report(msgspec.Struct):
             "job ids did not rise": self.first_new_job_id > self.last_old_job_id,
             "the restored nodes hold different states": self.replicas_agree,
         }
-        return [violation for violation, holds in checks.items() if not holds]
+        return violated(checks)
 
 
 class Trial:
     """One run, in a directory of its own."""
 
-    def __init__(self, jobs: int, directory: Path, progress: Callable[[str], None]) -> None:
-        self._directory = directory
-        self._file = directory / "cluster.backup"
-        self._progress = progress
+    def __init__(self, jobs: int, runner: Runner) -> None:
+        self._directory = runner.directory
+        self._file = runner.directory / "cluster.backup"
+        self._progress = runner.show
         self._report = Report(jobs)
         self._acknowledged: set[str] = set()
 
@@ -81,7 +76,7 @@ class Trial:
         new = LocalCluster.in_directory(self._directory / "new", names=NEW_NODES, limits=limits)
         with self._step("restore", "Restoring five nodes"):
             command = ("restore", self._file, "--config", new.config, "--node")
-            await asyncio.gather(*(_timeball(*command, name) for name in NEW_NODES))
+            await asyncio.gather(*(run_timeball(*command, name) for name in NEW_NODES))
         try:
             with self._step("start", "Starting five nodes"):
                 for name in NEW_NODES:
@@ -114,7 +109,7 @@ class Trial:
 
     async def _back_up(self, url: str, client: Client) -> None:
         report = self._report
-        backup = asyncio.create_task(_timeball("cluster", "backup", self._file, "--url", url))
+        backup = asyncio.create_task(run_timeball("cluster", "backup", self._file, "--url", url))
         try:
             while not backup.done():
                 began = time.monotonic()
@@ -166,17 +161,17 @@ async def _digest(url: str) -> str:
     return digest
 
 
-async def _timeball(*arguments: str | Path) -> None:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-c", "from timeball.client.cli import main; main()", *arguments),
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        _, errors = await in_time(f"`timeball {arguments[0]}`", process.communicate(), STEP_LIMIT_S)
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-    if process.returncode:
-        output = errors.decode(errors="replace").strip() or "no message"
-        raise CommandFailed(f"`timeball {arguments[0]}` exited with {process.returncode}: {output}")
+@click.command()
+@click.option(
+    "--jobs",
+    type=click.IntRange(min=1, max=5_000_000),
+    default=100_000,
+    help="Number of pending jobs. Each of the five new nodes holds them all in memory.",
+)
+def restore(jobs: int) -> None:
+    """Back up three nodes under load, restore the backup to five, and check every job.
+
+    Prints one JSON object. Exits with 1 if a job is missing, the new nodes differ, or job ids or
+    fencing tokens did not rise.
+    """
+    run_trial("restore", lambda runner: Trial(jobs, runner).run())

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from pathlib import Path
 
+import click
 import msgspec
 
+from timeball.bench.harness.console import keep_option
+from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client, NewJob, Success
 from timeball.client.messages import MAX_BATCH, After
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -19,7 +21,6 @@ RUNAWAY, STEADY, IDLE = "runaway", "steady", "idle"
 LATE_JOBS = 100
 """Jobs that enter the runaway queue after the cancel has started."""
 MAX_P99_LAG_MS = 2_000
-LIMIT_S = 900.0
 _AHEAD_MS = 1_000
 """The steady queue's jobs are delayed, so that they also come due while there is no leader."""
 _TICK_S, _JOBS_PER_TICK = 0.05, 5
@@ -61,23 +62,23 @@ class Report(msgspec.Struct):
             f"{self.further_elections} further elections": not self.further_elections,
             f"the p99 lag is {self.lag_p99_ms} ms": self.lag_p99_ms < MAX_P99_LAG_MS,
         }
-        return [violation for violation, holds in checks.items() if not holds]
+        return violated(checks)
 
 
 class Trial:
     """One run, in a directory of its own."""
 
-    def __init__(self, jobs: int, directory: Path, progress: Callable[[str], None]) -> None:
+    def __init__(self, jobs: int, runner: Runner) -> None:
         self._report = Report(jobs)
-        self._progress = progress
-        self._cluster = LocalCluster.in_directory(directory)
+        self._progress = runner.show
+        self._cluster = LocalCluster.in_directory(runner.directory)
         self._lags_ms: list[int] = []
         self._cancelling = True
 
     async def run(self) -> Report:
-        """Raises TimeoutError after `LIMIT_S`."""
+        """Raises TimeoutError after `STEP_LIMIT_S`."""
         report = self._report
-        async with self._cluster as cluster, waiting_for("the jobs to be cancelled", LIMIT_S):
+        async with self._cluster as cluster, waiting_for("the jobs to be cancelled", STEP_LIMIT_S):
             async with Client(cluster.urls, timeout_ms=60_000) as client:
                 idle = await self._fill(client)
                 async with asyncio.TaskGroup() as tasks:
@@ -158,3 +159,20 @@ class Trial:
         async with Client(self._cluster.url(name), timeout_ms=60_000) as client:
             statistics = await client.statistics(queue=RUNAWAY, consistency="strong")
         return statistics.series[0].total.cancelled
+
+
+@click.command()
+@click.option(
+    "--jobs",
+    type=click.IntRange(min=1_000, max=1_000_000),
+    default=500_000,
+    help="Number of pending jobs to cancel.",
+)
+@keep_option("logs and data")
+def bulk(jobs: int, keep: Path | None) -> None:
+    """Cancel the pending jobs of one queue, and kill the leader half-way.
+
+    Prints one JSON object. Exits with 1 unless exactly those jobs are cancelled and archived, there
+    is no further election, and the p99 lag of another queue stays under 2 s.
+    """
+    run_trial("bulk", lambda runner: Trial(jobs, runner).run(), keep)

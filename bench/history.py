@@ -6,15 +6,24 @@ import asyncio
 import random
 import shutil
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import click
 import msgspec
 
+from timeball.bench.harness.console import keep_option
+from timeball.bench.harness.numbered_jobs import (
+    ERROR_TYPE,
+    QUEUE,
+    NodeReport,
+    check_node,
+    dead_among,
+    job_of,
+    result_of,
+)
 from timeball.bench.harness.probes import scrape
-from timeball.bench.history import checks
-from timeball.bench.history.checks import QUEUE, NodeReport
+from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client, Conflict
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -22,7 +31,6 @@ from timeball.cluster.dev.time_limits import in_time, waiting_for
 from timeball.cluster.state.schema import feature_levels
 
 MAX_BACKLOG = 20_000
-STEP_LIMIT_S = 900.0
 COMPLETE_WITHIN_S = 300.0
 _IN_MEMORY = 10_000
 """The default retention of memory. A small trial lowers it to a tenth of its jobs."""
@@ -44,40 +52,31 @@ class Report(msgspec.Struct):
     @property
     def violations(self) -> list[str]:
         """The guarantees that the run violated."""
-        dead = checks.dead_among(self.jobs)
-        return [
-            f"node {name}: {violation}"
-            for name, node in self.nodes.items()
-            for violation, holds in {
+        dead, found = dead_among(self.jobs), []
+        for name, node in self.nodes.items():
+            checks = {
                 f"its history is {node.history}": node.history == "complete",
                 f"{node.correct} of {self.sample} are correct": node.correct == self.sample,
                 f"its statistics count {node.counted} executions": node.counted == self.jobs,
                 f"its statistics count {node.counted_dead} dead": node.counted_dead == dead,
                 f"it has {node.dead_letters} dead letters": node.dead_letters == dead,
-            }.items()
-            if not holds
-        ]
+            }
+            found += [f"node {name}: {violation}" for violation in violated(checks)]
+        return found
 
 
 class Trial:
     """One run, in a directory of its own."""
 
-    def __init__(
-        self,
-        jobs: int,
-        sample: int,
-        seed: int | None,
-        directory: Path,
-        progress: Callable[[str], None],
-    ) -> None:
+    def __init__(self, jobs: int, sample: int, seed: int | None, runner: Runner) -> None:
         self._report = Report(jobs, sample, random.getrandbits(32) if seed is None else seed)
         self._sampled = set(random.Random(self._report.seed).sample(range(jobs), sample))
         self._execution_ids: dict[int, str] = {}
-        self._progress = progress
+        self._progress = runner.show
         self._submitted = self._delivered = 0
         kept = min(_IN_MEMORY, jobs // 10)
-        limits = {"keep_finished": kept, "keep_dead": min(kept, checks.dead_among(jobs) // 2)}
-        self._cluster = LocalCluster.in_directory(directory, limits=limits)
+        limits = {"keep_finished": kept, "keep_dead": min(kept, dead_among(jobs) // 2)}
+        self._cluster = LocalCluster.in_directory(runner.directory, limits=limits)
 
     async def run(self) -> Report:
         """Raises TimeoutError if a step takes longer than `STEP_LIMIT_S`."""
@@ -91,7 +90,7 @@ class Trial:
             for name in cluster.names:
                 self._progress(f"Checking the history of node {name}")
                 async with _client([cluster.url(name)]) as client:
-                    report.nodes[name] = await checks.check_node(
+                    report.nodes[name] = await check_node(
                         client, self._execution_ids, since_ms, COMPLETE_WITHIN_S
                     )
         report.seconds = round(time.monotonic() - began, 1)
@@ -126,7 +125,7 @@ class Trial:
                 await asyncio.sleep(_POLL_S)
                 continue
             numbers = range(self._submitted, min(self._submitted + size, total))
-            created = await client.create_many([checks.job_of(number) for number in numbers])
+            created = await client.create_many([job_of(number) for number in numbers])
             for number, job in zip(numbers, created, strict=True):
                 if number in self._sampled:
                     self._execution_ids[number] = job.execution_id
@@ -143,10 +142,10 @@ class Trial:
             for one in claimed.executions:
                 hold, result = (
                     (one.execution_id, one.token),
-                    checks.result_of(one.payload["number"]),
+                    result_of(one.payload["number"]),
                 )
                 if result is None:
-                    failed.append(Failure(*hold, error_type=checks.ERROR_TYPE, non_retryable=True))
+                    failed.append(Failure(*hold, error_type=ERROR_TYPE, non_retryable=True))
                 else:
                     succeeded.append(Success(*hold, result))
             await asyncio.gather(client.complete(succeeded), client.fail(failed))
@@ -192,3 +191,27 @@ class Trial:
 
 def _client(urls: list[str]) -> Client:
     return Client(urls, timeout_ms=120_000, attempt_timeout_ms=30_000)
+
+
+@click.command()
+@click.option(
+    "--jobs",
+    type=click.IntRange(min=100, max=10_000_000),
+    default=100_000,
+    help="Number of jobs to run.",
+)
+@click.option(
+    "--sample",
+    type=click.IntRange(min=1),
+    default=1_000,
+    help="Number of executions to read back from every node.",
+)
+@click.option("--seed", type=int, help="Chooses the sample. Default: random.")
+@keep_option("logs and data")
+def history(jobs: int, sample: int, seed: int | None, keep: Path | None) -> None:
+    """Run jobs through two leader kills and a wiped disk, then check every node's history.
+
+    Prints one JSON object. Exits with 1 if a node returns a sampled execution wrongly or not at
+    all, or if its statistics or dead letters do not add up to exactly what was submitted.
+    """
+    run_trial("history", lambda runner: Trial(jobs, min(sample, jobs), seed, runner).run(), keep)

@@ -1,4 +1,4 @@
-"""The jobs of a history trial, and the check of one node against them.
+"""Numbered jobs, and the check of one node's history against them.
 
 Everything about a job follows from its number, so the check needs no record of the run.
 """

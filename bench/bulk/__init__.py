@@ -1,1 +1,0 @@
-"""`timeball bench bulk`: a large bulk cancel across a failover."""

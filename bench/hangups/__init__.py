@@ -1,1 +1,0 @@
-"""`timeball bench hangups`: checks that disconnecting pollers leave no leases behind."""

@@ -1,1 +1,0 @@
-"""Benchmarks that compare two workloads in alternating runs on one machine."""
