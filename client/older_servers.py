@@ -8,7 +8,7 @@ the current request, and reacts to the response.
 | 0.2.0 | a recurring job's `runs` | computes them | `runs_so_far` |
 | 0.2.0 | request ids on every write | may raise `OutcomeUnknown` | `transport.flow.Repeat` |
 | 0.4.0 | `tasks` in a claim | omits them, and releases other tasks | `TaskFilter` |
-| 0.4.0 | `output` in a report | omits it | `OutputFallback` |
+| 0.4.0 | `output` in a report | omits it | `ReportFallback` |
 | 0.4.0 | declarations | submits with a plain create; a worker logs an error | `lacks_route` |
 | 0.4.0 | counts of dead letters | asks for confirmation without a count | `lacks_route` |
 | 0.4.0 | the list of workers | ignores the error, like any other | `worker.registration` |
@@ -18,8 +18,8 @@ the current request, and reacts to the response.
 | 0.6.0 | `POST /v1/schedules/apply` | puts and cancels the jobs one by one | `apply_one_by_one` |
 | 0.7.0 | `ignore_headers` | omits it, and the trace of a job with a key | `comparing_headers` |
 | 0.8.0 | durable tasks | raises `Conflict` | `needing_durable_tasks` |
-| 0.11.0 | `progress` and `warnings` in a report | omits them | `OutputFallback` |
-| 0.11.0 | `drop` in a suspension | omits it | `OutputFallback` |
+| 0.11.0 | `progress` and `warnings` in a report | omits them | `ReportFallback` |
+| 0.11.0 | `drop` in a suspension | omits it | `ReportFallback` |
 | 0.11.0 | `call_hash` in a checkpoint | omits it | `NewerField` in `worker.checkpoints` |
 | 0.11.0 | `drop` in a checkpoint | says so in its error | `needing_durable_tasks` |
 
@@ -120,7 +120,7 @@ class TaskFilter(NewerField):
         return delivery.task not in self._known
 
 
-class OutputFallback(Generic[Outcome]):
+class ReportFallback(Generic[Outcome]):
     """Wraps a method that reports outcomes, so that they count even without their details."""
 
     def __init__(self, send: Callable[[Sequence[Outcome]], Awaitable[list[Report]]]) -> None:

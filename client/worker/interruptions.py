@@ -25,7 +25,7 @@ from timeball.client.handlers.context import post
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
-from timeball.client.older_servers import OutputFallback
+from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
@@ -73,7 +73,7 @@ class Interruptions:
         """By token. Some of these handlers may have stopped."""
         self.unsent: list[tuple[Lease, TimeoutState]] = []
         self._client = client
-        self._fail = OutputFallback[Failure](client.fail)
+        self._fail = ReportFallback[Failure](client.fail)
         self._keeper = keeper
         self._reporter = reporter
         self._counts = counts
@@ -147,7 +147,7 @@ class Interruptions:
                 try:
                     failure = self._failure(entry.lease, "running")
                     fail = partial(client.fail, timeout_ms=timeout_ms)
-                    await OutputFallback[Failure](fail)([failure])
+                    await ReportFallback[Failure](fail)([failure])
                     entry.noticed = True
                 except TimeballError as error:
                     log.debug("could not report a timeout: %s", error)

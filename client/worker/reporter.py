@@ -29,7 +29,7 @@ from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension
-from timeball.client.older_servers import OutputFallback
+from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.worker.failures import FailureNotifier
 from timeball.client.worker.heartbeats import LeaseKeeper
@@ -37,6 +37,7 @@ from timeball.client.worker.lease import Lease
 
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")
+_warnings = attrgetter("warnings")
 
 MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
 _REJECTED = (400, 413, 422)
@@ -175,14 +176,14 @@ class Reporter:
         self._client = client
         self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
-            OutputFallback[Success](client.complete), self._settle_successes, gather_ms, rng
+            ReportFallback[Success](client.complete), self._settle_successes, gather_ms, rng
         )
         self._failures = ReportQueue[Failure](
-            OutputFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng
+            ReportFallback[Failure](client.fail), partial(settle, "failed"), gather_ms, rng
         )
         self._releases = ReportQueue[Hold](client.release, partial(settle, "released"), 0, rng)
         self._suspensions = ReportQueue[Suspension](
-            self._send_suspensions, self._settle_suspensions, 0, rng
+            ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
         self._waiting_for_room = 0
         """Refused suspensions that will be sent again."""
@@ -224,6 +225,8 @@ class Reporter:
             success = replace(success, **lease.context.follow_ups.fields())
         if lease.context.output is not None:
             success = replace(success, output=self._output(lease, self._keep_logs == "all"))
+        if lease.context.packed_progress is not None or lease.context.warnings is not None:
+            success = replace(success, **lease.context.annotations())
         self._successes.put(lease, success)
 
     def _output(self, lease: Lease, with_logs: bool) -> str:
@@ -255,6 +258,7 @@ class Reporter:
             started_ms=lease.started_wall_ms,
             output=self._output(lease, self._keep_logs != "none"),
             **failure._asdict(),
+            **lease.context.annotations(),
         )
         self._failures.put(lease, report)
 
@@ -270,7 +274,8 @@ class Reporter:
         assert durable is not None
         assert durable.suspension is not None
         output = self._output(lease, self._keep_logs == "all")
-        self._suspensions.put(lease, replace(durable.suspension, output=output))
+        report = replace(durable.suspension, output=output, **lease.context.annotations())
+        self._suspensions.put(lease, report)
 
     def lose(self, lease: Lease) -> None:
         """Log a lost lease, for which there is no outcome to report."""
@@ -358,6 +363,8 @@ class Reporter:
             refused = 1
         else:
             stale = [one for one in responses if one.verdict == "stale" and not one.refusal]
+            if any(map(_warnings, responses)):
+                _log_warnings(leases, responses)
             for response in stale:
                 if response.status == 429:
                     log.warning("%s runs again when its outcome has room", response.execution_id)
@@ -366,3 +373,10 @@ class Reporter:
             refused = len(stale)
         self._counts += Counter({outcome: len(leases) - refused, "refused": refused})
         self._acknowledged()
+
+
+def _log_warnings(leases: list[Lease], responses: Sequence[Report]) -> None:
+    """Log the warnings that the cluster has added."""
+    for lease, response in zip(leases, responses, strict=True):
+        for text in response.warnings:
+            lease.context.warn(text)

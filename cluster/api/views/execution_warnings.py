@@ -24,7 +24,8 @@ def warnings_of(execution: Execution) -> tuple[str, ...]:
     unread = _listed(table.unread_names)
     if execution.state is ExecutionState.SUCCEEDED:
         return (*table.warnings, f"the task ended without receiving the message {unread}")
-    awaited = (table.checkpoints[name].message for name in table.waiting_for)
+    calls = (name for name in table.waiting_for if not name.startswith("$"))  # not a worker's own
+    awaited = (table.checkpoints[name].message for name in calls)
     if names := _listed(dict.fromkeys(filter(None, awaited))):
         warning = (
             f"nothing receives the message {unread} yet, because the task waits for {names}; if"

@@ -130,7 +130,7 @@ RULES = (
     Mutant(
         "output-loses-the-report",
         "A server that rejects output still gets the report.",
-        "client/older_servers.py::OutputFallback.__call__",
+        "client/older_servers.py::ReportFallback.__call__",
         "rejected <= omitted",
         "True",
         ["test_an_old_server_gets_the_reports_without_output"],
