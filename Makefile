@@ -115,12 +115,15 @@ test-lowest: core-0
 	TIMEBALL_COMPILE=0 build/lowest/bin/python $(INSTALL) --constraint build/lowest/constraints.txt --editable '.[dev]'
 	TIMEBALL_COMPILE=0 build/lowest/bin/python -m pytest $(PARALLEL) -m "not slow"
 
-# The client's quick tests on the newest supported Python, which micromamba installs.
+# Quick tests of the client and the node on the newest supported Python, which micromamba installs.
 # Without micromamba, put python3.14 on PATH or set NEWEST_PYTHON to its path.
 NEWEST := build/newest
-NEWEST_TESTS ?= $(addprefix tests/unit/client/,api tasks workflows new_syntax.py worker/test_worker.py \
-	durable/test_durable_branches.py worker/test_worker_isolation.py worker/test_worker_timeouts.py) tests/unit/cluster/runtime/test_eager_task.py \
-	tests/unit/cluster/tls/test_same_trust.py
+NEWEST_CLIENT_TESTS := api tasks workflows new_syntax.py durable/test_durable_branches.py \
+	$(addprefix worker/test_worker,.py _isolation.py _shared_tasks.py _timeouts.py)
+NEWEST_NODE_TESTS := config http runtime tls $(addprefix api/test_http_,codec.py forward.py messages.py) \
+	$(addprefix archive/test_archive_,api_restart.py packs.py readers.py)
+NEWEST_TESTS ?= $(addprefix tests/unit/client/,$(NEWEST_CLIENT_TESTS)) \
+	$(addprefix tests/unit/cluster/,$(NEWEST_NODE_TESTS)) tests/unit/wheel tests/compatibility/golden
 NEWEST_REQUIREMENTS := --editable '.[otel,pydantic,sentry,server]' \
 	anyio django hypothesis 'psycopg[binary]' pytest pytest-asyncio pytest-timeout pytest-xdist
 test-newest: $(NEWEST)/.installed

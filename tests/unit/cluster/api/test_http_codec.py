@@ -89,11 +89,12 @@ def decode_error(body: bytes, form: Format) -> InvalidRequest:
         (jobs('{"payload": "?"}').replace(b"?", b"\xff"), "jobs[1].payload"),
         (jobs('{"payload": {"a": ["?"]}}').replace(b"?", b"\xed\xa0\x80"), "jobs[1].payload"),
         (jobs('{"payload": ' + "[" * 65 + "]" * 65 + "}"), "jobs[1].payload"),
-        (jobs('{"payload": ' + "[" * 50_000 + "]" * 50_000 + "}"), "body"),
-        (jobs('{"payload": ' + '{"a":' * 50_000 + "1" + "}" * 50_000 + "}"), "body"),
+        # How deep the decoder gets depends on the Python version and on the size of the stack.
+        (jobs('{"payload": ' + "[" * 50_000 + "]" * 50_000 + "}"), ("body", "jobs[1]")),
+        (jobs('{"payload": ' + '{"a":' * 50_000 + "1" + "}" * 50_000 + "}"), ("body", "jobs[1]")),
     ],
 )
-def test_invalid_json_body_is_rejected_with_its_field(body: bytes, field: str) -> None:
+def test_invalid_json_body_is_rejected_with_its_field(body: bytes, field) -> None:
     error = decode_error(body, "json")
     assert error.status == 400
     assert error.errors[0].field.startswith(field)
