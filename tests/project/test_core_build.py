@@ -9,6 +9,8 @@ import ast
 import gc
 import importlib
 import os
+import subprocess
+import sys
 from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -89,6 +91,16 @@ def test_no_compiled_module_is_older_than_its_source(compiled_modules: list[Path
         changed_ns = (ROOT / source).stat().st_mtime_ns
         for built in (*compiled_beside(source), *shared_code()):
             assert built.stat().st_mtime_ns >= changed_ns, f"{source} was edited: run make"
+
+
+@pytest.mark.slow
+def test_compiled_client_modules_need_no_dependency_of_the_server(
+    compiled_modules: list[Path],
+) -> None:
+    names = [module_of(path).__name__ for path in compiled_modules if path.parts[0] == "client"]
+    missing = ["mypy_extensions", "librt", "uvloop", "timeball.wheel", "timeball.cluster"]
+    program = f"import sys; sys.modules |= dict.fromkeys({missing}); import {', '.join(names)}"
+    subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
 
 def test_running_core_matches_the_requested_compile_setting() -> None:

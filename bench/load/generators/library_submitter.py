@@ -17,23 +17,25 @@ from timeball.bench.load.plan import Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN
 from timeball.client import (
     At,
-    Client,
     JobCreated,
     NewJob,
     OutcomeUnknown,
     Overloaded,
     Unavailable,
+    configure,
+    current_client,
 )
+
+CALLS = 1_000
+"""Single calls in flight. An application has as many as it has tasks that submit."""
 
 
 class LibrarySubmitter(Submissions):
-    """Sends each batch in a task of its own."""
+    """Sends each batch, or each single `aenqueue`, in a task of its own."""
 
-    def __init__(
-        self, plan: Plan, number: int, start_ms: int, client: Client, group: asyncio.TaskGroup
-    ) -> None:
-        super().__init__(plan, number, start_ms, plan.submitter_connections)
-        self._client = client
+    def __init__(self, plan: Plan, number: int, start_ms: int, group: asyncio.TaskGroup) -> None:
+        is_single = plan.jobs_per_post == 1
+        super().__init__(plan, number, start_ms, CALLS if is_single else plan.submitter_connections)
         self._group = group
 
     def _submit(self, _batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
@@ -54,20 +56,21 @@ class LibrarySubmitter(Submissions):
         queue = self._plan.queue
         if self._plan.jobs_per_post == 1:
             scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
-            return [await scheduled.submit(self._client, write_payload(numbers[0]))]
+            return [await scheduled.aenqueue(write_payload(numbers[0]))]
         # Each job has its own due time, whereas `submit_many` gives all jobs the same schedule.
         jobs = [
             NewJob(queue=queue, payload=stamp.envelope(write_payload(number)), schedule=At(due_ms))
             for number, due_ms in zip(numbers, dues_ms, strict=True)
         ]
-        return await self._client.create_many(jobs)
+        return await current_client().create_many(jobs)
 
 
 async def submit(plan: Plan, number: int, control: Control) -> None:
     """Submit from the driver's "go" until every request has a response."""
-    async with Client(plan.urls) as client, asyncio.TaskGroup() as group:
+    configure(plan.urls)
+    async with asyncio.TaskGroup() as group:
         start_ms = await control.ready()
-        await LibrarySubmitter(plan, number, start_ms, client, group).run(control)
+        await LibrarySubmitter(plan, number, start_ms, group).run(control)
 
 
 if __name__ == "__main__":
