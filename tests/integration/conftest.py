@@ -57,7 +57,13 @@ def _server_binaries(home: Path) -> Path:
 
 
 @pytest.fixture(scope="session")
-def postgres() -> Iterator[str]:
+def postgres_options() -> tuple[str, ...]:
+    """The server's settings, which a benchmark replaces."""
+    return ("fsync=off",)
+
+
+@pytest.fixture(scope="session")
+def postgres(postgres_options: tuple[str, ...]) -> Iterator[str]:
     """The connection string of a server that listens on a socket in a folder of its own."""
     home = Path(tempfile.mkdtemp(prefix="timeball-postgres-"))
     home.chmod(0o755)
@@ -75,7 +81,7 @@ def postgres() -> Iterator[str]:
     subprocess.run(
         [binaries / "initdb", "-D", data, *making], check=True, stdout=subprocess.DEVNULL, **who
     )
-    options = ("listen_addresses=", f"unix_socket_directories={sockets}", "fsync=off")
+    options = ("listen_addresses=", f"unix_socket_directories={sockets}", *postgres_options)
     with (home / "log").open("wb") as log:
         server = subprocess.Popen(
             [binaries / "postgres", "-D", data, *(word for o in options for word in ("-c", o))],

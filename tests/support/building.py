@@ -4,10 +4,14 @@ import os
 import shutil
 import subprocess
 import sys
+from importlib.metadata import distribution
 from pathlib import Path
+
+from support.programs import program
 
 ROOT = Path(__file__).resolve().parents[2]
 UV = Path(sys.executable).with_name("uv")
+DJANGO_6 = ("django==6.1.4", "aiohttp", "click", "httptools", "msgspec", "psycopg[binary]")
 CA_FILE = os.environ.get("SSL_CERT_FILE")
 """As it was before the integration tests replaced it. Installers need it."""
 
@@ -53,3 +57,22 @@ def install(python: Path, *arguments: str | Path, use_pip: bool = False) -> None
     pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
     done = run(*pip, *arguments, cwd=python.parent)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def python_with_django_6(directory, with_server=False):
+    """Return Python 3.12 and an import path with Django 6 and this checkout's client."""
+    python, site = program("python3.12"), directory / "site"
+    pins = (ROOT / "constraints.txt").read_text().splitlines()
+    constraints = directory / "constraints.txt"
+    constraints.write_text("\n".join(pin for pin in pins if not pin.startswith("Django==")))
+    needs = [each.partition(";") for each in distribution("timeball").requires]
+    server = [name for name, _, marker in needs if with_server and '"server"' in marker]
+    install(python, "--target", site, "--constraint", constraints, *DJANGO_6, *server)
+    (site / "timeball").mkdir()
+    for package in ("client", "cluster", "wheel") if with_server else ("client",):
+        (site / "timeball" / package).symlink_to(ROOT / package)
+    (site / "timeball-0.dist-info").mkdir()
+    (site / "timeball-0.dist-info/METADATA").write_text(
+        distribution("timeball").read_text("METADATA")
+    )
+    return python, [site]

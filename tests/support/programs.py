@@ -22,6 +22,8 @@ class Package(NamedTuple):
     name: str
     version: str
     """For Debian, the upstream version: its archive drops revisions that a fix has replaced."""
+    libraries: tuple[str, ...] = ()
+    """Debian packages that are unpacked beside it; see `library_path`."""
 
     @property
     def directory(self) -> Path:
@@ -29,11 +31,13 @@ class Package(NamedTuple):
 
 
 _PROMETHEUS = Package("debian", "prometheus", "2.42.0")  # conda-forge's build lacks promtool
+_PGBOUNCER = Package("debian", "pgbouncer", "1.18.0", ("libc-ares2", "libevent-2.1-7"))
 
 PROGRAMS = {
     "prometheus": (_PROMETHEUS, "usr/bin/prometheus"),
     "promtool": (_PROMETHEUS, "usr/bin/promtool"),
     "nginx": (Package("debian", "nginx", "1.22.1"), "usr/sbin/nginx"),
+    "pgbouncer": (_PGBOUNCER, "usr/sbin/pgbouncer"),
     "docker-compose": (Package("conda-forge", "docker-compose", "5.5.1"), "bin/docker-compose"),
     "python3.12": (Package("conda-forge", "python", "3.12.15"), "bin/python3.12"),  # for Django 6
     "python3.14": (Package("conda-forge", "python", "3.14.8"), "bin/python3.14"),  # test-newest
@@ -62,6 +66,11 @@ def program(name: str) -> Path:
     return package.directory / path
 
 
+def library_path(name: str) -> str:
+    """Return the `LD_LIBRARY_PATH` for a program whose package has `libraries`."""
+    return ":".join(map(str, PROGRAMS[name][0].directory.glob("**/lib/*-linux-gnu")))
+
+
 def _install(package: Package) -> None:
     CACHE.mkdir(parents=True, exist_ok=True)
     complete = package.directory / ".complete"
@@ -82,7 +91,7 @@ def _install(package: Package) -> None:
 
 
 def _unpack_debian(package: Package) -> None:
-    """Download one package, without its dependencies, using package lists of our own."""
+    """Download a package and its `libraries`, using package lists of our own."""
     lists = CACHE / "apt-lists"
     (lists / "partial").mkdir(parents=True, exist_ok=True)
     options = ("-o", f"Dir::State::Lists={lists}", "-o", "Dir::Cache=" + str(lists / "partial"))
@@ -92,8 +101,8 @@ def _unpack_debian(package: Package) -> None:
     matching = [version for version in offered if version.startswith(package.version)]
     if not matching:
         raise NotInstallable(f"this system offers {', '.join(offered) or 'no version'}")
-    _run("apt-get", *options, "download", f"{package.name}={matching[0]}")
-    for archive in CACHE.glob(f"{package.name}_*.deb"):
+    _run("apt-get", *options, "download", f"{package.name}={matching[0]}", *package.libraries)
+    for archive in CACHE.glob("*.deb"):
         _run("dpkg-deb", "--extract", str(archive), str(package.directory))
         archive.unlink()
     shutil.rmtree(lists)

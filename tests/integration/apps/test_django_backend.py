@@ -2,32 +2,13 @@
 
 import os
 import sys
-from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
 
-from support.building import ROOT, install
-from support.programs import program
+from support.building import python_with_django_6
 
 PROJECT = Path(__file__).with_name("django_project")
-DJANGO_6 = ("django==6.1.4", "aiohttp", "click", "httptools", "msgspec", "psycopg[binary]")
-
-
-def python_with_django_6(directory):
-    """Return Python 3.12 and an import path with Django 6 and this checkout's client."""
-    python, site = program("python3.12"), directory / "site"
-    pins = (ROOT / "constraints.txt").read_text().splitlines()
-    constraints = directory / "constraints.txt"
-    constraints.write_text("\n".join(pin for pin in pins if not pin.startswith("Django==")))
-    install(python, "--target", site, "--constraint", constraints, *DJANGO_6)
-    (site / "timeball").mkdir()
-    (site / "timeball/client").symlink_to(ROOT / "client")
-    (site / "timeball-0.dist-info").mkdir()
-    (site / "timeball-0.dist-info/METADATA").write_text(
-        distribution("timeball").read_text("METADATA")
-    )
-    return python, [site]
 
 
 @pytest.mark.timeout(300)
