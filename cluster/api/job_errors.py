@@ -16,6 +16,7 @@ from timeball.client.errors import (
     TimeballError,
 )
 from timeball.client.messages import FieldError
+from timeball.cluster.api.encoding.ids import id_hint
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
@@ -190,12 +191,14 @@ def not_recurring(request: Request) -> TimeballError:
 def no_such_job(request: Request) -> NotFound:
     """Return the error for a job id or name in the path that matches no job."""
     field = "job_id" if "job_id" in request.parameters else "name"
-    return NotFound.at(field, f"no job {request.parameters[field][:80]!r}; {MAY_BE_GONE}")
+    text = request.parameters[field]
+    return NotFound.at(field, f"no job {text[:80]!r}; {id_hint(text, MAY_BE_GONE)}")
 
 
 def no_such_execution(text: str) -> NotFound:
     """Return the error for an execution id that matches no execution."""
-    return NotFound.at("execution_id", f"no execution {text[:MAX_ID_SHOWN]!r}; {MAY_BE_GONE}")
+    hint = id_hint(text, MAY_BE_GONE)
+    return NotFound.at("execution_id", f"no execution {text[:MAX_ID_SHOWN]!r}; {hint}")
 
 
 def version_mismatch(request: Request, version: int) -> PreconditionFailed:

@@ -16,7 +16,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_TAG, MAX_TASK_NAME
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.api.encoding.codec import check_queue_name
-from timeball.cluster.api.encoding.ids import decode_job_id
+from timeball.cluster.api.encoding.ids import decode_job_id, id_hint
 from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.state.queries import ALWAYS, Span
 
@@ -86,7 +86,7 @@ def parse_job_field(text: str | None, field: str) -> int | None:
     try:
         return decode_job_id(text)
     except ValueError as error:
-        raise InvalidRequest.at(field, str(error)) from error
+        raise InvalidRequest.at(field, id_hint(text, str(error))) from error
 
 
 def parse_tag_filter(query: dict[str, str]) -> str | None:

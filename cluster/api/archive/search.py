@@ -22,7 +22,7 @@ from timeball.cluster.api.archive.lookups import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call, ScopedCall
-from timeball.cluster.api.encoding.ids import decode_workflow_id
+from timeball.cluster.api.encoding.ids import decode_workflow_id, id_hint
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.encoding.timestamps import render_optional
 from timeball.cluster.api.handler import HandlerResult
@@ -161,7 +161,8 @@ def parse_filter(call: ScopedCall, query: dict[str, str], state: str, content: Q
 def _parse_workflow(query: dict[str, str]) -> str | None:
     text = query.get("workflow")
     if text is not None and decode_workflow_id(text) < 0:
-        raise InvalidRequest.at("workflow", f"expected an id such as wf-4096, got {text[:50]!r}")
+        detail = id_hint(text, f"expected an id such as wf-4096, got {text[:50]!r}")
+        raise InvalidRequest.at("workflow", detail)
     return None if text is None else workflow_label(decode_workflow_id(text))
 
 

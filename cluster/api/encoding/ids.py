@@ -15,6 +15,10 @@ MAX_DIGITS: Final = 16
 _WORKFLOW: Final[str] = ID_PREFIX
 _ZERO: Final = 48
 _SHOWN: Final = 80
+_ROW_ID: Final = (
+    "an id that starts with 'outbox:' names a row in the application's database, which the cluster"
+    " does not know: get the cluster's id with `Outbox.created(id)`"
+)
 
 
 def encode_execution_id(job_id: str, nominal_ms: int) -> str:
@@ -47,6 +51,11 @@ def encode_workflow_id(workflow: int) -> str:
 def decode_workflow_id(text: str) -> int:
     """Parse a workflow id. A malformed one gives -1, which no workflow has."""
     return _number(text, len(_WORKFLOW), len(text)) if text.startswith(_WORKFLOW) else -1
+
+
+def id_hint(text: str, otherwise: str) -> str:
+    """Return what to do about an id that matches nothing."""
+    return _ROW_ID if text.startswith("outbox:") else otherwise
 
 
 def _number(text: str, start: i64, end: i64) -> i64:

@@ -13,6 +13,7 @@ from timeball.client.errors import (
     TooLarge,
     Unavailable,
 )
+from timeball.cluster.api.encoding.ids import id_hint
 from timeball.cluster.api.job_errors import (
     BEYOND_LIMITS,
     KEYS_FULL,
@@ -36,7 +37,7 @@ def require_level(services: Services) -> None:
 
 def no_such_workflow(text: str) -> NotFound:
     """Return the error for a workflow id that matches no workflow."""
-    return NotFound.at("workflow_id", f"no workflow {text[:80]!r}; {MAY_BE_GONE}")
+    return NotFound.at("workflow_id", f"no workflow {text[:80]!r}; {id_hint(text, MAY_BE_GONE)}")
 
 
 def refusal_error(
