@@ -6,7 +6,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from timeball.client.messages.base import MAX_BATCH, MAX_INDEX, Answer, Problem, Request
+from timeball.client.messages.base import MAX_BATCH, MAX_INDEX, Answer, JobName, Problem, Request
+from timeball.client.messages.job_updates import JobPut
 from timeball.client.messages.jobs import JobCreated, NewJob
 from timeball.client.messages.workflows import NewWorkflow, WorkflowCreated
 
@@ -14,12 +15,26 @@ RowKey = Annotated[str, Meta(min_length=16, max_length=64)]
 """Identifies a row among those of all databases, so it must be random."""
 
 
+class ScheduleChange(Request, frozen=True, omit_defaults=True):
+    """Puts the named job of `queue`, or cancels it if `job` is null."""
+
+    name: JobName
+    queue: JobName
+    owners: Annotated[list[str], Meta(max_length=MAX_BATCH)]
+    """An existing job must have one of these owners."""
+    job: JobPut | None = None
+    seen_job_id: Annotated[str, Meta(pattern=r"^[0-9]{0,16}$")] | None = None
+    """The job that had the name when the row was written: "" for none, null if that is unknown."""
+    seen_version: Annotated[int, Meta(ge=0, le=MAX_INDEX)] = 0
+
+
 class OutboxRow(Request, frozen=True, omit_defaults=True):
-    """One row, with either a job or a workflow."""
+    """One row, with a job, a workflow or the change of a schedule."""
 
     key: RowKey
     job: NewJob | None = None
     workflow: NewWorkflow | None = None
+    schedule: ScheduleChange | None = None
 
 
 class OutboxRows(Request, frozen=True):
@@ -43,6 +58,8 @@ class RowsSent(Answer, frozen=True):
 
     results: list[RowResult]
     applied_index: int
+    takes_schedules: bool = False
+    """Whether a row may have `schedule`."""
 
 
 class RowKeys(Request, frozen=True):

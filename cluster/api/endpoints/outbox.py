@@ -18,27 +18,36 @@ from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.endpoints.workflows import parse_workflow
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import create_error
+from timeball.cluster.api.job_errors import BEYOND_LIMITS, change_error, create_error
+from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.workflows.errors import refusal_error
+from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.outbox import RowReceipt
-from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.outbox import SCHEDULE_ROW, NamedChange, RowReceipt
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
 
 endpoints = Endpoints("outbox")
+
+_ParsedChange = tuple[NamedChange, operations.NewJob | None]
 
 _ROW_ERRORS = (Conflict, InvalidRequest, NotFound, Overloaded)
 _ROWS_FULL = (
     "the cluster has reached its limit of outbox rows that no relay has released: release the keys"
     " of sent rows, or raise `idempotency_keys_held`"
 )
+_SCHEDULE_REFUSALS = {
+    ChangeStatus.OTHER_VERSION: "the schedule was changed or cancelled after this row was written",
+    ChangeStatus.FIXED: "a schedule's queue, partition key and concurrency key cannot change",
+    ChangeStatus.ENDED: "the schedule has no future run time",
+}
 
 
 @endpoints.declare(
@@ -56,7 +65,7 @@ async def send_rows(call: Call) -> HandlerResult:
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
     proposed: dict[int, Promise[Any]] = {}
-    latest: dict[LineName, str] = {}
+    latest: dict[LineName | str, str] = {}
     await services.admit_batch()
     try:
         await services.time_slice.begin()
@@ -69,7 +78,13 @@ async def send_rows(call: Call) -> HandlerResult:
                 outcome = await _parse(call, row)
             except _ROW_ERRORS as error:
                 outcome = services.state.row_receipts.find(row.key) or error
-            if isinstance(outcome, ParsedJob):
+            if row.schedule is not None:
+                after, latest[row.schedule.name] = latest.get(row.schedule.name, ""), row.key
+                if isinstance(outcome, tuple):
+                    change, job = outcome
+                    send = operations.SendRow(row.key, body.seen_index, job, None, after, change)
+                    proposed[place] = services.propose(send)
+            elif isinstance(outcome, ParsedJob):
                 jobs[place] = outcome
                 after = _previous_submit(latest, row.key, outcome.job)
                 send = operations.SendRow(row.key, body.seen_index, outcome.job, after=after)
@@ -87,13 +102,14 @@ async def send_rows(call: Call) -> HandlerResult:
     results = []
     await services.time_slice.begin()
     for place, row in enumerate(body.rows):
-        results.append(_render(services, row, jobs.get(place), outcomes[place]))
+        results.append(_render(call, row, jobs.get(place), outcomes[place]))
         if services.time_slice.clock() >= services.time_slice.ends_s:
             await services.time_slice.yield_now()
-    return HandlerResult(messages.RowsSent(results, services.state.applied_index))
+    takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
+    return HandlerResult(messages.RowsSent(results, services.state.applied_index, takes_schedules))
 
 
-def _previous_submit(latest: dict[LineName, str], key: str, job: operations.NewJob) -> str:
+def _previous_submit(latest: dict[LineName | str, str], key: str, job: operations.NewJob) -> str:
     """Return the request's previous row with the same debounce key, and note this one.
 
     If that row had to wait and this one did not, its older arguments would later replace these.
@@ -108,30 +124,68 @@ def _previous_submit(latest: dict[LineName, str], key: str, job: operations.NewJ
 def _require_scope(call: Call, rows: list[messages.OutboxRow]) -> None:
     if call.scope is not None:
         for place, row in enumerate(rows):
-            for job in (row.job, *(row.workflow.steps.values() if row.workflow else ())):
+            for job in (
+                row.job,
+                row.schedule,
+                *(row.workflow.steps.values() if row.workflow else ()),
+            ):
                 if job is not None:
                     call.scope.require(job.queue, f"rows[{place}].")
 
 
 async def _parse(
     call: Call, row: messages.OutboxRow
-) -> ParsedJob | operations.CreateWorkflow | WorkflowResult:
-    if row.workflow is not None and row.job is None:
+) -> ParsedJob | operations.CreateWorkflow | WorkflowResult | _ParsedChange:
+    if sum(each is not None for each in (row.job, row.workflow, row.schedule)) != 1:
+        raise InvalidRequest.at("job", "a row has one of `job`, `workflow` and `schedule`")
+    if row.schedule is not None:
+        return await _parse_change(call, row.schedule)
+    if row.workflow is not None:
         return await parse_workflow(call, row.workflow, row.workflow.idempotency_key or "")
-    if row.job is None or row.workflow is not None:
-        raise InvalidRequest.at("job", "a row has either `job` or `workflow`")
+    assert row.job is not None
     job = row.job if call.scope is None else call.scope.confine(row.job, "")
     return JobParser(call.services, row.key).build(job, "")
 
 
+async def _parse_change(call: Call, change: messages.ScheduleChange) -> _ParsedChange:
+    """Every refusal for good is an `InvalidRequest`. After a `Conflict`, a relay tries again."""
+    services, put = call.services, change.job
+    services.require_level(feature_levels.OUTBOX_SCHEDULES, "a schedule in an outbox")
+    require_name_prefix(call, change.name, change.queue)
+    if put is not None and put.queue != change.queue:
+        raise InvalidRequest.at("schedule.job.queue", "must equal `schedule.queue`")
+    workflow = None if put is None else await parse_steps(call, put)
+    job = services.state.named(change.name)
+    if job is not None and (
+        call.named_job(change.name) is None
+        or messages.owner_of(job.options.tags) not in change.owners
+    ):
+        raise InvalidRequest.at("schedule.name", "this name is taken: choose another one")
+    try:
+        new = None if put is None else parse_put(JobParser(services), put, workflow, job).job
+    except Conflict as error:
+        raise InvalidRequest(error.detail) from error
+    job_id = change.seen_job_id
+    seen = None if job_id is None else (int(job_id or 0), change.seen_version)
+    return NamedChange(change.name, change.queue, seen), new
+
+
 def _render(
-    services: Services, row: messages.OutboxRow, parsed: ParsedJob | None, outcome: object
+    call: Call, row: messages.OutboxRow, parsed: ParsedJob | None, outcome: object
 ) -> messages.RowResult:
+    services = call.services
     if isinstance(outcome, RowReceipt) and outcome.is_workflow:
         outcome = WorkflowResult(ChangeStatus(outcome.status), outcome.id)
     match outcome:
         case RowReceipt(id=0):
             error: TimeballError = InvalidRequest.at("key", "the row was released already")
+        case RowReceipt() if outcome.id == SCHEDULE_ROW:
+            if (status := ChangeStatus(outcome.status)) in CHANGE_STATUSES:
+                return messages.RowResult("accepted")
+            error = InvalidRequest.at("schedule", _SCHEDULE_REFUSALS.get(status, BEYOND_LIMITS))
+        case Changed():
+            queue = row.schedule.queue if row.schedule else ""
+            error = change_error(outcome, call.request, None, queue)
         case RowReceipt():
             created = Created(CreateStatus(outcome.status), outcome.id, outcome.nominal_ms)
             recurs, warnings = (parsed.recurs, parsed.warnings) if parsed else (False, None)

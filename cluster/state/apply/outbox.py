@@ -1,4 +1,4 @@
-"""Creates the job or workflow of an outbox row at most once. Decision 0038 has the argument."""
+"""Applies the content of an outbox row at most once. Decision 0038 has the argument."""
 
 from __future__ import annotations
 
@@ -7,27 +7,43 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import jobs
+from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.workflows.graphs import take_draft
 from timeball.cluster.state.apply.workflows.lifecycle import create_workflow
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.operations import CreateWorkflow, ReleaseRows, SendRow
-from timeball.cluster.state.schema.outbox import MAX_KEY_CHARS, RowReceipt
-from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.operations import (
+    CreateWorkflow,
+    NewJob,
+    PutJob,
+    ReleaseRows,
+    SendRow,
+)
+from timeball.cluster.state.schema.outbox import (
+    MAX_KEY_CHARS,
+    SCHEDULE_ROW,
+    NamedChange,
+    RowReceipt,
+)
+from timeball.cluster.state.schema.results import NO_ROOM, Changed, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.store import Store
 
 _WORKFLOW_EXISTS: Final = (ChangeStatus.CREATED, ChangeStatus.UNCHANGED)
+_APPLIED: Final = (ChangeStatus.CREATED, ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
+_TEMPORARY: Final = NO_ROOM | {ChangeStatus.DRAINING, ChangeStatus.TOO_MANY_REQUIREMENTS}
 
 
-def send_row(store: Store, operation: SendRow) -> RowReceipt | Created | WorkflowResult | None:
-    """Return the row's receipt, or the refusal of its job or workflow; None if it is stale."""
+def send_row(
+    store: Store, operation: SendRow
+) -> RowReceipt | Created | WorkflowResult | Changed | None:
+    """Return the row's receipt, or the refusal of its content; None if it is stale."""
     key, work, receipts = operation.key, operation.workflow or operation.job, store.outbox
     known = receipts.find(key)
     is_current = receipts.forgotten_index() <= operation.seen_index < store.applied_index
     if operation.after and receipts.find(operation.after) is None:
         is_current = False
     is_full = len(receipts.held) >= store.settings.idempotency_keys_held
-    if work is None or not 0 < len(key) <= MAX_KEY_CHARS:
+    if (work is None and operation.schedule is None) or not 0 < len(key) <= MAX_KEY_CHARS:
         return Created(CreateStatus.INVALID, 0, 0)
     if known is not None or not is_current or is_full:
         if isinstance(work, CreateWorkflow):
@@ -40,13 +56,58 @@ def send_row(store: Store, operation: SendRow) -> RowReceipt | Created | Workflo
         if result.status not in _WORKFLOW_EXISTS:
             return result
         receipt = RowReceipt(key, result.id, int(result.status), is_workflow=True)
+    elif operation.schedule is not None:
+        status = _change_schedule(store, operation.schedule, work)
+        if status in _TEMPORARY:
+            return Changed(status)
+        # A refusal has a receipt too: after later changes, a repeat might be applied.
+        receipt = RowReceipt(key, SCHEDULE_ROW, int(status))
     else:
+        assert work is not None
         created = jobs.create(store, work)
         if not created.job or created.status is CreateStatus.REJECTED:
             return created
         receipt = RowReceipt(key, created.job, int(created.status), created.nominal_ms)
     receipts.put(receipt)
     return receipt
+
+
+def _change_schedule(store: Store, change: NamedChange, job: NewJob | None) -> ChangeStatus:
+    """Put the job, or cancel the named one, unless that would undo a change from elsewhere.
+
+    What rows last made of a name is kept among the released receipts, under a key that is too long
+    for a row: the job's id, and in `status` its version, or 0 if it was cancelled.
+    """
+    named, key = store.names.get(change.name), change.name.ljust(MAX_KEY_CHARS + 1)
+    if named is None and job is None:
+        return ChangeStatus.UNCHANGED
+    if named is not None and named.queue != change.queue:
+        return ChangeStatus.FIXED
+    present = (0, 0) if named is None else (named.id, named.version)
+    if not _may_replace(present, change.seen, store.outbox.find(key)):
+        return ChangeStatus.OTHER_VERSION
+    if job is None:
+        jobs.cancel_job(store, present[0])
+        changed = Changed(ChangeStatus.CHANGED, present[0], 0)
+    else:
+        changed = put_job(store, PutJob(change.name, job))
+    if changed.status in _APPLIED:
+        index = store.applied_index
+        store.outbox.put(RowReceipt(key, changed.job, changed.version, released_index=index))
+    return changed.status
+
+
+def _may_replace(
+    present: tuple[int, int], seen: tuple[int, int] | None, by_rows: RowReceipt | None
+) -> bool:
+    """Whether a schedule is as the row's writer saw it, or as other rows have left it since."""
+    if seen is None or seen == present:
+        return True
+    if by_rows is None:
+        return False
+    if present == (0, 0):
+        return by_rows.status == 0 and by_rows.id >= seen[0]  # ids increase
+    return present == (by_rows.id, by_rows.status)
 
 
 def release_rows(store: Store, operation: ReleaseRows) -> None:

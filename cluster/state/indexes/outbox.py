@@ -29,8 +29,8 @@ class RowReceipts:
         return self.held.get(key) or self.released.get(key)
 
     def put(self, receipt: RowReceipt) -> None:
-        """Add a receipt, or replace a held one with its released form."""
-        if self.held.pop(receipt.key, None) is None:
+        """Add a receipt, or replace the one with its key."""
+        if (self.held.pop(receipt.key, None) or self.released.pop(receipt.key, None)) is None:
             self.size += _RECEIPT_BYTES + string_bytes(receipt.key)
         (self.released if receipt.released_index else self.held)[receipt.key] = receipt
         if len(self.released) > RELEASED_KEPT:

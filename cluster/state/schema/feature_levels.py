@@ -60,3 +60,4 @@ SCOPED_OPERATIONS: Final = 9  # the effects of a request stay within its API key
 
 ANNOTATIONS: Final = 10  # warnings, and the last progress of an attempt
 REPLAY_FACTS: Final = 10  # checkpoints have the hash of their call, and can be dropped
+OUTBOX_SCHEDULES: Final = 10  # a row may put or cancel a named job

@@ -29,6 +29,7 @@ from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
+from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
 
@@ -704,7 +705,8 @@ class SendRow(Operation, frozen=True, tag=43):
     """Create an outbox row's `job` or `workflow`, unless `key` has a receipt. See `apply.outbox`.
 
     The entry at `seen_index` was committed before the row was read from its database. `after` is
-    the key of a row that this one must not overtake.
+    the key of a row that this one must not overtake. With `schedule` (level 10), the row puts
+    `job` under a name, or without one cancels the job of that name.
     """
 
     LEVEL = feature_levels.OUTBOX
@@ -715,11 +717,13 @@ class SendRow(Operation, frozen=True, tag=43):
     job: NewJob | None = None
     workflow: CreateWorkflow | None = None
     after: str = ""
+    schedule: NamedChange | None = None
 
     def required_level(self) -> int:
         """Return the highest level that the row or its content needs."""
         work = self.workflow or self.job
-        return max(self.LEVEL, work.required_level() if work else 0)
+        level = self.LEVEL if self.schedule is None else feature_levels.OUTBOX_SCHEDULES
+        return max(level, work.required_level() if work else 0)
 
     def item_count(self) -> int:
         """Return the weight of the job or workflow."""

@@ -9,6 +9,17 @@ import msgspec
 RELEASED_KEPT: Final = 10_000
 """How many released receipts are kept. Changing it needs a new feature level."""
 MAX_KEY_CHARS: Final = 64
+SCHEDULE_ROW: Final = -1
+"""The `id` in the receipt of a row that changes a schedule."""
+
+
+class NamedChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The named job that a row puts or cancels."""
+
+    name: str
+    queue: str
+    seen: tuple[int, int] | None = None
+    """Its id and version when the row was written: (0, 0) if there was none, None if unknown."""
 
 
 class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -17,7 +28,7 @@ class RowReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str
     id: int = 0
     status: int = 0
-    """The `CreateStatus` of a job, or the `ChangeStatus` of a workflow."""
+    """The `CreateStatus` of a job, or the `ChangeStatus` of a workflow or schedule."""
     nominal_ms: int = 0
     is_workflow: bool = False
     released_index: int = 0

@@ -96,6 +96,7 @@ from timeball.cluster.state.schema.operations import (
     UploadGraph,
     encode_entry,
 )
+from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
@@ -443,6 +444,10 @@ class Recorder:
         key, seen_index = f"row{rng.randrange(40)}", rng.choice([0, index - 1, index - 1, index])
         if rng.random() < 0.4:
             return ReleaseRows([key, *self.some(self.machine.row_receipts.held, 3)])
+        if self.machine.level >= feature_levels.OUTBOX_SCHEDULES and rng.random() < 0.4:
+            job = NewJob("mail", blob(rng, 0, 20), self.now_ms + 1_000, timetable=TIMETABLES[0])
+            change = NamedChange("mail.ann", "mail", rng.choice([None, (0, 0), (4096, 1)]))
+            return SendRow(key, index - 1, rng.choice([job, job, None]), schedule=change)
         if rng.random() < 0.7:
             return SendRow(key, seen_index, self.job())
         part = GraphPart([StepDefinition("a", NewJob("mail", b"\xc0"))])
