@@ -245,17 +245,22 @@ class TimetableCalls(JobCalls):
                 yield schedule
 
     async def check_schedules(
-        self, jobs: Sequence[messages.NamedJob], *, reserved: int = 0
+        self,
+        jobs: Sequence[messages.NamedJob],
+        *,
+        reserved: int = 0,
+        timeout_ms: Duration | None = None,
     ) -> list[messages.CheckedJob]:
         """Return what `put_job` would do for each of up to 1,000 jobs, without changing anything.
 
         A definition that the cluster would reject has the status "refused" and a `problem`.
-        `reserved` is the number of other jobs that the caller is about to create.
+        `reserved` is the number of other jobs that the caller is about to create. `timeout_ms`
+        replaces the client's.
         """
         body = encode_request(messages.ScheduleCheck(list(jobs), reserved))
         path = "/v1/schedules/check?consistency=strong"
         call = Call("POST", path, messages.ScheduleChecked, body, writes=False)
-        return (await self._call(call)).results
+        return (await self._call(call, timeout_ms)).results
 
     async def apply_schedules(self, request: messages.ScheduleApply) -> messages.SchedulesApplied:
         """Put up to 1,000 named jobs and prune others, as `timeball schedule apply` does.

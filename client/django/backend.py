@@ -105,7 +105,8 @@ class TimeballBackend(backends.BaseTaskBackend):
         Raises as `Client.create` does.
         """
         self.validate_task(task)
-        outbox = outbox_rows.open_outbox(self.options.get("URLS"))
+        warns = self.options.get("ENQUEUE_ON_COMMIT") is not False
+        outbox = outbox_rows.open_outbox(self.options.get("URLS"), warns=warns)
         waits_for = [] if outbox else self._transactions_to_wait_for(task)
         call = Call(
             args=normalize_json(args),

@@ -12,7 +12,7 @@ from timeball.client.django import jobs, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base
 from timeball.client.messages import NewJob
-from timeball.client.outbox import adapters
+from timeball.client.outbox import adapters, django_transactions
 from timeball.client.outbox.adapters import django as adapter
 from timeball.client.outbox.table import StoredRow, Table
 from timeball.client.outbox.writer import SyncWriter
@@ -40,10 +40,15 @@ class Unsent(NamedTuple):
         return result
 
 
-def open_outbox(urls: Sequence[str] | str | None) -> str | None:
-    """Return the database to whose outbox a backend with these `URLS` writes now, if any."""
+def open_outbox(urls: Sequence[str] | str | None, *, warns: bool) -> str | None:
+    """Return the database to whose outbox a backend with these `URLS` writes now, if any.
+
+    If it `warns`, then of transactions on other databases, which the job does not follow.
+    """
     alias = adapter.alias_in_transaction()
-    return alias if alias and adapter.is_outbox_cluster(urls) else None
+    if alias is None or not adapter.is_outbox_cluster(urls):
+        return None
+    return django_transactions.choose_outbox() if warns else alias
 
 
 def writer(alias: str, result_id: str) -> SyncWriter:

@@ -1,16 +1,23 @@
-"""Delays a call that has no outbox until the caller's Django transactions have committed."""
+"""Ties a call to the caller's Django transactions: by an outbox, or by waiting for their commit."""
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
 
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from timeball.client.outbox.adapters.django import APP, SETTING, alias_in_transaction, is_in_atomic
+from timeball.client.outbox.adapters.django import (
+    APP,
+    SETTING,
+    alias_in_transaction,
+    aliases,
+    is_in_atomic,
+)
 from timeball.client.times import caller_level
 
 
@@ -37,24 +44,52 @@ def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], o
 
 def warn_of_schedule_change(task: str) -> None:
     """Warn that a change may be lost, unless the project has chosen to have no outbox here."""
-    if alias_in_transaction() is not None or not hasattr(settings, SETTING):
+    has_outbox = alias_in_transaction() is not None
+    if has_outbox or not hasattr(settings, SETTING):
+        remedy = "upgrade every node" if has_outbox else "give this database an outbox"
         warnings.warn(
-            f"{task}: a schedule is changed inside a transaction, but schedules do not go through "
-            "the outbox, so the change is lost if this process or the cluster fails just after "
-            "the commit; enqueue a task that changes the schedule, or change it in "
-            "transaction.on_commit to accept this",
+            f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "
+            f"the change is lost if this process or the cluster fails just after the commit; "
+            f"{remedy}, or change it in transaction.on_commit to accept this",
             RuntimeWarning,
             stacklevel=caller_level(),
         )
 
 
-def warn_without_outbox() -> None:
-    """Warn about an `enqueue` inside `atomic()`, unless the project has chosen its outboxes."""
-    if open_transactions() and not (hasattr(settings, SETTING) or apps.is_installed(APP)):
-        warnings.warn(
-            "a job is enqueued inside a transaction, so it may run before the commit, or despite "
-            f"a rollback; add {APP!r} to INSTALLED_APPS and migrate, or enqueue in "
-            f"transaction.on_commit, or set {SETTING} = [] to accept this",
-            RuntimeWarning,
-            stacklevel=5,  # the caller of `Task.enqueue`
+def choose_outbox() -> str | None:
+    """Return the database whose outbox an `enqueue` uses, if any. Warn of other transactions."""
+    return _chosen(alias_in_transaction(), open_transactions())
+
+
+async def choose_outbox_async() -> str | None:
+    """Like `choose_outbox`, for the thread in which this coroutine's queries run."""
+    if not aliases():
+        return None
+    return _chosen(*await sync_to_async(lambda: (alias_in_transaction(), open_transactions()))())
+
+
+def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
+    others = [each.alias for each in transactions if each.alias != alias]
+    if others and (aliases() or not hasattr(settings, SETTING)):
+        warnings.warn(_unprotected(others[0], alias), RuntimeWarning, stacklevel=caller_level())
+    return alias
+
+
+def _unprotected(other: str, chosen: str | None) -> str:
+    if chosen is not None:
+        remedy = (
+            f"it follows only the transaction on {chosen!r}: enqueue in transaction.on_commit("
+            f"..., using={other!r}), or accept this with using({chosen!r}), or for a Django task "
+            "with ENQUEUE_ON_COMMIT = False"
         )
+    elif apps.is_installed(APP):
+        remedy = f"add {other!r} to {SETTING} and migrate it, or enqueue in transaction.on_commit"
+    else:
+        remedy = (
+            f"add {APP!r} to INSTALLED_APPS and migrate, or enqueue in transaction.on_commit, or "
+            f"set {SETTING} = [] to accept this"
+        )
+    return (
+        f"a job is enqueued inside a transaction on database {other!r}, but may run before the "
+        f"commit, or despite a rollback; {remedy}"
+    )

@@ -41,7 +41,7 @@ class Outbox:
     """The outbox tables in one database: ``App("shop", outbox=Outbox(engine))``.
 
     The app's workers relay the rows that `Task.using` writes there. Every method opens a connection
-    of its own, and blocks.
+    of its own, and blocks, also in an event loop. The database is PostgreSQL or SQLite.
 
     Args:
         database: A SQLAlchemy `Engine` or `AsyncEngine`, a PostgreSQL URL or connection string for
@@ -69,10 +69,12 @@ class Outbox:
         return f"<outbox of {self.name}>"
 
     def create_tables(self) -> None:
-        """Create the tables unless they exist. In a Django project, a migration does this."""
-        with closing(self.database.connect()) as link:
-            for statement in table.schema(link.dialect):
-                link.execute(statement)
+        """Create the tables unless they exist. In a Django project, a migration does this.
+
+        Any number of processes may call it at once, also while the outbox is in use.
+        """
+        with self._table() as rows:
+            rows.create()
 
     def relay(self, client: SyncClient | None = None) -> None:
         """Send the pending rows now, as a worker does. For tests and scripts.
@@ -120,8 +122,11 @@ class Outbox:
             return rows.rows(state, limit)
 
     def retry(self, keys: Iterable[str]) -> list[str]:
-        """Make refused rows pending again. Return the keys of those that were refused."""
-        return self._change(keys, lambda rows, key: rows.move([key], "refused", "pending"))
+        """Make refused rows pending again. Return the keys of those that were refused.
+
+        A change of a schedule stays refused, because it could undo a later one: discard it.
+        """
+        return self._change(keys, Table.retry)
 
     def discard(self, keys: Iterable[str]) -> list[str]:
         """Give up refused rows, and erase their arguments. Return the keys of those that were."""
@@ -136,7 +141,8 @@ class Outbox:
                 row = rows.find(key.removeprefix(ID_PREFIX))
                 if row is not None and row.state == "refused":
                     change(rows, row.key)
-                    changed.append(key)
+                    if rows.find(row.key) != row:
+                        changed.append(key)
         return changed
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import os
 import secrets
@@ -13,9 +14,8 @@ from contextlib import closing
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import TimeballError
-from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.adapters.base import Database, Link
-from timeball.client.outbox.sender import Sender, log
+from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
 from timeball.client.outbox.table import LEASE_MS, Table, now_ms
 
 _TEND_S = LEASE_MS / 3_000
@@ -23,10 +23,16 @@ _TEND_S = LEASE_MS / 3_000
 _STANDBY_S = 0.5
 _MIN_RETRY_S, _MAX_RETRY_S = 0.1, 2.0
 _REPEAT_LOG_S = 60.0
-_REQUEST_TIMEOUT_MS = 5_000
 _STOP_S = 1.0
 _MAX_UNRELEASED = 1_000
 _PRUNE_S = 0.25
+_POLL_S = {"postgresql": (0.002, 0.05), "sqlite": (0.02, 0.02)}
+"""The shortest and longest pause. Between them it is a quarter of the time since the last row."""
+
+
+def name_suffix(cluster: ConnectionSettings) -> str:
+    """Return how the names of a cluster's relays end, which tells writers where rows belong."""
+    return "@" + hashlib.sha256(",".join(sorted(cluster.urls)).encode()).hexdigest()[:12]
 
 
 class Relay:
@@ -40,8 +46,8 @@ class Relay:
         self._cluster = cluster
         self._keep_ms = keep_ms
         self._name = f"{socket.gethostname()[:200]}-{os.getpid()}-{secrets.token_hex(3)}"
+        self._name += name_suffix(cluster)
         self._stopped = threading.Event()
-        self._interrupt, self._interrupter = socket.socketpair()
         self._retry_s = 0.0
         self._error, self._logged_s = "", -math.inf
         self._report_s = 0.0
@@ -51,11 +57,10 @@ class Relay:
     def stop(self) -> None:
         """Hand the lease over and end. A relay that waits for a server is left to end later."""
         self._stopped.set()
-        self._interrupter.close()
         self._thread.join(_STOP_S)
 
     def _run(self) -> None:
-        with self._interrupt, SyncClient(self._cluster, timeout_ms=_REQUEST_TIMEOUT_MS) as client:
+        with SyncClient(self._cluster, timeout_ms=REQUEST_TIMEOUT_MS) as client:
             while not self._stopped.wait(self._retry_s):
                 try:
                     with closing(self._database.connect()) as link:
@@ -77,23 +82,24 @@ class Relay:
             table.take_lease(self._name, "")
 
     def _serve(self, link: Link, table: Table, sender: Sender) -> None:
-        tend_s = yield_until_s = 0.0
+        tend_s = yield_until_s = busy_s = 0.0
+        min_poll_s, max_poll_s = _POLL_S[link.dialect]
         while not self._stopped.is_set():
             if (time_s := time.monotonic()) >= tend_s or sender.unreleased >= _MAX_UNRELEASED:
                 # A relay whose API key lacks a queue works on, but leaves the lease to any other.
                 if not table.take_lease(self._name, "" if time_s < yield_until_s else self._name):
-                    link.listen(False)
                     self._recovered()
                     self._stopped.wait(_STANDBY_S)
                     continue
-                link.listen(True)
                 self._tend(table, sender)
                 tend_s = time.monotonic() + _TEND_S
             if not sender.send():
                 self._recovered()
-                link.wait(self._interrupt)
-            elif sender.lacks_permission:
-                yield_until_s = time.monotonic() + 3 * _TEND_S
+                self._stopped.wait(min(max((time_s - busy_s) / 4, min_poll_s), max_poll_s))
+                continue
+            busy_s = time.monotonic()
+            if sender.lacks_permission:
+                yield_until_s = busy_s + 3 * _TEND_S
 
     def _tend(self, table: Table, sender: Sender) -> None:
         sender.release()
@@ -110,14 +116,12 @@ class Relay:
 
     def _failed(self, error: Exception) -> None:
         self._retry_s = min(max(2 * self._retry_s, _MIN_RETRY_S), _MAX_RETRY_S)
-        kind, detail = type(error).__name__, str(error).strip().partition("\n")[0]
-        if isinstance(error, TimeballError) and lacks_route(error):
-            detail = "the cluster runs a release without the outbox: upgrade every node"
+        kind = type(error).__name__
         if kind != self._error or time.monotonic() >= self._logged_s + _REPEAT_LOG_S:
             self._error, self._logged_s = kind, time.monotonic()
             log.error(
-                "cannot relay the outbox of %s, and keeps trying: %s: %s",
-                *(self._database.name, kind, detail),
+                "cannot relay the outbox of %s, and keeps trying: %s",
+                *(self._database.name, describe(error)),
             )
 
     def _recovered(self) -> None:

@@ -20,15 +20,13 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
     if connection is None and "django.db" in sys.modules:
         from timeball.client.outbox import django_transactions
-        from timeball.client.outbox.adapters import django
 
-        alias = django.alias_in_transaction()
+        alias = django_transactions.choose_outbox()
         if alias is not None:
             return SyncWriter(borrow(alias), ())
-        django_transactions.warn_without_outbox()
     if connection is None:
         return current_sync_client()
-    if connection.is_async:
+    if (connection := _present(connection)).is_async:
         raise TypeError("this connection is asynchronous: use `await ….aenqueue(...)`")
     return SyncWriter(connection, _databases(app))
 
@@ -36,14 +34,18 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
 async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Client:
     """Return the client for `aenqueue`."""
     if connection is None and "django.db" in sys.modules:
-        from timeball.client.outbox.adapters import django
+        from timeball.client.outbox import django_transactions
 
-        alias = await django.alias_in_transaction_async()
+        alias = await django_transactions.choose_outbox_async()
         if alias is not None:
             return Writer(borrow(alias).for_async_caller(), ())
     if connection is None:
         return current_client()
-    return Writer(connection.for_async_caller(), _databases(app))
+    return Writer(_present(connection).for_async_caller(), _databases(app))
+
+
+def _present(connection: Borrowed) -> Borrowed:
+    return connection if connection.wrapper is None else borrow(connection.wrapper)
 
 
 def refuse_other_use(name: str, client: object = None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -12,10 +12,12 @@ import msgspec
 from timeball.client import errors
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.messages import MAX_BODY_BYTES, RowResult
+from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.table import BATCH, NewRow, Table
 
 log = logging.getLogger("timeball.outbox")
 
+REQUEST_TIMEOUT_MS = 5_000
 _REQUEST_BYTES = MAX_BODY_BYTES // 8
 _FINAL = (errors.InvalidRequest, errors.NotFound, errors.DuplicateJob)
 """After any other refusal, such as by a full queue, a row stays pending."""
@@ -25,7 +27,7 @@ _MAX_PAUSED_QUEUES = 900
 
 
 class Sender:
-    """One relay's side of the protocol. Any number of them may work on one table at once."""
+    """A relay's side of the protocol. Any number of them may work on one table at once."""
 
     def __init__(self, table: Table, client: SyncClient) -> None:
         self._table = table
@@ -42,12 +44,12 @@ class Sender:
         """Ask the cluster for its log index. Raises if this client cannot relay."""
         self._seen_index = self._client.send_outbox_rows([], seen_index=0).applied_index
 
-    def send(self) -> bool:
-        """Send the oldest pending rows. Return whether there were any."""
+    def send(self, choose: Callable[[list[NewRow]], list[NewRow]] = list) -> bool:
+        """Send the oldest pending rows, or those that `choose` returns. Return whether any were."""
         time_s = time.monotonic()
         paused = [queue for queue, (until_s, _) in self._paused.items() if until_s > time_s]
         seen_index = self._seen_index  # it must be older than the read
-        rows = self._table.pending(paused[-_MAX_PAUSED_QUEUES:], _REQUEST_BYTES)
+        rows = choose(self._table.pending(paused[-_MAX_PAUSED_QUEUES:], _REQUEST_BYTES))
         if rows:
             self.lacks_permission = False
             self._send(rows, seen_index)
@@ -62,8 +64,11 @@ class Sender:
             keys = self._table.keys("sent") if len(keys) == BATCH else []
         self.unreleased = 0
 
-    def _send(self, rows: Sequence[NewRow], seen_index: int) -> None:
-        """Send rows. If some make the cluster refuse the whole request, send the others apart."""
+    def _send(self, rows: Sequence[NewRow], seen_index: int) -> bool:
+        """Send rows, and return whether none of them stays pending.
+
+        If some make the cluster refuse the whole request, send the others apart.
+        """
         encoded: list[Any] = [
             {"key": row.key, row.kind: msgspec.Raw(row.body) if row.body else None} for row in rows
         ]
@@ -76,15 +81,15 @@ class Sender:
                 queues = dict.fromkeys(row.queue for row in rows)
                 parts = [[row for row in rows if row.queue == queue] for queue in queues]
             if len(rows) == 1 or len(parts) == 1:
-                self._record(rows, [RowResult("refused", problem=error.problem())] * len(rows))
-            else:
-                for part in parts:
-                    self._send(part, seen_index)
-        else:
-            self._seen_index = sent.applied_index
-            self._record(rows, sent.results)
+                refusal = RowResult("refused", problem=error.problem())
+                return self._record(rows, [refusal] * len(rows))
+            settled = (self._send(part, seen_index) for part in parts)
+            # The second half must not overtake a row of the first. Other queues may.
+            return all(list(settled) if isinstance(error, errors.PermissionDenied) else settled)
+        self._seen_index = sent.applied_index
+        return self._record(rows, sent.results)
 
-    def _record(self, rows: Sequence[NewRow], results: Sequence[RowResult]) -> None:
+    def _record(self, rows: Sequence[NewRow], results: Sequence[RowResult]) -> bool:
         accepted: dict[str, RowResult] = {}
         refused: dict[str, RowResult] = {}
         waiting: dict[str, errors.TimeballError] = {}
@@ -108,9 +113,18 @@ class Sender:
         self.unreleased += len(accepted)
         for queue, error in waiting.items():
             self._pause(queue, error)
+        return len(accepted) + len(refused) == len(rows)
 
     def _pause(self, queue: str, error: errors.TimeballError) -> None:
         _, before_s = self._paused.pop(queue, (0.0, 0.0))
         pause_s = min(max(2 * before_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
         self._paused[queue] = (time.monotonic() + pause_s, pause_s)
         log.warning("outbox rows for queue %r wait %g s: %s", queue, pause_s, error)
+
+
+def describe(error: Exception) -> str:
+    """Return one line for the log. A driver's further lines may quote a row's arguments."""
+    detail = str(error).strip().partition("\n")[0]
+    if isinstance(error, errors.TimeballError) and lacks_route(error):
+        detail = "the cluster runs a release without the outbox: upgrade every node"
+    return f"{type(error).__name__}: {detail}"

@@ -13,7 +13,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import NewJob, NewWorkflow
+from timeball.client.messages import NewJob, NewWorkflow, ScheduleChange
 from timeball.client.messages.validation import explain
 from timeball.client.outbox.table import NewRow
 from timeball.client.transport.flow import encode
@@ -45,6 +45,14 @@ def workflow_row(body: bytes) -> NewRow:
             raise InvalidRequest.at(f"steps.{name}.idempotency_key", detail)
     queues = ",".join(sorted({step.queue for step in workflow.steps.values()}))
     return NewRow(uuid.uuid4().hex, "workflow", queues[:255], _storable(workflow.name), body)
+
+
+def schedule_row(change: ScheduleChange) -> NewRow:
+    """Return the row for a change, whose `job` may be encoded. Raises `InvalidRequest`."""
+    body = encode(change)
+    if (job := _decode(body, ScheduleChange).job) is not None:
+        _check(NewJob(queue=job.queue, payload=job.payload, retry=job.retry), "")
+    return NewRow(uuid.uuid4().hex, "schedule", change.queue, change.name, body)
 
 
 def _decode(body: bytes, kind: type[T]) -> T:

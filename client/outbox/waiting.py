@@ -81,7 +81,8 @@ def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
     if row.result.problem is not None:
         raise RowRefused(row.key, from_problem(row.result.problem))
     created = row.result.job or row.result.workflow
-    assert created is not None
+    if created is None:
+        raise ValueError(f"outbox row {row.key} has changed a schedule, and created nothing")
     return created
 
 

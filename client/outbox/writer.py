@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -21,6 +21,8 @@ from timeball.client.current import current_client, current_sync_client
 from timeball.client.messages import JobCreated, JobsCreated, WorkflowCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database
+from timeball.client.outbox.own_rows import send_at_commit
+from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import log
 from timeball.client.outbox.validation import job_row, workflow_row
 from timeball.client.outbox.waiting import (
@@ -30,6 +32,7 @@ from timeball.client.outbox.waiting import (
     is_test_cluster,
     relay_once,
     underlying_client,
+    uses_network,
     wait_for_row,
 )
 from timeball.client.times import duration_ms
@@ -43,8 +46,23 @@ _MESSAGE_WAIT_MS = 10_000
 """How long a message waits for the relay to create its job."""
 _THREAD_WAIT_MS = 1_000
 """An async wait keeps a thread for at most this long after it was cancelled."""
-_checked_s: dict[str, float] = {}
-"""When this process last looked for a relay of each database."""
+_LOOK_S = 5.0
+_MAX_SIGHTINGS = 10_000
+_NO_TABLES = (
+    "Create the outbox's tables: migrate, or Outbox.create_tables(). If they are in another "
+    "schema, add that to this connection's search_path."
+)
+
+
+class _Sighting(NamedTuple):
+    """An outbox's active relay ("": none), when this process saw it, and when it last warned."""
+
+    relay: str = ""
+    looked_s: float = -math.inf
+    warned_s: float = -math.inf
+
+
+_sightings: dict[Hashable, _Sighting] = {}
 
 
 class _Batch(msgspec.Struct):
@@ -63,7 +81,8 @@ class Writer(Client):
         self._key = key
         self._connection = connection
         self._databases = databases
-        self._middleware = getattr(underlying_client(), "_middleware", ())
+        self._current = underlying_client()
+        self._middleware = getattr(self._current, "_middleware", ())
         self._batchers = None
         self._ids: dict[str, str] = {}
 
@@ -89,23 +108,17 @@ class Writer(Client):
         assert connection is not None
         dialect, database = await connection.describe()
         self._databases = self._databases or [database]
-        try:
-            for statement in table.inserts(dialect, rows):
-                await connection.execute(*statement)
-        except Exception as error:
-            if "timeball_outbox" in (text := str(error).partition("\n")[0]) and (
-                "no such table" in text or "does not exist" in text
-            ):
-                error.add_note("Create the outbox's tables: migrate, or Outbox.create_tables().")
-            raise
-        if is_test_cluster():
+        outbox = (database.name, await _insert(connection, dialect, rows))
+        keys = [row.key for row in rows]
+        if self._current is not None and not uses_network(self._current):
             await connection.relay_at_commit(relay_once)
-        elif time.monotonic() >= _checked_s.get(database.name, -math.inf) + UNRELAYED_MS / 1_000:
-            _checked_s[database.name] = time.monotonic()
-            seen = await connection.execute(table.LAST_RELAYED)
-            if not seen or table.now_ms() - seen[0][0] > UNRELAYED_MS:
-                log.warning(NO_RELAY, database.name)
-        return [ID_PREFIX + row.key for row in rows]
+        else:
+            relay = await _active_relay(connection, dialect, outbox)
+            if dialect == "postgresql" and self._current is not None:
+                cluster = self._current.connection_settings
+                if relay.endswith(name_suffix(cluster)):
+                    send_at_commit(outbox, database, cluster, await connection.driver(), keys)
+        return [ID_PREFIX + key for key in keys]
 
     def resolve(self, given: str, wait_ms: int) -> str:
         """Return the cluster's execution or workflow id for an id that may name a row."""
@@ -127,6 +140,41 @@ class Writer(Client):
                 if left_ms <= _THREAD_WAIT_MS:
                     raise
         return await getattr(current_client(), name)(given, **limit.options())
+
+
+async def _insert(connection: Borrowed, dialect: str, rows: Sequence[table.NewRow]) -> Hashable:
+    """Insert rows. Return what tells their table from those of the database's other schemas."""
+    returned = []
+    try:
+        for statement in table.inserts(dialect, rows):
+            returned = await connection.execute(*statement)
+    except Exception as error:
+        if "timeball_outbox" in (text := str(error).partition("\n")[0]) and (
+            "no such table" in text or "does not exist" in text
+        ):
+            error.add_note(_NO_TABLES)
+        raise
+    return int(returned[0][0]) if returned else None
+
+
+async def _active_relay(connection: Borrowed, dialect: str, outbox: tuple[str, Hashable]) -> str:
+    """Return an outbox's relay as of a few seconds ago. Warn if it has long had none."""
+    known, time_s = _sightings.get(outbox, _Sighting()), time.monotonic()
+    if time_s < known.looked_s + _LOOK_S:
+        return known.relay
+    holder, seen_ms = next(iter(await connection.execute(table.LAST_RELAYED)), ("", 0))
+    silent_ms, warned_s = table.now_ms() - seen_ms, known.warned_s
+    if silent_ms > UNRELAYED_MS and time_s >= warned_s + UNRELAYED_MS / 1_000:
+        name, warned_s = outbox[0], time_s
+        if dialect == "postgresql":
+            [(path,)] = await connection.execute("SELECT current_setting('search_path')")
+            name += f" (search_path: {path})"
+        log.warning(NO_RELAY, name)
+    if len(_sightings) >= _MAX_SIGHTINGS:
+        _sightings.clear()
+    relay = holder if silent_ms < 3 * table.LEASE_MS else ""
+    _sightings[outbox] = _Sighting(relay, time_s, warned_s)
+    return relay
 
 
 def _reading(name: str) -> Callable[..., Any]:

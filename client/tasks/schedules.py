@@ -9,19 +9,23 @@ from typing import Any, Generic, NamedTuple, ParamSpec, cast
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.current import current_client, current_sync_client
-from timeball.client.errors import Conflict, from_problem
+from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.calling import uses_django
 from timeball.client.messages import (
     OWNER_TAG,
+    CheckedJob,
     Every,
     JobChanged,
     JobPut,
     NamedJob,
     Recurring,
+    ScheduleChange,
     Timetable,
 )
 from timeball.client.messages.schedule_list import MAX_OWNER
+from timeball.client.outbox import adapters, schedule_changes
+from timeball.client.outbox.waiting import is_test_cluster
 from timeball.client.tasks.declared_job import (
     DECLARABLE,
     digest,
@@ -38,6 +42,8 @@ P = ParamSpec("P")
 _DAILY = Every(86_400_000)
 _HASH_CHARS = 16
 """Enough for one name per user: two that are shortened must not become the same."""
+_CHECK_MS = 2_000
+"""How long a transaction waits for the cluster to check a change that goes through an outbox."""
 
 
 class DeclaredSchedule(NamedTuple):
@@ -89,46 +95,41 @@ class ScheduleMethods(Generic[P]):
         """Create or update the schedule `name`, which calls the task with these arguments.
 
         It uses the current client, and stays until `delete_schedule`. A repeat changes nothing.
-        Inside Django's `atomic()`, it only has the cluster check the name and the schedule, and
-        returns None. The change is made after the commit, and not after a rollback. A crash just
-        after the commit loses it, so the call issues a `RuntimeWarning`.
+        Inside Django's `atomic()`, it returns None, and the change is made if and only if the
+        transaction commits: through the outbox, or without one just after the commit.
 
         Raises:
             TypeError: The arguments do not match, or the schedule does not recur.
             Conflict: Another task, or a declaration, uses this name in the queue.
             TimeballError: As for `Client.put_job`.
         """
-        client, job = current_sync_client().stepped, _job(self, schedule, args, kwargs)
-        if not django_transactions():
-            return run_sync(_put(client, self, name, job))
-        run_sync(_find(client, self, name, job["schedule"]))
-        _after_commit(self, lambda: run_sync(_put(client, self, name, job)))
-        return None
+        job = _job(self, schedule, args, kwargs)
+        if _in_transaction():
+            _change_at_commit(self, name, job)
+            return None
+        return cast("JobChanged", _change_now(self, name, job))
 
     async def aput_schedule(
         self, name: str, schedule: Timetable, /, *args: P.args, **kwargs: P.kwargs
     ) -> JobChanged | None:
         """Like `put_schedule`, for async code."""
-        if blocking := await _in_transaction_thread(self.put_schedule):
+        if blocking := await _in_transaction_thread(self.put_schedule, self, name):
             return cast("None", await blocking(name, schedule, *args, **kwargs))
         return await _put(current_client(), self, name, _job(self, schedule, args, kwargs))
 
     def delete_schedule(self, name: str) -> bool:
         """Cancel a schedule of `put_schedule` and its unfinished runs. Return whether it existed.
 
-        Inside Django's `atomic()`, it is cancelled after the commit, with a warning as for a put.
-        Raises `Conflict` if another task, or a declaration, uses this name in the queue.
+        Inside Django's `atomic()`, it follows the transaction as a put does, and returns True if
+        the cluster cannot be reached. Raises `Conflict` if another task, or a declaration, uses
+        this name in the queue.
         """
-        client = current_sync_client().stepped
-        if not django_transactions():
-            return run_sync(_delete(client, self, name))
-        job_id = run_sync(_find(client, self, name))
-        _after_commit(self, lambda: run_sync(_delete(client, self, name)))
-        return bool(job_id)
+        change = _change_at_commit if _in_transaction() else _change_now
+        return bool(change(self, name, None))
 
     async def adelete_schedule(self, name: str) -> bool:
         """Like `delete_schedule`, for async code."""
-        if blocking := await _in_transaction_thread(self.delete_schedule):
+        if blocking := await _in_transaction_thread(self.delete_schedule, self, name):
             return bool(await blocking(name))
         return await _delete(current_client(), self, name)
 
@@ -142,20 +143,89 @@ def django_transactions() -> list[Any]:
     return open_transactions()
 
 
-def _after_commit(task: Any, action: Callable[[], object]) -> None:
-    from timeball.client.outbox.django_transactions import after_commit, warn_of_schedule_change
+def _in_transaction() -> bool:
+    if not uses_django():
+        return False
+    from timeball.client.outbox.adapters.django import alias_in_transaction
 
-    warn_of_schedule_change(task.name)
-    after_commit(django_transactions(), action)
+    return bool(django_transactions() or alias_in_transaction())
 
 
-async def _in_transaction_thread(function: Callable[..., Any]) -> Callable[..., Any] | None:
-    """Return a form of `function` that runs in this coroutine's Django transaction, if any."""
+def _change_now(task: Any, name: str, job: Mapping[str, Any] | None) -> JobChanged | bool:
+    """Put `job`, or delete the schedule if it is None."""
+    _send_earlier_changes(task, name)
+    client = current_sync_client().stepped
+    if job is None:
+        return run_sync(_delete(client, task, name))
+    return run_sync(_put(client, task, name, job))
+
+
+def _send_earlier_changes(task: Any, name: str) -> None:
+    if uses_django() and not is_test_cluster():  # which has got them at their commit
+        from timeball.client.outbox.adapters import django
+
+        links = [django.shared(alias) for alias in django.aliases()]
+        schedule_changes.send_earlier_changes(links, current_sync_client(), _job_name(task, name))
+
+
+def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bool:
+    """Like `_change_now`, inside a transaction. Return whether the schedule may exist now."""
+    from timeball.client.outbox import django_transactions as transactions
+    from timeball.client.outbox.adapters.django import alias_in_transaction
+
+    client, alias = current_sync_client().stepped, alias_in_transaction()
+    seen: CheckedJob | None = None
+    try:
+        schedule = None if job is None else job["schedule"]
+        seen = run_sync(_find(client, task, name, schedule, _CHECK_MS if alias else None))
+        if alias and not run_sync(schedule_changes.takes_schedule_rows(client)):
+            alias = None
+    except (Unavailable, NotCaughtUp, OutcomeUnknown):
+        if alias is None:
+            raise
+    if alias is not None:
+        run_sync(_write(adapters.borrow(transactions.choose_outbox()), task, name, job, seen))
+    elif waits_for := django_transactions():
+        transactions.warn_of_schedule_change(task.name)
+        transactions.after_commit(waits_for, lambda: _change_now(task, name, job))
+    else:  # a transaction without `atomic()` has no hook for its commit
+        _change_now(task, name, job)
+    return seen is None or bool(seen.job_id)
+
+
+async def _write(
+    connection: adapters.Borrowed,
+    task: Any,
+    name: str,
+    job: Mapping[str, Any] | None,
+    seen: CheckedJob | None,
+) -> None:
+    change = ScheduleChange(
+        _job_name(task, name),
+        task.queue,
+        _owners(task),
+        seen_job_id=None if seen is None else seen.job_id,
+        seen_version=0 if seen is None else seen.version,
+    )
+    writer = schedule_changes.ScheduleWriter(connection, change)
+    await (writer.cancel(change.name) if job is None else writer.put_job(change.name, **job))
+
+
+async def _in_transaction_thread(
+    function: Callable[..., Any], task: Any, name: str
+) -> Callable[..., Any] | None:
+    """Return a form of `function` that runs in this coroutine's Django transaction.
+
+    If there is none, prepare a direct change of the schedule instead, as `_change_now` does.
+    """
     if not uses_django():
         return None
     from asgiref.sync import sync_to_async
 
-    return sync_to_async(function) if await sync_to_async(django_transactions)() else None
+    if await sync_to_async(_in_transaction)():
+        return sync_to_async(function)
+    await sync_to_async(_send_earlier_changes)(task, name)
+    return None
 
 
 def _job_name(task: Any, name: str) -> str:
@@ -195,20 +265,26 @@ async def _put(client: Client, task: Any, name: str, job: Mapping[str, Any]) -> 
 
 
 async def _delete(client: Client, task: Any, name: str) -> bool:
-    if job_id := await _find(client, task, name):
+    if job_id := (await _find(client, task, name)).job_id:
         await client.cancel(job_id)
     return bool(job_id)
 
 
-async def _find(client: Client, task: Any, name: str, schedule: Timetable | None = None) -> str:
-    """Return the id of the task's job of this name, or "". It needs only the role `submit`.
+async def _find(
+    client: Client,
+    task: Any,
+    name: str,
+    schedule: Timetable | None = None,
+    timeout_ms: int | None = None,
+) -> CheckedJob:
+    """Return the task's job of this name, whose id is "" if there is none.
 
-    With a `schedule`, also raise the error that a put with it would get.
+    It needs only the role `submit`. With a `schedule`, it also raises what a put with it would.
     """
     job_name = _job_name(task, name)
     probe = NamedJob(job_name, JobPut(queue=task.queue, schedule=normalized(schedule or _DAILY)))
-    (found,) = await client.check_schedules([probe])
-    if found.job_id and found.owner not in map(_owner, (task.name, *task.aliases)):
+    (found,) = await client.check_schedules([probe], timeout_ms=timeout_ms)
+    if found.job_id and found.owner not in _owners(task):
         user = f"is managed by {found.owner!r}" if found.owner else "belongs to no task"
         raise Conflict(
             f"the name {job_name!r} is taken by job {found.job_id}, which {user}: give the "
@@ -218,7 +294,11 @@ async def _find(client: Client, task: Any, name: str, schedule: Timetable | None
         error = from_problem(found.problem)
         if not isinstance(error, Conflict):  # the probe lacks the options that cannot change
             raise error
-    return found.job_id
+    return found
+
+
+def _owners(task: Any) -> list[str]:
+    return [_owner(name) for name in (task.name, *task.aliases)]
 
 
 def _owner(task: str) -> str:

@@ -133,7 +133,8 @@ def _change(
         changed += change(each, list(keys) or [row.key for row in each.rows(limit=_ALL)])
     click.echo(f"{len(changed)} {'row' if len(changed) == 1 else 'rows'} {outcome}")
     if missing := [key for key in keys if key not in changed]:
-        raise click.ClickException(f"no refused row has the key {', '.join(missing)}")
+        hint = ", or it changes a schedule: discard such a row" if change is Outbox.retry else ""
+        raise click.ClickException(f"no refused row has the key {', '.join(missing)}{hint}")
 
 
 @outbox.command()

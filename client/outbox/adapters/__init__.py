@@ -17,19 +17,39 @@ _MODULES = {
     "psycopg": "psycopg",
     "sqlite3": "sqlite",
 }
-_POSTGRESQL = re.compile(r"postgres(ql)?://|\s*(host|hostaddr|dbname|user|port|service)\s*=")
+_POSTGRESQL = re.compile(r"postgres(ql)?://|\s*\w+\s*=|(?s:.*)(?i:password)\s*=")
+_SQLITE_FILE = re.compile(r"(?!.*(?i:password)\s*=)[^\s:]+\.(db|sqlite3?)")
+"""A path such as `year=2026/shop.db` looks like a libpq string."""
+_FORWARDED = ("rollback", "commit", "execute", "cursor", "get_bind", "in_transaction")
 
 
 def borrow(connection: object) -> Borrowed:
     """Wrap a connection or session of the application. Raises TypeError for anything else."""
-    adapter = _module("django") if isinstance(connection, str) else _adapter_of(connection)
-    borrowed: Borrowed | None = adapter and adapter.borrow(connection)
+    inner = connection if isinstance(connection, str) else _unwrapped(connection)
+    adapter = _module("django") if isinstance(inner, str) else _adapter_of(inner)
+    borrowed: Borrowed | None = adapter and adapter.borrow(inner)
     if borrowed is None:
         raise TypeError(
-            "expected the connection or session that has the transaction: one of SQLAlchemy, "
-            f"psycopg 3, sqlite3 or Django, got {type(connection).__name__}"
+            "expected the connection or session that has the transaction, to PostgreSQL or SQLite: "
+            f"one of SQLAlchemy, psycopg 3, sqlite3 or Django, got {type(connection).__name__}"
         )
+    if inner is not connection:
+        borrowed.wrapper = connection
     return borrowed
+
+
+def _unwrapped(value: object) -> object:
+    """Return the connection or session whose methods a proxy passes on, or else the value."""
+    if _adapter_of(value) is not None:
+        return value
+    owners = (getattr(getattr(value, name, None), "__self__", None) for name in _FORWARDED)
+    return next(filter(_adapter_of, owners), value)
+
+
+def _is_postgresql(text: str) -> bool:
+    return bool(_POSTGRESQL.match(text)) and not (
+        _SQLITE_FILE.fullmatch(text) or os.path.isfile(text)
+    )
 
 
 def database(source: object) -> Database:
@@ -37,10 +57,13 @@ def database(source: object) -> Database:
     if isinstance(source, Database):
         return source
     found: Database | None = None
-    if isinstance(source, str) and _POSTGRESQL.match(source):
+    if isinstance(source, str) and _is_postgresql(source):
         found = _module("psycopg").database(source)
     elif isinstance(source, str) and "://" in source:
-        raise ValueError("expected a postgresql:// URL; for another URL, pass a SQLAlchemy engine")
+        raise ValueError(
+            "the outbox needs PostgreSQL or SQLite: expected a postgresql:// URL, the path of a "
+            "SQLite file, or a SQLAlchemy engine for either"
+        )
     elif isinstance(source, str | os.PathLike):
         found = _module("sqlite").database(source)
     elif callable(source) and _adapter_of(source) is None:
@@ -56,7 +79,7 @@ def database(source: object) -> Database:
 
 
 def _adopt(connect: Any) -> Any:
-    connection = connect()
+    connection = _unwrapped(connect())
     adopt = getattr(_adapter_of(connection), "adopt", None)
     if adopt is None:
         raise TypeError(

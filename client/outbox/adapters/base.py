@@ -3,72 +3,63 @@
 from __future__ import annotations
 
 import asyncio
-import selectors
-import socket
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from timeball.client.outbox.table import CHANNEL
-
-_POLL_S = {"sqlite": 0.02}
-_OTHER_POLL_S = 0.05
-_LISTENING_POLL_S = 0.25
-"""A connection pooler may accept LISTEN and never deliver a notification."""
+_ACTIVE, _IN_TRANSACTION = 1, 2
+"""Values of libpq's `PQtransactionStatus`."""
 
 
 class Link:
-    """A connection that commits each statement. `driver` is the DB-API connection under it."""
+    """A connection that commits each statement."""
 
     def __init__(
-        self, dialect: str, execute: Callable[..., list[Any]], close: Callable[[], Any], driver: Any
+        self, dialect: str, execute: Callable[..., list[Any]], close: Callable[[], Any]
     ) -> None:
         self.dialect = dialect
         self._execute = execute
         self.close = close
-        self._driver = driver
-        self._listens = self._notified = False
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """Run a statement and return its rows."""
         return self._execute(sql, parameters)
 
-    def listen(self, wanted: bool) -> None:
-        """Let commits end `wait`, if the driver is psycopg 2 or 3; or stop that."""
-        if wanted != self._listens and hasattr(self._driver, "notifies"):
-            if hasattr(self._driver, "add_notify_handler"):
-                verb = "add" if wanted else "remove"
-                getattr(self._driver, f"{verb}_notify_handler")(self._on_notification)
-            self.execute(f"{'LISTEN' if wanted else 'UNLISTEN'} {CHANNEL}")
-            self._listens = wanted
 
-    def wait(self, interrupt: socket.socket) -> None:
-        """Return when there may be new rows, or when `interrupt` is readable."""
-        with _Selector() as selector:
-            selector.register(interrupt, selectors.EVENT_READ)
-            if not self._listens:
-                selector.select(_POLL_S.get(self.dialect, _OTHER_POLL_S))
-            elif not self._take_notifications():  # one may have arrived during a statement
-                selector.register(self._driver.fileno(), selectors.EVENT_READ)
-                selector.select(_LISTENING_POLL_S)
-                self._take_notifications()
+def postgresql_link(
+    execute: Callable[..., list[Any]], close: Callable[[], Any], driver: Any
+) -> Link:
+    """Take over a new connection in autocommit mode. `driver` is the DB-API connection under it.
 
-    def _on_notification(self, _: object) -> None:
-        self._notified = True
+    It leaves nothing in the server's session, which a pooler may pass on: no prepared statement
+    and no setting. It works at read committed whatever the default is, because a serializable
+    read of the pending rows would make the application's transactions fail.
+    """
 
-    def _take_notifications(self) -> bool:
-        driver = self._driver
-        if hasattr(driver, "add_notify_handler"):
-            driver.pgconn.consume_input()
-            arrived = list(iter(driver.pgconn.notifies, None))
-        else:
-            driver.poll()
-            arrived, driver.notifies[:] = list(driver.notifies), []
-        notified, self._notified = self._notified, False
-        return notified or bool(arrived)
+    def at_read_committed(sql: str, parameters: Sequence[Any]) -> list[Any]:
+        execute("BEGIN ISOLATION LEVEL READ COMMITTED", ())
+        if not sql.startswith("SELECT"):  # a process that freezes must not keep its locks
+            execute("SET LOCAL idle_in_transaction_session_timeout = '3s'", ())
+        rows = execute(sql, parameters)
+        execute("COMMIT", ())
+        return rows
+
+    if hasattr(driver, "prepare_threshold"):
+        driver.prepare_threshold = None
+    try:
+        [(level,)] = execute("SELECT current_setting('transaction_isolation')", ())
+    except BaseException:
+        close()
+        raise
+    return Link("postgresql", execute if level == "read committed" else at_read_committed, close)
 
 
-_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
+def in_transaction(driver: Any) -> bool:
+    """Whether a connection of psycopg or asyncpg has a transaction. No I/O; from any thread."""
+    if hasattr(driver, "is_in_transaction"):
+        return bool(driver.is_in_transaction())
+    status = getattr(getattr(driver, "info", None), "transaction_status", None)
+    return status in (_ACTIVE, _IN_TRANSACTION)
 
 
 class Engine(Protocol):
@@ -84,7 +75,7 @@ class Database:
     """A database's name for messages, which has no password, and how to connect to it."""
 
     name: str
-    connect: Callable[[], Link]
+    connect: Callable[[], Link] = field(repr=False)
     in_test_thread: Callable[..., Awaitable[Any]] = asyncio.to_thread
     """Calls a function in a thread that sees the rows of the running test."""
 
@@ -96,6 +87,8 @@ class Borrowed:
     """
 
     is_async = False
+    wrapper: object = None
+    """The proxy through which the connection was found. It may lead to another one next time."""
 
     async def describe(self) -> tuple[str, Database]:
         """Return the dialect and the database."""
@@ -103,6 +96,10 @@ class Borrowed:
 
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """Run a statement and return its rows."""
+        raise NotImplementedError
+
+    async def driver(self) -> Any:
+        """Return the DB-API connection that the last statement ran on, for `in_transaction`."""
         raise NotImplementedError
 
     def for_async_caller(self) -> Borrowed:

@@ -14,7 +14,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from timeball.client.api.connection import resolve
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
@@ -67,11 +67,6 @@ def alias_in_transaction() -> str | None:
     return None
 
 
-async def alias_in_transaction_async() -> str | None:
-    """Like `alias_in_transaction`, for the thread in which this coroutine's queries run."""
-    return await sync_to_async(alias_in_transaction)() if aliases() else None
-
-
 class _Connection(Borrowed):
     def __init__(self, alias: str, is_async: bool = False) -> None:
         self._alias = alias
@@ -87,6 +82,9 @@ class _Connection(Borrowed):
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         rows: list[Any] = await self._run(lambda: shared(self._alias).execute(sql, parameters))
         return rows
+
+    async def driver(self) -> Any:
+        return await self._run(lambda: connections[self._alias].connection)
 
     async def relay_at_commit(self, relay: Callable[[Link], object]) -> None:
         await self._run(partial(_after_commit, self._alias, lambda: relay(shared(self._alias))))
@@ -116,21 +114,19 @@ def database(alias: str) -> Database:
 def shared(alias: str) -> Link:
     """Return this thread's own connection, which sees the rows of its open transaction."""
     connection = connections[alias]
-    return Link(connection.vendor, partial(_execute, connection), lambda: None, None)
+    return Link(connection.vendor, partial(_execute, connection), lambda: None)
 
 
 def _connect(alias: str) -> Link:
+    check_vendor(alias)
     if any(getattr(block, "_from_testcase", False) for block in connections[alias].atomic_blocks):
         return shared(alias)
     connection = connections.create_connection(alias)
+    # Not from the project's pool, which is sized for its requests.
+    options = {k: v for k, v in connection.settings_dict["OPTIONS"].items() if k != "pool"}
+    connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
     connection.ensure_connection()
     connection.set_autocommit(True)
-    driver = connection.connection
-
-    def close() -> None:
-        if connection.vendor == "postgresql":
-            driver.close()  # a pool must not hand out a connection that listens
-        connection.close()
 
     def execute(sql: str, parameters: Sequence[Any]) -> list[Any]:
         try:
@@ -138,7 +134,9 @@ def _connect(alias: str) -> Link:
         finally:
             connection.queries_log.clear()
 
-    return Link(connection.vendor, execute, close, driver)
+    if connection.vendor == "sqlite":
+        return Link("sqlite", execute, connection.close)
+    return postgresql_link(execute, connection.close, connection.connection)
 
 
 def _execute(connection: BaseDatabaseWrapper, sql: str, parameters: Sequence[Any]) -> list[Any]:

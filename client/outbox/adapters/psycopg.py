@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -11,7 +13,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
 
 _DEFAULTS = {"connect_timeout": 10, "keepalives_idle": 10, "tcp_user_timeout": 30_000}
 """A relay must notice a server that has vanished without closing the connection."""
@@ -36,6 +38,9 @@ class _Connection(Borrowed):
             await cursor.execute(sql.replace("?", "%s"), parameters)
             return await cursor.fetchall() if cursor.description else []
 
+    async def driver(self) -> Any:
+        return self._connection
+
 
 def borrow(connection: object) -> Borrowed | None:
     """Wrap a connection."""
@@ -45,18 +50,31 @@ def borrow(connection: object) -> Borrowed | None:
 
 
 def database(conninfo: str, **more: Any) -> Database:
-    """Describe the database at a URL or connection string."""
-    given: dict[str, Any] = _DEFAULTS | conninfo_to_dict(conninfo, **more)
-    name = f"{given.get('host', '')}:{given.get('port', 5432)}/{given.get('dbname', '')}"
-    # Prepared statements do not work through every connection pooler.
-    return Database(name, lambda: adopt(psycopg.connect(prepare_threshold=None, **given)))
+    """Describe the database at a URL or connection string. Raises ValueError."""
+    given: dict[str, Any] = _DEFAULTS | _parse(conninfo, **more)
+    host = given.get("host") or given.get("hostaddr") or given.get("service", "")
+    name = f"{host}:{given.get('port', 5432)}/{given.get('dbname', '')}"
+    return Database(name, lambda: adopt(psycopg.connect(**given)))
+
+
+def _parse(conninfo: str, **more: Any) -> dict[str, Any]:
+    """No error quotes the text, as libpq's do: any part of a malformed one may be the password."""
+    with suppress(psycopg.Error):
+        given = conninfo_to_dict(conninfo, **more)
+        host, port = str(given.get("host", "")), str(given.get("port", ""))
+        if not re.match(r"[^/@][^/,]*@", host) and re.fullmatch(r"[\d,\s]*", port):
+            return given
+    raise ValueError(
+        "the outbox's PostgreSQL URL or connection string is malformed: check its keywords, and "
+        "percent-encode or quote a password that has special characters"
+    )
 
 
 def adopt(connection: psycopg.Connection[Any]) -> Link:
     """Take over a new connection."""
     connection.commit()
     connection.autocommit = True
-    return Link("postgresql", partial(_execute, connection), connection.close, connection)
+    return postgresql_link(partial(_execute, connection), connection.close, connection)
 
 
 def _execute(connection: psycopg.Connection[Any], sql: str, parameters: Sequence[Any]) -> list[Any]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import itertools
 import re
+import sys
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -15,13 +16,18 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
-from timeball.client.outbox.adapters.base import Borrowed, Database, Link
+from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
+from timeball.client.outbox.table import require_dialect
+from timeball.client.transport.scopes import current_loop
 
 
 class _Connection(Borrowed):
     def __init__(self, given: Any) -> None:
         self._given = given
-        self.is_async = inspect.iscoroutinefunction(given.execute)
+        module = sys.modules.get("sqlalchemy.ext.asyncio")
+        self.is_async = module is not None and isinstance(
+            given, module.AsyncSession | module.AsyncConnection | module.async_scoped_session
+        )
 
     async def describe(self) -> tuple[str, Database]:
         engine: Engine = await self._run(lambda connection: connection.engine)
@@ -30,6 +36,9 @@ class _Connection(Borrowed):
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         rows: list[Any] = await self._run(partial(_execute, sql=sql, parameters=parameters))
         return rows
+
+    async def driver(self) -> Any:
+        return await self._run(lambda connection: connection.connection.driver_connection)
 
     async def _run(self, function: Callable[[Connection], Any]) -> Any:
         given = self._given
@@ -46,9 +55,11 @@ def borrow(connection: object) -> Borrowed | None:
 
 
 def database(given: Any) -> Database:
-    """Describe the database of an `Engine` or `AsyncEngine`."""
+    """Describe the database of an `Engine` or `AsyncEngine`. Raises ValueError."""
     engine: Engine = getattr(given, "sync_engine", given)
-    name = engine.url.set(query={}).render_as_string(hide_password=True)
+    require_dialect(engine.dialect.name)
+    host = engine.url.host and engine.url.host.rpartition("@")[2]  # of a password with an "@"
+    name = engine.url.set(host=host, query={}).render_as_string(hide_password=True)
     return Database(name, partial(_connect, engine))
 
 
@@ -62,7 +73,11 @@ def _connect(engine: Engine) -> Link:
         def run(function: Callable[..., Any], *args: Any) -> Any:
             if loop is None:
                 return function(*args)
-            return loop.run_until_complete(greenlet_spawn(function, *args))
+            complete = partial(loop.run_until_complete, greenlet_spawn(function, *args))
+            if current_loop() is None:
+                return complete()
+            with ThreadPoolExecutor(1) as thread:  # a thread runs one loop at a time
+                return thread.submit(complete).result()
 
         pool = engine.pool
         if not isinstance(pool, StaticPool | SingletonThreadPool):  # these are in-memory databases
@@ -71,14 +86,15 @@ def _connect(engine: Engine) -> Link:
         connection = run(Connection, engine, run(pool.connect))
         stack.callback(run, connection.close)
 
-        def execute(sql: str, parameters: Sequence[Any]) -> list[Any]:
+        def execute_and_commit(sql: str, parameters: Sequence[Any]) -> list[Any]:
             with connection.begin():
                 return _execute(connection, sql, parameters)
 
-        if engine.dialect.name == "postgresql":
-            run(partial(connection.execution_options, isolation_level="AUTOCOMMIT"))
+        if engine.dialect.name == "sqlite":
+            return Link("sqlite", partial(run, execute_and_commit), stack.pop_all().close)
+        run(partial(connection.execution_options, isolation_level="AUTOCOMMIT"))
         driver = connection.connection.driver_connection
-        return Link(engine.dialect.name, partial(run, execute), stack.pop_all().close, driver)
+        return postgresql_link(partial(run, _execute, connection), stack.pop_all().close, driver)
 
 
 def _execute(connection: Connection, sql: str, parameters: Sequence[Any]) -> list[Any]:

@@ -46,7 +46,7 @@ def adopt(connection: sqlite3.Connection) -> Link:
         with connection:
             return _execute(connection, sql, parameters)
 
-    return Link("sqlite", execute, connection.close, None)
+    return Link("sqlite", execute, connection.close)
 
 
 def _execute(connection: sqlite3.Connection, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:

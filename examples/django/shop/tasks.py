@@ -76,11 +76,7 @@ def send_catalogue(email: str) -> None:
 
 @app.task
 def sync_subscription(email: str) -> None:
-    """Make a customer's schedule match the database.
-
-    A view could call `put_schedule` itself. As a task it goes through the outbox, so it also
-    happens if the cluster is down at the commit.
-    """
+    """Make a customer's schedule match the database, in whichever order requests have committed."""
     if found := Subscription.objects.filter(email=email).first():
         send_catalogue.put_schedule(f"catalogue-{email}", Cron("0 7 * * *", found.time_zone), email)
     else:

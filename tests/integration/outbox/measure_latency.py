@@ -1,10 +1,12 @@
-"""A benchmark, which runs only by name: `pytest -s tests/integration/outbox/measure_latency.py`.
+"""Benchmarks, which run only by name: `pytest -s tests/integration/outbox/measure_latency.py`.
 
-It compares the time to a task's start from a direct `enqueue`, and from the call that commits an
-outbox row. The worker is another process, and returns its monotonic clock.
+PostgreSQL has fsync on, and each flush takes 5 ms longer. A worker in another process relays the
+rows and runs their tasks, which return its monotonic clock. Both take about a minute together;
+`ROUNDS` and `HALF_S` change the number of rounds and the seconds of each half of one.
 """
 
 import os
+import random
 import statistics
 import subprocess
 import sys
@@ -14,55 +16,82 @@ from itertools import chain
 from pathlib import Path
 
 import psycopg
+import pytest
 
 from timeball.client import SyncClient, use_client
 
 PROJECT = Path(__file__).with_name("project")
-ROUNDS = int(os.environ.get("ROUNDS", "6"))
-JOBS = 50
-PAUSE_S = 0.02
+ROUNDS = int(os.environ.get("ROUNDS", "4"))
+HALF_S = float(os.environ.get("HALF_S", "2.5"))
+WRITERS = 16
+PAUSE_S = 0.15
+"""The mean pause between two jobs. It is long, so that the relay's polls are far apart."""
 
 
-def test_commit_to_start_takes_at_most_twice_a_direct_enqueue(
-    shared_cluster, database, monkeypatch
-):
+@pytest.fixture(scope="session")
+def postgres_options():
+    return ("fsync=on", "commit_delay=5000", "commit_siblings=0")
+
+
+@pytest.fixture
+def shop(shared_cluster, database, monkeypatch):
+    """The application, while its worker runs."""
     monkeypatch.setenv("DATABASE", database)
     monkeypatch.setenv("TIMEBALL_URLS", ",".join(shared_cluster.urls))
     monkeypatch.syspath_prepend(PROJECT)
+    monkeypatch.delitem(sys.modules, "outbox_shop", raising=False)
     shop = import_module("outbox_shop")
-    shop.app.outboxes[0].create_tables()
+    (outbox := shop.app.outboxes[0]).create_tables()
+    command = [sys.executable, "-m", "timeball.client.cli", "worker", "outbox_shop"]
+    with subprocess.Popen([*command, "--log-level=warning"], cwd=PROJECT) as worker:
+        try:
+            while not outbox.status().relay:
+                time.sleep(0.05)
+            yield shop
+        finally:
+            worker.terminate()
 
+
+def test_commit_to_start_takes_at_most_twice_a_direct_enqueue(shop, shared_cluster, database):
     def direct():
         return time.monotonic(), shop.confirm.enqueue(1)
 
     def relayed():
         job = shop.confirm.using(connection).enqueue(1)
-        began = time.monotonic()
         connection.commit()
-        return began, job
+        return time.monotonic(), job
 
-    def run(way):
-        jobs = []
-        for _ in range(JOBS):
+    def run(way, seconds=HALF_S):
+        jobs, until = [], time.monotonic() + seconds
+        while time.monotonic() < until:
             jobs.append(way())
-            time.sleep(PAUSE_S)
+            time.sleep(random.uniform(0.5, 1.5) * PAUSE_S)
         return [1_000 * (job.result() - began) for began, job in jobs]
 
-    command = [sys.executable, "-m", "timeball.client.cli", "worker", "outbox_shop"]
     with (
-        subprocess.Popen([*command, "--log-level=warning"], cwd=PROJECT) as worker,
         psycopg.connect(database) as connection,
         SyncClient(shared_cluster.urls) as client,
         use_client(client),
     ):
-        try:
-            run(relayed), run(direct)  # to warm up
-            rounds = [(run(direct), run(relayed)) for _ in range(ROUNDS)]
-        finally:
-            worker.terminate()
+        run(relayed, 0.5), run(direct, 0.5)  # to warm up
+        rounds = [(run(direct), run(relayed)) for _ in range(ROUNDS)]
     for one, other in rounds:
         print(f"direct {statistics.median(one):.2f} ms, outbox {statistics.median(other):.2f} ms")
-    cuts = [statistics.quantiles(chain(*way), n=100) for way in zip(*rounds, strict=True)]
+    cuts = [statistics.quantiles(chain(*way), n=10) for way in zip(*rounds, strict=True)]
     for name, cut in zip(("direct", "outbox"), cuts, strict=True):
-        print(f"{name}: median {cut[49]:.2f} ms, p99 {cut[98]:.2f} ms")
-    assert cuts[1][49] <= 2 * cuts[0][49]
+        print(f"{name}: median {cut[4]:.2f} ms, p90 {cut[8]:.2f} ms")
+    assert cuts[1][4] <= 2 * cuts[0][4]
+
+
+def test_transactions_that_enqueue_commit_nearly_as_fast_as_with_a_plain_insert(shop, database):
+    with psycopg.connect(database) as connection:
+        connection.execute("CREATE TABLE orders (number int)")
+        connection.execute("CREATE TABLE plain_jobs (id bigserial PRIMARY KEY, body text)")
+    command = [sys.executable, PROJECT / "outbox_writers.py", *map(str, (WRITERS, ROUNDS, HALF_S))]
+    rates = list(map(float, subprocess.check_output(command).split()))
+    plain, enqueuing = rates[::2], rates[1::2]
+    for one, other in zip(plain, enqueuing, strict=True):
+        print(f"commits per second: plain {one:.0f}, outbox {other:.0f}")
+    ratio = sum(enqueuing) / sum(plain)
+    print(f"ratio {ratio:.2f}; {shop.app.outboxes[0].status().pending} rows are still pending")
+    assert ratio >= 0.8

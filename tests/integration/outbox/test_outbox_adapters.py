@@ -1,6 +1,5 @@
 """Each database library writes rows in its own transactions, and a real worker relays them."""
 
-import asyncio
 import sqlite3
 import uuid
 from contextlib import asynccontextmanager, closing
@@ -13,7 +12,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from timeball.client import App, Client, NotCommitted, Outbox, Worker, Workflow, use_client
-from timeball.client.outbox.adapters import base
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -40,14 +38,43 @@ async def with_sqlite(_, path):
         yield path, one, one.execute
 
 
-def with_sqlalchemy(is_async, is_session, sqlite=False):
+class Proxy:
+    """Like the wrappers of tracing libraries and of web frameworks."""
+
+    def __init__(self, target):
+        self._target = target
+
+    def __getattr__(self, name):
+        return getattr(self._target, name)
+
+    def commit(self):
+        return self._target.commit()
+
+
+class DecoratedSession(AsyncSession):
+    """Like SQLModel's, whose `execute` is a plain function that returns a coroutine."""
+
+    def execute(self, *args, **kwargs):
+        return super().execute(*args, **kwargs)
+
+
+def proxied(connect):
+    @asynccontextmanager
+    async def connect_proxy(database, path):
+        async with connect(database, path) as (source, connection, execute):
+            yield source, Proxy(connection), execute
+
+    return connect_proxy
+
+
+def with_sqlalchemy(is_async, is_session, sqlite=False, session=None):
     @asynccontextmanager
     async def connect(database, path):
         make = create_async_engine if is_async else sqlalchemy.create_engine
         driver = "sqlite+aiosqlite" if is_async else "sqlite"
         engine = make(f"{driver}:///{path}") if sqlite else engine_of(make, database)
-        session = AsyncSession if is_async else Session
-        one = session(engine) if is_session else await done(engine.connect())
+        kind = session or (AsyncSession if is_async else Session)
+        one = kind(engine) if is_session else await done(engine.connect())
         yield engine, one, lambda sql: one.execute(sqlalchemy.text(sql))
         await done(one.close())
         await done(engine.dispose())
@@ -67,6 +94,9 @@ LIBRARIES = {
     "connection-sqlite": with_sqlalchemy(is_async=False, is_session=False, sqlite=True),
     "async-connection": with_sqlalchemy(is_async=True, is_session=False),
     "async-session-sqlite": with_sqlalchemy(is_async=True, is_session=True, sqlite=True),
+    "async-subclass": with_sqlalchemy(is_async=True, is_session=True, session=DecoratedSession),
+    "session-proxy": proxied(with_sqlalchemy(is_async=False, is_session=True)),
+    "psycopg-proxy": proxied(with_psycopg),
 }
 
 
@@ -80,7 +110,7 @@ async def test_jobs_exist_only_for_what_the_transaction_commits(
         Client(shared_cluster.urls) as client,
     ):
         outbox = Outbox(source)
-        await asyncio.to_thread(outbox.create_tables)
+        outbox.create_tables()
         app = App("shop", queue=queue, outbox=outbox)
 
         @app.task
@@ -105,6 +135,7 @@ async def test_jobs_exist_only_for_what_the_transaction_commits(
             with pytest.raises(NotCommitted):
                 await many[0].result()
             await done(connection.commit())
+            assert outbox.status().pending == 4
             async with Worker(client, tasks=[double]):
                 assert [await job.result() for job in many] == [8, 10]
                 assert await double.aget_result(kept.execution_id) == 4
@@ -115,10 +146,7 @@ async def test_jobs_exist_only_for_what_the_transaction_commits(
         assert sorted(filter(None, numbers)) == [2, 4, 5, 6]
 
 
-async def test_relay_is_notified_and_reconnects_after_losing_its_connection(
-    database, shared_cluster, monkeypatch, caplog
-):
-    monkeypatch.setattr(base, "_LISTENING_POLL_S", 3_600)
+async def test_relay_reconnects_after_losing_its_connection(database, shared_cluster, caplog):
     app = App("shop", queue=f"outbox-{uuid.uuid4().hex}", outbox=(outbox := Outbox(database)))
     outbox.create_tables()
 

@@ -1,6 +1,6 @@
 """Every committed transaction has exactly one job, while processes are killed at random.
 
-`OUTBOX_TRANSACTIONS=10000 pytest -s` on this file runs the full size, for a few minutes.
+`OUTBOX_TRANSACTIONS=10000 pytest -s` on this file runs the full size, for a few minutes a route.
 """
 
 import asyncio
@@ -61,16 +61,18 @@ def last_number(database):
 
 
 @pytest.mark.timeout(120 + TRANSACTIONS // 20)
-async def test_each_committed_transaction_has_one_job_whatever_is_killed(database, tmp_path):
+@pytest.mark.parametrize("route", ["database", "pgbouncer"])
+async def test_each_committed_transaction_has_one_job_whatever_is_killed(route, request, tmp_path):
+    database = request.getfixturevalue(route)
     (outbox := Outbox(database)).create_tables()
     with psycopg.connect(database) as connection:
         connection.execute("CREATE TABLE orders (number int); CREATE SEQUENCE numbers")
     faults = Counter()
     async with LocalCluster.in_directory(tmp_path / "cluster", limits=LIMITS) as cluster:
-        variables = {"DATABASE": database, "PYTHONPATH": str(PROJECT)}
+        variables = {"DATABASE": database, "PYTHONPATH": str(PROJECT), "FAULT_RATE": "0.01"}
         variables["TIMEBALL_URLS"] = ",".join(cluster.urls)
         submitters = Programs(2, SUBMITTER, variables, tmp_path / "submitters.log")
-        workers = Programs(2, WORKER, variables | {"FAULT_RATE": "0.01"}, tmp_path / "workers.log")
+        workers = Programs(2, WORKER, variables, tmp_path / "workers.log")
 
         async def kill_submitter():
             random.choice(submitters.processes).kill()
@@ -120,6 +122,7 @@ async def test_each_committed_transaction_has_one_job_whatever_is_killed(databas
     with psycopg.connect(database) as connection:
         orders = Counter(number for (number,) in connection.execute("SELECT * FROM orders"))
     faults.update(line for line in workers.log.read_text().splitlines() if "fault:" in line)
+    faults["kill_submitter"] += submitters.log.read_text().count("fault:")
     print(f"{orders.total()} of {TRANSACTIONS} committed, {jobs.total()} jobs; {dict(faults)}")
     assert jobs == orders
     assert orders.total() >= TRANSACTIONS * 2 // 3 - faults["kill_submitter"]

@@ -5,19 +5,28 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from support.building import python_with_django_6
+
 PROJECT = Path(__file__).with_name("project")
 
 
-def test_django_project_enqueues_through_its_outboxes(shared_cluster, database, tmp_path):
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("version", [5, 6])
+def test_django_project_enqueues_through_its_outboxes(version, shared_cluster, database, tmp_path):
+    python, path = sys.executable, []
+    if version == 6:
+        python, path = python_with_django_6(tmp_path, with_server=True)
     variables = {
-        "PYTHONPATH": str(PROJECT),
+        "PYTHONPATH": os.pathsep.join(map(str, [PROJECT, *path])),
         "DJANGO_SETTINGS_MODULE": "outbox_settings",
         "DATABASE": database,
-        "QUEUE": "django-outbox",
+        "QUEUE": f"django-outbox-{version}",
         "TIMEBALL_URLS": ",".join(shared_cluster.urls),
     }
     done = subprocess.run(
-        [sys.executable, PROJECT / "outbox_checks.py"],
+        [python, PROJECT / "outbox_checks.py"],
         cwd=tmp_path,
         env=os.environ | variables,
         capture_output=True,
@@ -26,4 +35,4 @@ def test_django_project_enqueues_through_its_outboxes(shared_cluster, database, 
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 2 tests" in done.stderr
+    assert "Ran 3 tests" in done.stderr

@@ -2,11 +2,13 @@
 
 from mutants.mutant import Mutant
 
-SEND = "cluster/state/apply/outbox.py::send_row"
+APPLY = "cluster/state/apply/outbox.py"
+SEND = f"{APPLY}::send_row"
 SENDER = "client/outbox/sender.py::Sender"
 TABLE = "client/outbox/table.py::Table"
 DIES = "test_row_is_created_once_although_its_relay_dies_and_none_follows_for_days"
 FROZEN = "test_frozen_relay_creates_nothing_after_the_cluster_has_forgotten_its_rows"
+WAITING_PUT = "test_delete_does_not_overtake_a_put_that_waits_for_room"
 
 RULES = (
     Mutant(
@@ -93,8 +95,72 @@ RULES = (
         "schedule-outlives-rollback",
         "A schedule that is put inside a transaction does not exist after a rollback.",
         "client/tasks/schedules.py::ScheduleMethods.put_schedule",
-        "if not django_transactions():",
-        "if True:",
+        "if _in_transaction():",
+        "if False:",
         ["test_tasks_see_the_rows_of_a_django_test"],
+    ),
+    Mutant(
+        "outbox-row-undoes-a-direct-change",
+        "A row does not revive or overwrite a schedule that was changed after it was written.",
+        f"{APPLY}::_may_replace",
+        "seen is None or seen == present",
+        "True",
+        ["test_late_row_does_not_undo_a_change_from_elsewhere"],
+    ),
+    Mutant(
+        "outbox-row-trusts-an-older-cancel",
+        "A row's cancel of an earlier job does not explain why a later one is gone.",
+        f"{APPLY}::_may_replace",
+        " and by_rows.id >= seen[0]",
+        "",
+        ["test_late_row_does_not_undo_a_change_from_elsewhere"],
+    ),
+    Mutant(
+        "outbox-schedule-row-overtakes-an-earlier-one",
+        "The changes of one schedule are applied in their order.",
+        "cluster/api/endpoints/outbox.py::send_rows",
+        "job, None, after, change",
+        'job, None, "", change',
+        [WAITING_PUT],
+    ),
+    Mutant(
+        "outbox-half-request-overtakes-the-other",
+        "The rows of a request that is split keep their order.",
+        f"{SENDER}._send",
+        "else settled)",
+        "else list(settled))",
+        [WAITING_PUT],
+    ),
+    Mutant(
+        "outbox-refused-schedule-row-is-retried",
+        "A refused change of a schedule is never sent again.",
+        f"{TABLE}.retry",
+        " AND kind <> 'schedule'",
+        "",
+        ["test_late_row_does_not_undo_a_change_from_elsewhere"],
+    ),
+    Mutant(
+        "outbox-dropped-row-is-not-released",
+        "No row that was committed before a direct change of a schedule is applied after it.",
+        "client/outbox/schedule_changes.py::_send_or_drop",
+        "sender.release()",
+        "pass",
+        ["test_direct_change_is_not_undone_by_a_row_that_a_relay_has_in_hand"],
+    ),
+    Mutant(
+        "outbox-own-row-goes-to-another-cluster",
+        "A process sends its own rows only to the cluster of the outbox's relay.",
+        "client/outbox/writer.py::Writer._write",
+        "relay.endswith(name_suffix(cluster))",
+        "relay",
+        ["test_process_does_not_send_rows_that_belong_to_another_cluster"],
+    ),
+    Mutant(
+        "outbox-own-row-overtakes-another",
+        "A process does not send its own row before an earlier one.",
+        "client/outbox/own_rows.py::_OwnRows._first_if_own",
+        "itertools.takewhile",
+        "filter",
+        ["test_own_row_does_not_overtake_that_of_another_process"],
     ),
 )

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 import unittest
+import warnings
 from contextlib import suppress
 
 import django
@@ -71,6 +72,26 @@ class WithWorker(unittest.TestCase):
         self.assertRaises(NotCommitted, lost.result)
         self.assertRaisesRegex(Exception, lost_result.id, lost_result.refresh)
         self.assertEqual(len(jobs()), 6)
+
+
+class OtherDatabase(unittest.TestCase):
+    def test_enqueue_warns_of_a_transaction_that_its_job_does_not_follow(self):
+        enqueues = (double.enqueue, async_to_sync(double.aenqueue))
+        with SyncVirtualCluster() as cluster, use_client(cluster.client()):
+            for enqueue in enqueues:
+                with transaction.atomic("plain"), self.assertWarnsRegex(RuntimeWarning, "'plain'"):
+                    enqueue(1)
+            for enqueue in (*enqueues, triple.enqueue):
+                with (
+                    suppress(KeyError),
+                    transaction.atomic(),
+                    transaction.atomic("local"),
+                ):
+                    with self.assertWarnsRegex(RuntimeWarning, "only the transaction on 'default'"):
+                        enqueue(1)
+                    with warnings.catch_warnings(action="error"):
+                        double.using("local").enqueue(1)
+                    raise KeyError
 
 
 class InTestCase(test.TestCase):

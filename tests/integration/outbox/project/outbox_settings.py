@@ -2,6 +2,8 @@
 
 import os
 
+import django
+
 _database = dict(part.split("=") for part in os.environ["DATABASE"].split())
 
 SECRET_KEY = "test"
@@ -15,7 +17,9 @@ DATABASES = {
     "local": {"ENGINE": "django.db.backends.sqlite3", "NAME": "local.sqlite3"},
     "plain": {"ENGINE": "django.db.backends.sqlite3", "NAME": "plain.sqlite3"},
 }
-INSTALLED_APPS = ["django_tasks", "timeball.client.django", "timeball.client.django.outbox"]
+INSTALLED_APPS = ["timeball.client.django", "timeball.client.django.outbox"]
+if django.VERSION < (6,):
+    INSTALLED_APPS.append("django_tasks")
 TIMEBALL_OUTBOX_DATABASES = ["default", "local"]
 TASKS = {
     "default": {

@@ -1,6 +1,7 @@
 """An application with an outbox in `DATABASE`. As a program, it places orders.
 
-Its relays die or freeze of themselves at the worst moments, which a random signal seldom hits.
+Its relays, and its threads that send their own rows, die or freeze of themselves at the worst
+moments, which a random signal seldom hits.
 """
 
 import os
@@ -37,12 +38,14 @@ def with_fault(method, number):
 
 if FAULT_RATE:
     Table.mark_sent = with_fault(Table.mark_sent, signal.SIGKILL)
+if FAULT_RATE and __name__ != "__main__":  # the test would wait for a frozen submitter
     Sender._send = with_fault(Sender._send, signal.SIGSTOP)
 
 
 def place_orders(last, pause_s):
     """Roll back every third transaction."""
-    with psycopg.connect(os.environ["DATABASE"], autocommit=True) as connection:
+    options = {"autocommit": True, "prepare_threshold": None}  # as PgBouncer needs
+    with psycopg.connect(os.environ["DATABASE"], **options) as connection:
         while (order := connection.execute("SELECT nextval('numbers')").fetchone()[0]) <= last:
             with connection.transaction(force_rollback=order % 3 == 0):
                 connection.execute("INSERT INTO orders VALUES (%s)", [order])

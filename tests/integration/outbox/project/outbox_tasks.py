@@ -1,10 +1,13 @@
 """One task of each kind."""
 
 import os
+from importlib import import_module
 
-import django_tasks
+import django
 
 from timeball.client import task
+
+django_tasks = import_module("django_tasks" if django.VERSION < (6,) else "django.tasks")
 
 
 @task(queue=os.environ["QUEUE"])

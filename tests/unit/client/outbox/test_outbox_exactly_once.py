@@ -4,6 +4,7 @@ import pytest
 
 from timeball.client import Idempotency, NewJob, Workflow
 from timeball.client.messages import OutboxRow
+from timeball.client.outbox.own_rows import _OwnRows
 from timeball.cluster.state.schema.outbox import RELEASED_KEPT
 
 KEY = "k" * 32
@@ -104,6 +105,13 @@ def test_next_relay_releases_the_keys_of_one_that_died(shop):
     assert shop.states() == ["sent"]
     shop.sender().release()
     assert shop.states() == ["done"]
+
+
+def test_own_row_does_not_overtake_that_of_another_process(shop):
+    first, _, third = (shop.commit(number).job_id.removeprefix("outbox:") for number in range(3))
+    own = _OwnRows(shop.outbox.database, shop.client.stepped.connection_settings)
+    shop.sender().send(lambda pending: own._first_if_own({first, third}, pending))
+    assert shop.states() == ["sent", "pending", "pending"]
 
 
 def test_index_from_another_cluster_is_stale(shop):

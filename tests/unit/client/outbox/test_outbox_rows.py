@@ -5,11 +5,14 @@ import os
 import sqlite3
 import subprocess
 import sys
+import traceback
 from datetime import timedelta
 
 import pytest
+import sqlalchemy
 from click.testing import CliRunner
 from msgspec.structs import replace
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from timeball.client import (
     After,
@@ -132,6 +135,73 @@ def test_the_handle_of_a_row_sends_a_message_to_its_job(shop):
     sent = job.send_message("approval", {"by": "ann"})
     assert sent.execution_id == shop.outbox.created(job.job_id).execution_id
     assert [one.value for one in shop.client.unread_messages(sent.execution_id)] == [{"by": "ann"}]
+
+
+def test_calls_that_need_the_clusters_id_explain_the_id_of_a_row(shop):
+    row_id, client = shop.commit(1).job_id, shop.client
+    for call in (client.cancel, client.job, client.wait, client.rerun, client.cancel_workflow):
+        with pytest.raises(NotFound, match=r"Outbox\.created"):
+            call(row_id)
+    with pytest.raises(NotFound, match=r"Outbox\.created"):
+        client.send_message(row_id, "approval")
+    with pytest.raises(InvalidRequest, match=r"Outbox\.created"):
+        list(client.executions(job=row_id))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "sslmode=disable host=db password=hunter2 dbname=shop",
+        " password = 'hunter2 x' dbname=shop host=db",
+        "postgresql://ann:hunter2@db/shop?sslmode=disable",
+    ],
+)
+def test_any_libpq_string_names_its_database_without_the_password(text):
+    assert repr(Outbox(text)) == "<outbox of db:5432/shop>"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "sslmod=disable password=hunter2",
+        "password=two hunter2",
+        "Server=db;Password=hunter2",
+        "postgresql://ann:x@hunter2@db/shop",
+        "postgresql://ann:hunter2/x@db/shop",
+        "postgresql://ann:hunter2%zz@db/shop",
+        "mysql://ann:hunter2@db/shop",
+    ],
+)
+def test_malformed_connection_string_is_refused_without_quoting_it(text):
+    with pytest.raises(ValueError, match="PostgreSQL") as caught:
+        Outbox(text)
+    assert "hunter2" not in "".join(traceback.format_exception(caught.value))
+
+
+def test_sqlite_path_may_contain_an_equals_sign():
+    assert Outbox("year=2026/shop.db").name.endswith("/year=2026/shop.db")
+
+
+def test_mysql_is_refused(shop):
+    engine = sqlalchemy.create_engine("mysql+pymysql://ann@db/shop", module=sqlite3)
+    with pytest.raises(ValueError, match="needs PostgreSQL or SQLite, and this database is mysql"):
+        Outbox(engine)
+
+
+async def test_async_engine_works_inside_the_event_loop_of_a_test():
+    engine, ran = create_async_engine("sqlite+aiosqlite://"), []
+    (outbox := Outbox(engine)).create_tables()
+
+    @App("shop", outbox=outbox).task
+    def note(number: int) -> None:
+        ran.append(number)
+
+    with ImmediateCluster():
+        async with AsyncSession(engine) as session, session.begin():
+            await note.using(session).aenqueue(7)
+        outbox.relay()
+    assert (ran, outbox.status().pending) == ([7], 0)
+    await engine.dispose()
 
 
 def test_refused_row_is_kept_reported_and_blocks_no_other(shop, tmp_path, caplog):

@@ -38,9 +38,11 @@ from timeball.client import (  # noqa: E402
     App,
     Cron,
     InvalidRequest,
+    Unavailable,
     current_execution,
     current_sync_client,
 )
+from timeball.client.django.outbox import outboxes  # noqa: E402
 from timeball.client.testing import (  # noqa: E402
     ImmediateCluster,
     RealClusterForbidden,
@@ -49,6 +51,7 @@ from timeball.client.testing import (  # noqa: E402
     VirtualCluster,
     forbid_real_clusters,
 )
+from timeball.cluster.state.schema import feature_levels  # noqa: E402
 
 django_task = __import__(API, fromlist=["task"]).task
 rows = Row.objects.filter(app_label="shop")
@@ -237,7 +240,7 @@ class InTransaction(TestCase):
         blocking = count.put_schedule, count.delete_schedule
         awaited = async_to_sync(count.aput_schedule), async_to_sync(count.adelete_schedule)
         for put, delete in (blocking, awaited):
-            with RecordingCluster(), self.assertWarnsRegex(RuntimeWarning, "change is lost"):
+            with RecordingCluster():
                 view(partial(put, "ann", Cron("0 7 * * *")), commit=False)
                 assert names() == []
                 view(partial(put, "ann", Cron("0 7 * * *")), commit=True)
@@ -248,13 +251,45 @@ class InTransaction(TestCase):
                 view(partial(delete, "ann"), commit=True)
                 assert names() == []
 
+    def test_schedule_is_put_although_the_process_dies_at_the_commit(self):
+        with RecordingCluster() as cluster, warnings.catch_warnings(action="ignore"):
+            with transaction.atomic():
+                count.put_schedule("ann", Cron("0 7 * * *"))
+                connection.run_on_commit.clear()
+            outboxes()[0].relay()
+            assert [each.name for each in cluster.client().schedules()] == ["default.ann"]
+
+    def test_schedule_is_put_although_the_cluster_is_down(self):
+        check = "timeball.client.api.client.Client.check_schedules"
+        with RecordingCluster() as cluster:
+            with unittest.mock.patch(check, side_effect=Unavailable("no leader")):
+                view(partial(count.put_schedule, "ann", Cron("0 7 * * *")), commit=True)
+            assert [each.name for each in cluster.client().schedules()] == ["default.ann"]
+
+    def test_direct_delete_follows_a_put_that_is_still_in_the_outbox(self):
+        as_in_production = unittest.mock.patch(
+            "timeball.client.tasks.schedules.is_test_cluster", return_value=False
+        )
+        for delete in (count.delete_schedule, async_to_sync(count.adelete_schedule)):
+            with RecordingCluster() as cluster, as_in_production:
+                with transaction.atomic():
+                    count.put_schedule("ann", Cron("0 7 * * *"))
+                    connection.run_on_commit.clear()
+                assert delete("ann")
+                outboxes()[0].relay()
+                assert list(cluster.client().schedules()) == []
+
     def test_schedule_change_that_a_crash_could_lose_warns_unless_that_is_accepted(self):
         put = partial(count.put_schedule, "ann", Cron("0 7 * * *"))
-        with RecordingCluster(), warnings.catch_warnings(action="error"):
-            for change in (put, partial(count.delete_schedule, "ann")):
-                with self.assertWarnsRegex(RuntimeWarning, "enqueue a task") as caught:
-                    view(change, commit=True)
-                assert caught.filename == __file__
+        older_cluster = unittest.mock.patch.object(feature_levels, "OUTBOX_SCHEDULES", 1_000)
+        no_app = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
+        with RecordingCluster() as cluster, warnings.catch_warnings(action="error"):
+            for change, left in ((put, 1), (partial(count.delete_schedule, "ann"), 0)):
+                for cause, remedy in ((older_cluster, "upgrade"), (no_app, "an outbox, or")):
+                    with cause, self.assertWarnsRegex(RuntimeWarning, remedy) as caught:
+                        view(change, commit=True)
+                    assert caught.filename == __file__
+                    assert len(list(cluster.client().schedules())) == left
                 change()
                 view(partial(transaction.on_commit, change), commit=True)
                 with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):

@@ -1,0 +1,126 @@
+"""Sends the rows of this process as soon as their transactions end, ahead of the relay's next poll.
+
+This only saves time. The relay sends whatever is left here, for whatever reason.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Hashable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any
+
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.outbox.adapters.base import Database, in_transaction
+from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
+from timeball.client.outbox.table import BATCH, NewRow, Table
+from timeball.client.transport.scopes import PerProcess
+
+_CHECK_S = 0.001
+"""How often an open transaction is checked. psycopg has no hook for a commit."""
+_WATCH_S = 1.0
+"""A transaction that stays open for longer after a write is left to the relay."""
+_BUSY_S = 0.5
+_FAILED_S = 60.0
+_IDLE_S = 30.0
+_MAX_THREADS = 4
+
+
+class _OwnRows:
+    """A thread with a connection to one outbox. It ends when it is idle, or at the first error."""
+
+    def __init__(self, database: Database, cluster: ConnectionSettings) -> None:
+        self._database = database
+        self._cluster = cluster
+        self._written: deque[tuple[Any, Sequence[str]]] = deque(maxlen=BATCH)
+        self._open: dict[Any, tuple[set[str], float]] = {}
+        """By driver connection: the keys in its transaction, and until when it is watched."""
+        self._wake = threading.Event()
+        self._paused_until_s = 0.0
+        self._has_ended = False
+
+    def is_replaceable(self) -> bool:
+        return self._has_ended and time.monotonic() >= self._paused_until_s
+
+    def watch(self, driver: Any, keys: Sequence[str]) -> None:
+        if time.monotonic() >= self._paused_until_s:
+            self._written.append((driver, keys))
+            self._wake.set()
+
+    def run(self) -> None:
+        try:
+            with (
+                SyncClient(self._cluster, timeout_ms=REQUEST_TIMEOUT_MS) as client,
+                closing(self._database.connect()) as link,
+            ):
+                self._serve(Table(link), client)
+        except Exception as error:  # noqa: BLE001 - each driver has its own
+            self._paused_until_s = time.monotonic() + _FAILED_S
+            log.info(
+                "this process leaves its rows in the outbox of %s to the relay for %g s: %s",
+                *(self._database.name, _FAILED_S, describe(error)),
+            )
+        finally:
+            self._has_ended = True
+            self._written.clear()
+            self._open.clear()
+
+    def _serve(self, table: Table, client: SyncClient) -> None:
+        sender = Sender(table, client)
+        sender.refresh()
+        while self._open or self._wake.wait(_IDLE_S):
+            self._wake.clear()
+            if keys := self._take_ended():
+                sender.send(partial(self._first_if_own, keys))
+            elif self._open:
+                time.sleep(_CHECK_S)
+
+    def _take_ended(self) -> set[str]:
+        """Return the keys of transactions that have ended, whether or not they have committed."""
+        time_s = time.monotonic()
+        while self._written:
+            driver, written = self._written.popleft()
+            keys, _ = self._open.setdefault(driver, (set(), time_s + _WATCH_S))
+            keys.update(written[: BATCH - len(keys)])
+        ended: set[str] = set()
+        for driver, (keys, until_s) in list(self._open.items()):
+            if time_s >= until_s or not in_transaction(driver):
+                ended |= keys
+                del self._open[driver]
+        return ended
+
+    def _first_if_own(self, keys: set[str], pending: list[NewRow]) -> list[NewRow]:
+        """Overtake no other row. If there is one, the relay is busy and polls often enough."""
+        own = list(itertools.takewhile(lambda row: row.key in keys, pending))
+        if len(own) < len(pending):
+            self._paused_until_s = time.monotonic() + _BUSY_S
+        return own
+
+
+_threads: PerProcess[dict[Hashable, _OwnRows]] = PerProcess(dict)
+
+
+def send_at_commit(
+    outbox: Hashable,
+    database: Database,
+    cluster: ConnectionSettings,
+    driver: Any,
+    keys: Sequence[str],
+) -> None:
+    """Send these rows of an `outbox` when the transaction of the connection `driver` has ended."""
+    threads = _threads.get()
+    for name, each in threads.copy().items():
+        if each.is_replaceable():
+            threads.pop(name, None)
+    if outbox not in threads and len(threads) < _MAX_THREADS:
+        new = _OwnRows(database, cluster)
+        if threads.setdefault(outbox, new) is new:
+            with suppress(RuntimeError):  # the process is exiting, or may have no more threads
+                threading.Thread(target=new.run, name="timeball-own-rows", daemon=True).start()
+    if (found := threads.get(outbox)) is not None:
+        found.watch(driver, keys)

@@ -1,0 +1,65 @@
+"""Changes named schedules through an outbox, and keeps direct changes behind those in it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from timeball.client import errors
+from timeball.client.api.client import Client
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.messages import RowResult, ScheduleChange
+from timeball.client.older_servers import lacks_route
+from timeball.client.outbox.adapters.base import Borrowed, Link
+from timeball.client.outbox.sender import Sender
+from timeball.client.outbox.table import NewRow, Table
+from timeball.client.outbox.validation import schedule_row
+from timeball.client.outbox.writer import Writer
+from timeball.client.transport.flow import Call
+
+T = TypeVar("T")
+
+_REPLACED = RowResult("refused", problem=errors.Conflict("a later change replaced it").problem())
+
+
+class ScheduleWriter(Writer):
+    """A client for one `put_job` or `cancel`, which it writes to the outbox as this `change`."""
+
+    def __init__(self, connection: Borrowed, change: ScheduleChange) -> None:
+        super().__init__(connection, ())
+        self._schedule_change = change
+
+    async def _call(self, call: Call[T], timeout_ms: object = None) -> T:  # noqa: ARG002
+        job: Any = call.body and msgspec.Raw(call.body)
+        await self._write([schedule_row(msgspec.structs.replace(self._schedule_change, job=job))])
+        return cast("T", None)
+
+
+async def takes_schedule_rows(client: Client) -> bool:
+    """Whether every node of the cluster runs a release that knows such rows."""
+    try:
+        return (await client.send_outbox_rows([], seen_index=0)).takes_schedules
+    except errors.TimeballError as error:
+        if isinstance(error, errors.Conflict) or lacks_route(error):
+            return False
+        raise
+
+
+def send_earlier_changes(links: Sequence[Link], client: SyncClient, name: str) -> None:
+    """Make sure that no committed row changes the schedule `name` after this has returned."""
+    for table in map(Table, links):
+        if table.pending_changes(name):
+            _send_or_drop(table, Sender(table, client), name)
+
+
+def _send_or_drop(table: Table, sender: Sender, name: str) -> None:
+    def changes(_: object = None) -> list[NewRow]:
+        return table.pending_changes(name)
+
+    sender.refresh()
+    sender.send(changes)
+    while left := changes():  # such as a put that waits for room in its queue
+        table.drop_pending({row.key: _REPLACED for row in left})
+    sender.release()  # a relay that has read one of them can no longer apply it

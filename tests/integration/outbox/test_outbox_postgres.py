@@ -1,0 +1,196 @@
+"""The outbox beside PostgreSQL's locks, isolation levels and schemas, and behind PgBouncer."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import psycopg
+import pytest
+import sqlalchemy
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from timeball.client import App, Client, Outbox, SyncClient, Worker, use_client
+from timeball.client.outbox import relay
+from timeball.client.outbox.table import Table
+
+PROJECT = Path(__file__).with_name("project")
+in_session_loop = pytest.mark.asyncio(loop_scope="session")
+
+
+def echo_task(source):
+    (outbox := Outbox(source)).create_tables()
+
+    @App("shop", queue=f"outbox-{uuid.uuid4().hex}", outbox=outbox).task
+    async def echo(text: str) -> str:
+        return text
+
+    return echo, outbox
+
+
+def pretend_to_relay(outbox, client):
+    """Take the lease for a relay of the client's cluster, which never polls."""
+    name = "idle" + relay.name_suffix(client.connection_settings)
+    with closing(outbox.database.connect()) as link:
+        assert Table(link).take_lease(name, name)
+
+
+@pytest.fixture
+def client(shared_cluster):
+    with SyncClient(shared_cluster.urls) as client, use_client(client):
+        yield client.stepped
+
+
+def test_commit_notifies_nobody_because_that_would_lock_all_other_commits_out(database, client):
+    echo, _ = echo_task(database)
+    with psycopg.connect(database, autocommit=True) as connection:
+        received = []
+        connection.add_notify_handler(received.append)
+        connection.execute("LISTEN timeball_outbox")
+        echo.using(connection).enqueue("a")
+        connection.execute("SELECT 1")
+    assert received == []
+
+
+def test_process_sends_its_own_row_once_it_has_committed(database, client):
+    echo, outbox = echo_task(database)
+    pretend_to_relay(outbox, client)
+    with psycopg.connect(database) as connection:
+        echo.using(connection).enqueue("rolled back")
+        connection.rollback()
+        job = echo.using(connection).enqueue("committed")
+    created = outbox.created(job.job_id, wait_ms=30_000)
+    with SyncClient(client.connection_settings) as reader:
+        found = reader.jobs(queue=echo.queue, consistency="strong")
+        assert [each.job_id for each in found] == [created.job_id]
+
+
+@in_session_loop
+async def test_async_process_sends_its_own_row(database, client):
+    engine = create_async_engine("postgresql+psycopg://", connect_args=conninfo_to_dict(database))
+    echo, outbox = echo_task(engine)
+    pretend_to_relay(outbox, client)
+    async with AsyncSession(engine) as session, session.begin():
+        job = await echo.using(session).aenqueue("a")
+    assert outbox.created(job.job_id, wait_ms=30_000).status == "created"
+    await engine.dispose()
+
+
+def test_process_under_gevent_sends_its_own_rows(database, client):
+    _, outbox = echo_task(database)
+    pretend_to_relay(outbox, client)
+    program = """if True:
+        from gevent import monkey; monkey.patch_all()
+        import gevent, logging, os, psycopg
+        logging.basicConfig(level="INFO")
+        from outbox_shop import app, confirm
+        def order(number, commit):
+            with psycopg.connect(os.environ["DATABASE"]) as connection:
+                job = confirm.using(connection).enqueue(number)
+                if not commit:
+                    connection.rollback()
+            return job
+        _, kept = gevent.joinall([gevent.spawn(order, 1, False)]), gevent.spawn(order, 2, True)
+        print(app.outboxes[0].created(kept.get().job_id, wait_ms=30_000).status)
+    """
+    with psycopg.connect(database) as connection:  # however long the program takes to start
+        connection.execute("UPDATE timeball_outbox_relay SET seen_ms = seen_ms + 60000")
+    variables = {"DATABASE": database, "TIMEBALL_URLS": ",".join(client.connection_settings.urls)}
+    command = [sys.executable, "-c", program]
+    assert subprocess.check_output(command, cwd=PROJECT, env=os.environ | variables) == b"created\n"
+    assert len(outbox.rows("sent")) == 1
+
+
+def test_process_does_not_send_rows_that_belong_to_another_cluster(database, client):
+    echo, outbox = echo_task(database)
+    pretend_to_relay(outbox, Client("http://127.0.0.1:1"))
+    before = set(threading.enumerate())
+    with psycopg.connect(database) as connection:
+        echo.using(connection).enqueue("a")
+    assert set(threading.enumerate()) <= before
+
+
+@in_session_loop
+@pytest.mark.parametrize("library", ["psycopg", "sqlalchemy"])
+async def test_nothing_is_left_on_the_connections_of_pgbouncer(library, pgbouncer, shared_cluster):
+    engine = sqlalchemy.create_engine(
+        "postgresql+psycopg://", connect_args=conninfo_to_dict(pgbouncer)
+    )
+    echo, _ = echo_task(pgbouncer if library == "psycopg" else engine)
+    with psycopg.connect(pgbouncer, autocommit=True, prepare_threshold=None) as connection:
+        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[echo]):
+            for text in "abcdefg":
+                job = await echo.using(connection).aenqueue(text)
+                assert await job.result(wait_ms=30_000) == text
+            assert await asyncio.to_thread(left_on_pool, pgbouncer) == []
+
+
+def left_on_pool(address):
+    """Open transactions, so that each has another of the server's connections."""
+    left = []
+    with ExitStack() as stack:
+        for _ in range(6):
+            one = stack.enter_context(psycopg.connect(address, prepare_threshold=None))
+            left += one.execute("SELECT pg_listening_channels()")
+            left += one.execute("SELECT statement FROM pg_prepared_statements")
+    return left
+
+
+def test_create_tables_does_not_wait_for_a_transaction_that_has_enqueued(database, client):
+    echo, _ = echo_task(database)
+    with psycopg.connect(database) as connection:
+        echo.using(connection).enqueue("a")
+        Outbox(f"{database} options=-clock_timeout=1000").create_tables()
+
+
+def test_many_processes_may_create_the_tables_at_once(database):
+    barrier = threading.Barrier(8)
+
+    def connect():
+        connection = psycopg.connect(database)
+        barrier.wait()
+        return connection
+
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(Outbox.create_tables, [Outbox(connect)] * 8))
+    assert Outbox(database).status().pending == 0
+
+
+def test_reading_the_outbox_fails_no_serializable_transaction(database, client):
+    database += " options=-cdefault_transaction_isolation=serializable"
+    echo, outbox = echo_task(database)
+    with psycopg.connect(database) as one, psycopg.connect(database, autocommit=True) as other:
+        other.execute("CREATE TABLE orders (number int)")
+        one.execute("SELECT * FROM orders")
+        other.execute("INSERT INTO orders VALUES (1)")
+        outbox.relay()
+        echo.using(one).enqueue("a")
+    outbox.relay()
+    assert len(outbox.rows("done")) == 1
+
+
+def test_tenants_share_an_outbox_and_one_whose_own_has_no_relay_is_reported(
+    database, client, caplog
+):
+    echo, shared = echo_task(database)
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute("CREATE SCHEMA ann; CREATE SCHEMA bob")
+        (own := Outbox(f"{database} options=-csearch_path=bob,public")).create_tables()
+        with closing(shared.database.connect()) as link:
+            Table(link).take_lease("a", "a")
+        for path in ("ann, public", "bob, public"):
+            connection.execute(f"SET search_path = {path}")
+            echo.using(connection).enqueue(path)
+        connection.execute("SET search_path = ann")
+        with pytest.raises(psycopg.errors.UndefinedTable) as missing:
+            echo.using(connection).enqueue("lost")
+    assert (shared.status().pending, own.status().pending) == (1, 1)
+    [warning] = caplog.messages
+    assert "(search_path: bob, public)" in warning
+    assert "search_path" in missing.value.__notes__[0]

@@ -1,0 +1,110 @@
+"""Rows that put or delete a schedule, however late or often they are sent."""
+
+from contextlib import closing
+
+import pytest
+
+from timeball.client import Every, NotFound
+from timeball.client.api.sync_client import run_sync
+from timeball.client.outbox import adapters
+from timeball.client.outbox.schedule_changes import send_earlier_changes
+from timeball.client.tasks import schedules
+
+HOURLY = Every(3_600_000)
+
+
+def change(shop, number, *, checked=True, task=None):
+    """Commit a put with this argument, or a delete for None, as a call inside `atomic()` does."""
+    task = task or shop.send
+    job = None if number is None else schedules._job(task, HOURLY, (number,), {})
+    seen = run_sync(schedules._find(shop.client.stepped, task, "ann")) if checked else None
+    with shop.connection:
+        run_sync(schedules._write(adapters.borrow(shop.connection), task, "ann", job, seen))
+
+
+def argument(shop):
+    try:
+        return shop.client.job_by_name("mail.ann").payload["args"]["number"]
+    except NotFound:
+        return None
+
+
+def read_now_and_send_later(shop):
+    rows = shop.table.pending((), 1_000_000)
+    return lambda: shop.sender().send(lambda _: rows)
+
+
+@pytest.mark.parametrize("checked", [True, False])
+@pytest.mark.parametrize("numbers", [(1, 2, 3), (None, 1), (1, None), (None, 1, None, 2)], ids=str)
+def test_last_of_several_pending_changes_wins(shop, numbers, checked):
+    shop.send.put_schedule("ann", HOURLY, 0)
+    for number in numbers:
+        change(shop, number, checked=checked)
+    shop.outbox.relay()
+    assert (argument(shop), set(shop.states())) == (numbers[-1], {"done"})
+
+
+def test_repeated_send_does_not_revive_a_deleted_schedule(shop):
+    change(shop, 1)
+    frozen = read_now_and_send_later(shop)
+    change(shop, None)
+    shop.outbox.relay()
+    frozen()
+    assert argument(shop) is None
+
+
+@pytest.mark.parametrize(("row", "direct"), [(1, None), (1, 2), (None, 2)])
+def test_late_row_does_not_undo_a_change_from_elsewhere(shop, row, direct):
+    change(shop, 0), change(shop, None), shop.outbox.relay()
+    shop.send.put_schedule("ann", HOURLY, 0)
+    change(shop, row)
+    frozen = read_now_and_send_later(shop)
+    if direct is None:
+        shop.send.delete_schedule("ann")
+    else:
+        shop.send.put_schedule("ann", HOURLY, direct)
+    shop.outbox.relay()
+    [refused] = shop.outbox.rows()
+    assert "after this row was written" in refused.result.problem.detail
+    assert argument(shop) == direct
+    change(shop, 3), shop.outbox.relay()
+    assert shop.outbox.retry([refused.key]) == []
+    frozen()
+    assert argument(shop) == 3
+    assert shop.outbox.discard([refused.key]) == [refused.key]
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_delete_does_not_overtake_a_put_that_waits_for_room(shop, is_split):
+    shop.client.drain_queue("mail")
+    change(shop, 1), shop.commit(0, queue="bills"), change(shop, None)
+    if is_split:
+        with shop.connection:
+            shop.connection.execute("UPDATE timeball_outbox SET body = x'01' WHERE id = 2")
+    shop.sender().send()
+    shop.client.resume_queue("mail")
+    shop.outbox.relay()
+    assert (argument(shop), shop.outbox.status().pending) == (None, 0)
+
+
+def test_direct_change_is_not_undone_by_a_row_that_a_relay_has_in_hand(shop):
+    shop.client.drain_queue("mail")
+    change(shop, 1)
+    frozen = read_now_and_send_later(shop)
+    with closing(shop.outbox.database.connect()) as link:
+        send_earlier_changes([link], shop.client, "mail.ann")
+    shop.send.delete_schedule("ann")
+    shop.client.resume_queue("mail")
+    frozen()
+    assert (argument(shop), shop.outbox.status().pending) == (None, 0)
+
+
+@pytest.mark.parametrize("number", [1, None])
+def test_unchecked_row_leaves_the_schedule_of_another_task_alone(shop, number):
+    @shop.app.task
+    def other(number: int) -> None: ...
+
+    shop.send.put_schedule("ann", HOURLY, 0)
+    change(shop, number, checked=False, task=other)
+    shop.outbox.relay()
+    assert (argument(shop), shop.states()) == (0, ["refused"])
