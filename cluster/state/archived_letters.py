@@ -333,6 +333,7 @@ def _put_job_back(store: Store, job: Job, key: IdempotencyKey | None) -> None:
     if store.dump is not None:
         store.dump.leave_out(job.id)
     job.retry = store.share_policy(job.retry) if job.retry != DEFAULT_POLICY else DEFAULT_POLICY
+    job.options = store.share_options(job.options)
     store.add_job(job)
     if key is not None:
         store.keys.keep(key)

@@ -198,7 +198,6 @@ class Store:
             self.queue_names.add(job.queue)
         counts.jobs += 1
         if job.options is not NO_OPTIONS:
-            job.options = self.share_options(job.options)
             counts.count_options(job.options, 1)
         job.queue = counts.name
         self.jobs.add(job)

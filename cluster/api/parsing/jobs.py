@@ -63,6 +63,8 @@ _Fields: TypeAlias = tuple[
 """The fields of `messages.NewJob` by position. Compiled code reads a tuple faster than a struct."""
 _FIRST_OPTION: Final = 10
 """`debounce` and the fields of `messages.JobOptions` start here. All their defaults are false."""
+_Source: TypeAlias = tuple[str, str, messages.Retry, tuple[Any, ...]]
+"""A job's queue, the task that its payload calls, its retry policy and its optional fields."""
 
 
 @mypyc_attr(acyclic=True)
@@ -92,6 +94,40 @@ class ParsedJob:
         self.warnings: Final = warnings
 
 
+@mypyc_attr(acyclic=True)
+class _Settings:
+    """A job's retry policy and options in log form. The next jobs of a batch often share them."""
+
+    __slots__ = ("_given", "_reusable", "_source", "_stored", "options", "policy", "weight")
+
+    def __init__(
+        self,
+        source: _Source,
+        reusable: bool,
+        policy: definitions.RetryPolicy | None,
+        given: definitions.Options | None,
+        options: definitions.Options | None,
+    ) -> None:
+        """They are `reusable` if they depend only on `source`. `given` lacks the called task."""
+        self._source: Final = source
+        self._reusable: Final = reusable
+        self._given: Final = given
+        self._stored: tuple[object, ...] = ()
+        self.policy: Final = policy
+        self.options: Final = options
+        self.weight: Final = _weight_of_settings(policy, options)
+
+    def come_from(self, source: _Source) -> bool:
+        """Return whether parsing these fields would give the same settings."""
+        return self._reusable and self._source == source
+
+    def fingerprinted(self) -> tuple[object, ...]:
+        """Return their part of a fingerprint, which must not depend on the feature level."""
+        if self._given is not None and not self._stored:
+            self._stored = (self._given.stored(),)
+        return self._stored
+
+
 class JobParser:
     """Parses the jobs of one request.
 
@@ -113,6 +149,8 @@ class JobParser:
         self._queue: str | None = None
         """The last queue that was checked. Most requests name only one."""
         self._namer: TaskNamer | None = None
+        self._settings: _Settings | None = None
+        """Of the last job."""
 
     def build(
         self, spec: messages.NewJob, prefix: str, former: definitions.Timetable | None = None
@@ -150,15 +188,17 @@ class JobParser:
             plan = parse_schedule(schedule, prefix, self._now_ms, former=former)
         if not (self._repeatable or key):  # otherwise it may be a retry, which the log decides
             plan.settled()
-        policy = parse_retry_policy(retry, prefix)
         value = decode_value(sent, "payload", prefix)
         called = called_task(value)
         marked = bool(called) and "sensitive" in value
         if marked:
             refuse_masked(value, prefix)
-        options = None
-        if expires_at is not None or _has_options(all_fields):
-            options = self._parse_options(spec, plan, value, called, prefix)
+        source: _Source = (queue, called, retry, all_fields[_FIRST_OPTION:])
+        recurs, settings = plan.timetable is not None, self._settings
+        if settings is None or recurs or expires_at is not None or not settings.come_from(source):
+            settings = self._parse_settings(spec, source, plan, value, prefix)
+            self._settings = settings
+        policy = settings.policy
         payload = pack_value(value, "payload", prefix)
         if self.checksum:
             # The headers of a task's call, such as its trace context, differ between attempts.
@@ -167,7 +207,7 @@ class JobParser:
             self.checksum = extend_checksum(self.checksum, whole)
         request_hash = b""
         if key:
-            given = () if options is None else (options.stored(),)
+            given = settings.fingerprinted()
             ignores = called and idempotency is not None and idempotency.ignore_headers is True
             compared = without_headers(value) if ignores else value
             if marked:
@@ -175,9 +215,6 @@ class JobParser:
             request_hash = fingerprint(
                 queue, compared, plan.meaning, priority, partition_key, policy, timeout_ms, *given
             )
-        # After the fingerprint, which must not depend on the feature level.
-        if called and self._tasks().accepts(queue, called):
-            options = with_task(options, called)
         job = _NewJob(
             queue,
             payload,
@@ -190,15 +227,27 @@ class JobParser:
             timeout_ms or 0,
             key,
             request_hash,
-            options,
+            settings.options,
             rule,
         )
-        recurs = plan.timetable is not None
-        plain = policy is None and options is None and not recurs
-        weight = len(payload) + _OVERHEAD_BYTES if plain else weight_of(job)
+        weight = weight_of(job) if recurs else len(payload) + _OVERHEAD_BYTES + settings.weight
         may_warn = recurs or expires_at is not None or 0 < plan.first_ms < _MIN_PLAUSIBLE_MS
         warnings = warnings_for(spec, prefix) if may_warn else None
         return ParsedJob(job, weight, recurs, plan.over, warnings)
+
+    def _parse_settings(
+        self, spec: messages.NewJob, source: _Source, plan: SchedulePlan, value: Any, prefix: str
+    ) -> _Settings:
+        queue, called, retry, optional = source
+        policy, expires = parse_retry_policy(retry, prefix), spec.expires_at is not None
+        given = None
+        if expires or any(optional):
+            given = self._parse_options(spec, plan, value, called, prefix)
+        named = called and self._tasks().accepts(queue, called)
+        reusable = not expires and plan.timetable is None and spec.debounce is None
+        return _Settings(
+            source, reusable, policy, given, with_task(given, called) if named else given
+        )
 
     def _parse_options(
         self, spec: messages.NewJob, plan: SchedulePlan, value: Any, called: str, prefix: str
@@ -220,14 +269,6 @@ class JobParser:
         if self._namer is None:
             self._namer = TaskNamer(self._services.state)
         return self._namer
-
-
-def _has_options(fields: tuple[Any, ...]) -> bool:
-    """Return whether any optional field is set. A slice and `any` cost 400 instructions more."""
-    for position in range(_FIRST_OPTION, len(fields)):  # noqa: SIM110
-        if fields[position]:
-            return True
-    return False
 
 
 def _parse_key_rule(
@@ -297,9 +338,7 @@ def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction |
 
 def weight_of(job: operations.NewJob) -> int:
     """Return an upper estimate of a job's size in the log, in bytes."""
-    weight = len(job.payload) + _OVERHEAD_BYTES + weight_of_options(job.options)
-    if job.retry is not None:
-        weight += sum(4 * len(name) for name in job.retry.non_retryable_errors)
+    weight = len(job.payload) + _OVERHEAD_BYTES + _weight_of_settings(job.retry, job.options)
     if job.timetable is not None:
         for rule in job.timetable.rules:
             times = len(rule.times_ms) if isinstance(rule, definitions.At) else 0
@@ -308,6 +347,13 @@ def weight_of(job: operations.NewJob) -> int:
             days = len(exclusion.days) if isinstance(exclusion, definitions.Dates) else 0
             weight += _RULE_BYTES + 2 * _TIME_BYTES * days
     return weight
+
+
+def _weight_of_settings(
+    retry: definitions.RetryPolicy | None, options: definitions.Options | None
+) -> int:
+    errors = 0 if retry is None else sum(4 * len(name) for name in retry.non_retryable_errors)
+    return errors + weight_of_options(options)
 
 
 def parse_job_id(request: Request) -> int:

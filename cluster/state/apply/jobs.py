@@ -6,7 +6,8 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
+from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
@@ -35,7 +36,7 @@ from timeball.cluster.state.model.records import (
     JobState,
     Recurrence,
 )
-from timeball.cluster.state.model.sizes import EXECUTION_BYTES, definition_bytes
+from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
@@ -75,6 +76,25 @@ _Fields: TypeAlias = tuple[
 _REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE, CreateStatus.MERGED)
 
 
+@mypyc_attr(acyclic=True)
+class _Settings:
+    """A retry policy and options: checked, interned and measured once for the jobs of a batch."""
+
+    __slots__ = ("debounced", "given", "options", "policy", "requires", "size", "valid")
+
+    def __init__(self, store: Store, retry: RetryPolicy | None, options: Options | None) -> None:
+        self.given = (retry, options)
+        policy = shared_policy(store, retry)
+        self.valid = policy is not None and (options is None or is_valid_options(options))
+        self.policy = DEFAULT_POLICY if policy is None else policy
+        self.options = NO_OPTIONS
+        if options is not None:
+            self.options = store.share_options(options) if self.valid else options
+        self.requires = self.options.requires
+        self.debounced = self.options.debounce is not None
+        self.size = settings_bytes(self.policy, self.options)
+
+
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     """Create each job, or return the earlier result for its key or for the whole request.
 
@@ -82,7 +102,7 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
     """
     request_id = operation.request_id
     if not request_id:
-        return JobsCreated([create(store, new) for new in operation.jobs])
+        return JobsCreated(_create_all(store, operation))
     if len(request_id) > limits.MAX_KEY_CHARS:
         return JobsCreated([_INVALID] * len(operation.jobs))
     window_ms = store.settings.request_memory_ms
@@ -99,64 +119,79 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
         first_answer = known.answer()
         store.counters.duplicates += len(first_answer)
         return JobsCreated(first_answer, repeated=True)
-    answer = [create(store, new) for new in operation.jobs]
+    answer = _create_all(store, operation)
     if any(created.status in _REMEMBERED for created in answer):
         record = RememberedRequest(request_id, store.log_time_ms, answer, False, checksum)
         store.requests.add(record)
     return JobsCreated(answer)
 
 
-def create(store: Store, new: NewJob, name: str = "") -> Created:
-    """Check and create one job, or return the job that holds its idempotency key."""
+def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
+    settings: _Settings | None = None
+    answer = []
+    for new in operation.jobs:
+        if settings is None or settings.given != (new.retry, new.options):
+            settings = _Settings(store, new.retry, new.options)
+        answer.append(create(store, new, "", settings))
+    return answer
+
+
+def create(store: Store, new: NewJob, name: str = "", settings: _Settings | None = None) -> Created:
+    """Check and create one job, or return the job that holds its idempotency key.
+
+    `settings` replace the job's own.
+    """
     fields: _Fields = astuple(new)
-    queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, options, key_rule = fields
+    queue, _, first_ms, delay_ms, _, _, _, _, _, key, _, _, key_rule = fields
     if key:
         known = holder_of_key(store, new)
         if known is not None:
             return _known(store, new, known)
-    policy = _validate(store, fields)
-    if policy is None:
+    if settings is None:
+        settings = _Settings(store, new.retry, new.options)
+    if not _is_valid(store, fields, settings):
         return _INVALID
-    waiting = _merge_target(store, queue, options)
+    waiting = _merge_target(store, queue, settings)
     if waiting is not None:
-        refused = refusal_of_merge(store, waiting, new, policy)
+        new = replace(new, options=settings.options)
+        refused = refusal_of_merge(store, waiting, new, settings.policy)
         if refused is not None:
             return Created(refused, 0, 0, queue=queue)
-        _merge(store, waiting, new, policy)
+        _merge(store, waiting, new, settings.policy)
         return Created(CreateStatus.MERGED, waiting.job.id, waiting.nominal_ms)
-    no_capacity = budget.capacity_refusal(store, queue, () if options is None else options.requires)
+    no_capacity = budget.capacity_refusal(store, queue, settings.requires)
     if no_capacity is not None:
         return Created(CreateStatus[no_capacity.status.name], 0, 0)
     if key_rule is not None and key_rule.until_ended and not can_hold_keys(store, 1):
         return _KEYS_FULL
-    size = _size_of(fields, policy)
+    size = _size_of(fields, settings)
     refusal = budget.refusal(store, queue, 1, size + EXECUTION_BYTES)
     if refusal is not None:
         return Created(CreateStatus[refusal.name], 0, 0, queue=queue)
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    return Created(_CREATED, _add_job(store, fields, policy, nominal_ms, name, size).id, nominal_ms)
+    job = _add_job(store, fields, settings, nominal_ms, name, size)
+    return Created(_CREATED, job.id, nominal_ms)
 
 
 def create_accepted(store: Store, new: NewJob) -> Execution:
     """Create a step's or follow-up's job, which was checked earlier and cannot be refused now."""
     fields: _Fields = astuple(new)
     queue, _, first_ms, delay_ms, _, _, _, retry, _, _, _, options, _ = fields
-    policy = shared_policy(store, retry)
-    assert policy is not None
-    waiting = _merge_target(store, queue, options)
+    settings = _Settings(store, retry, options)
+    waiting = _merge_target(store, queue, settings)
     if waiting is not None:
-        _merge(store, waiting, new, policy)
+        _merge(store, waiting, new, settings.policy)
         return waiting
     nominal_ms = _nominal_ms(store, first_ms, delay_ms)
-    job = _add_job(store, fields, policy, nominal_ms, "", _size_of(fields, policy))
+    job = _add_job(store, fields, settings, nominal_ms, "", _size_of(fields, settings))
     assert isinstance(job.executions, Execution)
     return job.executions
 
 
-def _merge_target(store: Store, queue: str, options: Options | None) -> Execution | None:
-    if options is None or not store.debounced.count or options.debounce is None:
+def _merge_target(store: Store, queue: str, settings: _Settings) -> Execution | None:
+    if not (settings.debounced and store.debounced.count):
         return None
-    return store.debounced.find_open(queue, options)
+    return store.debounced.find_open(queue, settings.options)
 
 
 def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -> None:
@@ -176,7 +211,8 @@ def _merge(store: Store, waiting: Execution, new: NewJob, policy: RetryPolicy) -
 
 def is_valid_one_shot(store: Store, new: NewJob) -> bool:
     """Return whether a job is valid and runs once."""
-    return new.timetable is None and _validate(store, astuple(new)) is not None
+    settings = _Settings(store, new.retry, new.options)
+    return new.timetable is None and _is_valid(store, astuple(new), settings)
 
 
 def name_of_key(new: NewJob) -> KeyName:
@@ -253,13 +289,13 @@ def _first_nominal(store: Store, known: IdempotencyKey) -> int:
     return job.planned_ms
 
 
-def _size_of(fields: _Fields, policy: RetryPolicy) -> int:
-    _, payload, _, _, timetable, _, partition_key, _, _, key, _, options, _ = fields
-    return definition_bytes(payload, partition_key, key, policy, options or NO_OPTIONS, timetable)
+def _size_of(fields: _Fields, settings: _Settings) -> int:
+    _, payload, _, _, timetable, _, partition_key, _, _, key, _, _, _ = fields
+    return own_bytes(payload, partition_key, key, timetable) + settings.size
 
 
 def _add_job(
-    store: Store, fields: _Fields, policy: RetryPolicy, nominal_ms: int, name: str, size: int
+    store: Store, fields: _Fields, settings: _Settings, nominal_ms: int, name: str, size: int
 ) -> Job:
     (
         queue,
@@ -273,22 +309,23 @@ def _add_job(
         timeout_ms,
         key,
         fingerprint,
-        options,
+        _,
         key_rule,
     ) = fields
+    options = settings.options
     due_ms = nominal_ms
     job = Job(
         store.number_job(),
         queue,
         payload,
         store.log_time_ms,
-        policy,
+        settings.policy,
         priority,
         partition_key,
         timeout_ms,
         key,
         NO_EXECUTIONS if timetable is None else {},
-        options=options or NO_OPTIONS,
+        options=options,
     )
     job.size = size
     if timetable is not None:
@@ -301,7 +338,7 @@ def _add_job(
         due_ms = min(nominal_ms + offset_ms, limits.MAX_TIME_MS)
         store.touched.append(job)
         store.events.of_job(job, EventKind.JOB_CREATED)
-    elif options is not None and options.debounce is not None:
+    elif settings.debounced and options.debounce is not None:
         due_ms = debounced_due_ms(options.debounce, nominal_ms, nominal_ms)
     store.add_job(job)
     add_execution(store, job, nominal_ms, due_ms, job.id)
@@ -322,8 +359,7 @@ def shared_policy(store: Store, retry: RetryPolicy | None) -> RetryPolicy | None
     return known
 
 
-def _validate(store: Store, fields: _Fields) -> RetryPolicy | None:
-    """Check a definition. Return its interned retry policy, or None if anything is invalid."""
+def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
     (
         queue,
         payload,
@@ -332,23 +368,24 @@ def _validate(store: Store, fields: _Fields) -> RetryPolicy | None:
         timetable,
         priority,
         partition_key,
-        retry,
+        _,
         timeout_ms,
         key,
         fingerprint,
-        options,
+        _,
         key_rule,
     ) = fields
     if key_rule is not None and not (
         key and is_valid_key_rule(key_rule, store.settings.idempotency_max_window_ms)
     ):
-        return None
-    if options is not None and options.debounce is not None:
+        return False
+    if settings.debounced:
         until_ended = key_rule is not None and key_rule.until_ended
         if first_ms or delay_ms or timetable is not None or until_ended:
-            return None
-    within_limits = (
-        0 < len(queue) <= limits.MAX_QUEUE_CHARS
+            return False
+    return (
+        settings.valid
+        and 0 < len(queue) <= limits.MAX_QUEUE_CHARS
         and len(payload) <= limits.MAX_PAYLOAD_BYTES
         and 0 <= first_ms <= limits.MAX_TIME_MS
         and 0 <= delay_ms <= limits.MAX_DURATION_MS
@@ -358,10 +395,8 @@ def _validate(store: Store, fields: _Fields) -> RetryPolicy | None:
         and (not partition_key or len(partition_key) <= limits.MAX_KEY_CHARS)
         and (not key or len(key) <= limits.MAX_KEY_CHARS)
         and (not fingerprint or len(fingerprint) <= limits.MAX_FINGERPRINT_BYTES)
-        and (options is None or is_valid_options(options))
         and (timetable is None or is_valid_timetable(timetable))
     )
-    return shared_policy(store, retry) if within_limits else None
 
 
 def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:

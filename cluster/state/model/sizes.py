@@ -124,9 +124,20 @@ def definition_bytes(
     timetable: Timetable | None,
 ) -> int:
     """Return the size of a job with these parts."""
+    return own_bytes(payload, partition_key, key, timetable) + settings_bytes(retry, options)
+
+
+def own_bytes(payload: bytes, partition_key: str, key: str, timetable: Timetable | None) -> int:
+    """Return the size of a job without its retry policy and its options."""
     size = JOB_BYTES + len(payload) + string_bytes(partition_key)
     if key:
         size += _STRUCT + string_bytes(key)
+    return size if timetable is None else size + _timetable_bytes(timetable)
+
+
+def settings_bytes(retry: RetryPolicy, options: Options) -> int:
+    """Return what a retry policy and options add to the size of each job that has them."""
+    size = 0
     if retry is not DEFAULT_POLICY:
         size += _STRUCT + _NUMBER * len(retry.delays_ms)
         size += _strings_bytes(retry.non_retryable_errors)
@@ -139,7 +150,7 @@ def definition_bytes(
         debounce = options.debounce
         if debounce is not None:
             size += _DEBOUNCE + string_bytes(debounce.key) + _strings_bytes(debounce.per)
-    return size if timetable is None else size + _timetable_bytes(timetable)
+    return size
 
 
 def _strings_bytes(texts: tuple[str, ...]) -> int:

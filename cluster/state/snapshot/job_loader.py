@@ -93,6 +93,7 @@ class JobLoader:
         job.retry = policy
         job.partition_key = self._share(job.partition_key)
         job.size = job_bytes(job)
+        job.options = self._store.share_options(job.options)
         self._store.add_job(job)
         if record.held_key is not None:
             self._keep_key(job, record.held_key)
