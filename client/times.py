@@ -131,10 +131,21 @@ def _is_wire_form(value: Any, convert: _Convert) -> bool:
     return kind is After and type(value.delay_ms) is int
 
 
+def standard_class(kind: type) -> type:
+    """Return the class of the `datetime` module that a class derives from, or else that class.
+
+    freezegun binds the names `date` and `datetime` to subclasses, in this module too.
+    """
+    return next((base for base in kind.__mro__ if base.__module__ == "datetime"), kind)
+
+
 def encode_time(value: object) -> object:
-    """Encoder hook for time types that MessagePack lacks: zones, and subclasses of datetime."""
+    """Encoder hook for time types that MessagePack lacks: zones, and subclasses of date."""
+    standard: Any = standard_class(type(value))
     if isinstance(value, datetime):
-        return datetime.combine(value.date(), value.timetz())
+        return standard.combine(value, value.timetz())
+    if isinstance(value, date):
+        return standard(value.year, value.month, value.day)
     if isinstance(value, tzinfo) and isinstance(key := getattr(value, "key", None), str):
         return key
     raise TypeError(type(value).__qualname__)

@@ -19,7 +19,7 @@ import msgspec
 from timeball.client import pydantic_models
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES
-from timeball.client.times import encode_time
+from timeball.client.times import encode_time, standard_class
 
 TypeHint = list[str | int]
 _Path = tuple[str | int, ...]
@@ -28,12 +28,12 @@ MAX_DEPTH = 62
 """Maximum nesting of one argument: a payload may be 64 levels deep, and the envelope uses two."""
 
 _CONTAINERS: dict[str, type] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+_TIMES = tuple(map(standard_class, (datetime, date, time, timedelta)))
 _SCALARS: dict[str, type] = {
     kind.__name__: kind
-    for kind in (bytes, bytearray, datetime, date, time, timedelta, UUID, Decimal, ZoneInfo)
+    for kind in (bytes, bytearray, *_TIMES, UUID, Decimal, ZoneInfo, type(Path()), PurePosixPath)
 }
-_SCALARS |= {kind.__name__: kind for kind in (type(Path()), PurePosixPath)}
-_NATIVE = (bytes, bytearray, memoryview, datetime, date, time, timedelta, UUID, Decimal)
+_NATIVE = (bytes, bytearray, memoryview, *_TIMES, UUID, Decimal)
 _CHOICE = "as:"
 """Begins a hint that names a member of a union, where another member would fit too."""
 _UNSET_FIELDS = "unset:"
@@ -68,7 +68,7 @@ def _encode_other(value: Any) -> Any:
         return str.__str__(value)
     if isinstance(value, int | float):
         return int.__int__(value) if isinstance(value, int) else float.__float__(value)
-    if isinstance(value, datetime):
+    if isinstance(value, date):
         return encode_time(value)
     if type(value).__module__ == "timeball.client.workflows.steps":  # which imports `Client`
         raise Altered(
@@ -142,13 +142,23 @@ def can_decode(kind: type) -> bool:
     """Return whether `decode_other` knows a type."""
     return (
         kind in (ZoneInfo, object)
+        or _is_standard_time(kind)
         or pydantic_models.is_model_class(kind)
         or (isinstance(kind, type) and issubclass(kind, PurePath | str))
     )
 
 
+def _is_standard_time(kind: type) -> bool:
+    """Whether it is `date` or `datetime`, or what freezegun has put in their place."""
+    return (
+        isinstance(kind, type) and issubclass(kind, date) and issubclass(standard_class(kind), kind)
+    )
+
+
 def decode_other(kind: type, value: Any) -> Any:
     """Convert a value to a type that msgspec does not know."""
+    if _is_standard_time(kind):
+        return msgspec.convert(value, standard_class(kind))
     if pydantic_models.is_model_class(kind):
         return pydantic_models.load(kind, value)
     if issubclass(kind, PurePath | str) and isinstance(value, PurePath | str):
@@ -180,6 +190,8 @@ def _compare(
     kind = type(sent)
     if (kind in _EXACT or kind is float) and kind is type(decoded) and sent == decoded:
         return
+    if isinstance(sent, date):
+        kind = standard_class(kind)
     if kind is not type(decoded) and choices.get(kind.__name__) is kind:
         with suppress(msgspec.ValidationError, TypeError):
             decoded = _retyped(decoded, _CHOICE + kind.__name__, choices)

@@ -82,7 +82,7 @@ def text_of(value: Any) -> str | None:
         return str(int(value))
     if kind in (int, float, bool):
         return str(value).lower()
-    if kind is datetime:
+    if isinstance(value, datetime):
         return msgspec.json.encode(value).decode().strip('"').lower()
     return "null" if value is None else None
 

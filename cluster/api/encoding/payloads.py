@@ -139,7 +139,7 @@ def _check_value(value: Any, field: str, depth: int = 1) -> None:
         for inner in value:
             if type(inner) not in _ALWAYS_VALID:
                 _check_value(inner, field, depth + 1)
-    else:
+    elif not isinstance(value, datetime):  # in a user's test, freezegun may have replaced the class
         raise InvalidRequest.at(
             field, "the only MessagePack extension type that is supported is the timestamp"
         )
