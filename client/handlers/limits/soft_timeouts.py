@@ -1,36 +1,39 @@
 """Raises `SoftTimeout` inside a task, once, so that it can clean up before its hard timeout.
 
     async task     its current `await` is cancelled, and raises an error that is both kinds
-    main thread    a timer signal, which also ends blocking calls; tasks in processes run there
+    main thread    a timer signal, which also ends system calls; tasks in processes run there
     other threads  an asynchronous exception, which arrives with the next Python instruction
 
 The error is never raised while a thread is in Timeball's own code or holds a lock of `logging` or
-of an import. It waits until the thread has returned from there.
+of an import. It waits until the thread has returned from there, or from a call of a C library.
 
 Only the main thread gets signals, so two common blocking calls get help in other threads.
-`time.sleep` is replaced with a version that ends at the limit, and is the same for other callers.
-A socket that the standard library is reading, as for HTTP or SMTP, is shut down.
+`time.sleep` ends at the limit; see `sleeps`. A socket that the standard library is reading, as for
+HTTP or SMTP, is shut down.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import signal
 import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
 from itertools import compress, starmap
 from operator import is_, methodcaller
-from types import FrameType
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import Any
 
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.limits import sleeps
 
 log = logging.getLogger("timeball.worker")
 
@@ -41,7 +44,11 @@ _PROTECTED = ("timeball.client.", "logging.", "importlib.")
 _CALLS_CHECKPOINT = "ValueCall.create"
 """What this calls is the task's own code again."""
 _SOCKET_READS = {("socket", "SocketIO.readinto"), ("ssl", "SSLSocket.read")}
-_real_sleep = time.sleep
+_WRAPPERS = ("async_generator_asend", "anext_awaitable", "coroutine_wrapper")
+"""Built-in awaitables that have no attribute for what they await."""
+_SYNC_TO_ASYNC = ("asgiref.sync", "SyncToAsync.__call__")
+_NEED_INTERRUPT = ("psycopg.", "asyncio.")
+"""psycopg cancels its query only for a `KeyboardInterrupt`, and an event loop logs other errors."""
 
 
 class SoftTimeout(Exception):
@@ -56,11 +63,18 @@ class SoftTimeout(Exception):
         super().__init__(message)
 
 
-class _SoftCancellation(SoftTimeout, asyncio.CancelledError):
-    """Locks, task groups and drivers clean up after an `await` only if it was cancelled."""
+class _SoftInterrupt(SoftTimeout, KeyboardInterrupt):
+    """For the libraries of `_NEED_INTERRUPT`. Others might take it for a request to stop early."""
 
 
-_SoftCancellation.__qualname__ = SoftTimeout.__qualname__
+class _SoftCancellation(_SoftInterrupt, asyncio.CancelledError):
+    """Locks and drivers clean up after an `await` only if it was cancelled.
+
+    Before Python 3.13, a `TaskGroup` would wrap it in a group if it were not an interrupt too.
+    """
+
+
+_SoftInterrupt.__qualname__ = _SoftCancellation.__qualname__ = SoftTimeout.__qualname__
 
 
 def _message(limit_ms: int) -> str:
@@ -92,8 +106,12 @@ class LimitedCoroutine:
                     resume = partial(self._coroutine.throw, self._convert(error, task))
         except StopIteration as returned:
             return returned.value
-        except _SoftCancellation as error:
-            raise SoftTimeout(str(error)).with_traceback(error.__traceback__) from None
+        except asyncio.CancelledError as error:
+            if not (isinstance(error, SoftTimeout) or self._replaces_soft_timeout(error, task)):
+                raise
+            raise SoftTimeout(_message(self._limit_ms)).with_traceback(
+                error.__traceback__
+            ) from None
         finally:
             timer.cancel()
             if self._cancelled:
@@ -109,7 +127,33 @@ class LimitedCoroutine:
         task.uncancel()
         if self._context.is_interrupted:
             return error
+        _abandon_sync_call(self._coroutine)
         return _SoftCancellation(_message(self._limit_ms))
+
+    def _replaces_soft_timeout(self, error: BaseException, task: asyncio.Task[Any]) -> bool:
+        """Whether a library has caught the soft timeout, and raised a cancellation of its own."""
+        is_stopped = task.cancelling() or self._context.is_interrupted or self._context.suspending
+        return isinstance(error.__context__, _SoftCancellation) and not is_stopped
+
+
+def _abandon_sync_call(awaited: Any) -> None:
+    """Cancel the future of a `sync_to_async` that a coroutine awaits, as with Django's ORM.
+
+    asgiref would cancel it too, and then raise that cancellation instead of the one that it got.
+    """
+    while awaited is not None:
+        if isinstance(awaited, CoroutineType):
+            frame, awaited = awaited.cr_frame, awaited.cr_await
+            if frame and _place(frame) == _SYNC_TO_ASYNC and "exec_coro" in frame.f_locals:
+                frame.f_locals["exec_coro"].cancel()
+        elif isinstance(awaited, AsyncGeneratorType):
+            awaited = awaited.ag_await
+        elif isinstance(awaited, GeneratorType):
+            awaited = awaited.gi_yieldfrom
+        elif type(awaited).__name__ in _WRAPPERS:
+            awaited = next(iter(gc.get_referents(awaited)), None)
+        else:
+            awaited = getattr(awaited, "_coroutine", None)  # Timeball's proxies
 
 
 class LimitedCall:
@@ -133,30 +177,43 @@ class LimitedCall:
             if _can_use_alarm():
                 signal.signal(signal.SIGALRM, self._on_alarm)
                 stack.callback(signal.signal, signal.SIGALRM, signal.SIG_DFL)
-                stack.callback(signal.signal, signal.SIGALRM, signal.SIG_IGN)  # drops a pending one
                 stack.callback(signal.setitimer, signal.ITIMER_REAL, 0)
-                signal.setitimer(signal.ITIMER_REAL, self.limit_ms / 1_000, _RETRY_S)
+                stack.callback(signal.signal, signal.SIGALRM, signal.SIG_IGN)  # drops a pending one
+                signal.setitimer(signal.ITIMER_REAL, self.limit_ms / 1_000)
+                watch = self._warn_if_late
             else:
-                _replace_sleep(vars(time), getattr(function, "__globals__", {}))
-                threading.Thread(target=self._watch, name="soft-timeout", daemon=True).start()
+                stack.enter_context(sleeps.redirected(self._sleep))
+                watch = self._watch
+            threading.Thread(target=watch, name="soft-timeout", daemon=True).start()
             try:
-                self._caller = sys._getframe()
-                return function(**kwargs)
-            finally:
-                self._caller = None
-                _take_pending_exception()
+                try:
+                    self._caller = sys._getframe()
+                    return function(**kwargs)
+                finally:
+                    self._caller = None
+                    _take_pending_exception()
+            except _SoftInterrupt as error:
+                raise SoftTimeout().with_traceback(error.__traceback__) from None
 
-    def sleep(self, seconds: float) -> None:
+    def _sleep(self, seconds: float) -> None:
         """Sleep, but raise `SoftTimeout` at the limit."""
-        left_s = max(self._due_s - time.monotonic(), 0)
-        if not self._raised and seconds > left_s and self._is_in_task(sys._getframe(2)):
-            _real_sleep(left_s)
+        left_s, frame = max(self._due_s - time.monotonic(), 0), sys._getframe(2)
+        if not self._raised and seconds > left_s and self._is_in_task(frame):
+            sleeps.real_sleep(left_s)
             with self._once:
                 first, self._raised = not self._raised, True
             if first:
-                raise SoftTimeout
+                raise self._error_at(frame)
             seconds -= left_s
-        _real_sleep(seconds)
+        sleeps.real_sleep(seconds)
+
+    def _error_at(self, frame: FrameType) -> type[SoftTimeout]:
+        for each, _ in traceback.walk_stack(frame):
+            if each is self._caller:
+                break
+            if _place(each)[0].startswith(_NEED_INTERRUPT):
+                return _SoftInterrupt
+        return SoftTimeout
 
     def _is_in_task(self, frame: FrameType | None) -> bool:
         """Whether a stack is inside the function, with no protected code in between."""
@@ -173,10 +230,15 @@ class LimitedCall:
         return frame is not None
 
     def _on_alarm(self, _: int, frame: FrameType | None) -> None:
-        if not self._raised and self._is_in_task(frame):
+        if frame and self._is_in_task(frame):
             self._raised = True
-            signal.setitimer(signal.ITIMER_REAL, 0)
-            raise SoftTimeout
+            raise self._error_at(frame)
+        # Not an interval timer: psycopg restarts its wait at each signal, and would never end it.
+        signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
+
+    def _warn_if_late(self) -> None:
+        if not self._ended.wait(self.limit_ms / 1_000 + _WARN_S) and not self._raised:
+            self._warn(sys._current_frames().get(self.thread))
 
     def _watch(self) -> None:
         wait_s, warned, blocked_at = self.limit_ms / 1_000, False, None
@@ -184,7 +246,7 @@ class LimitedCall:
             wait_s, frame = _RETRY_S, sys._current_frames().get(self.thread)
             with self._once:
                 if not self._raised and frame and self._is_in_task(frame):
-                    self._raised = _raise_in(self.thread, frame)
+                    self._raised = _raise_in(self.thread, frame, self._error_at(frame))
                     blocked_at = frame, frame.f_lasti
             if self._raised:
                 break
@@ -201,9 +263,8 @@ class LimitedCall:
 
     def _warn(self, frame: FrameType | None) -> None:
         log.warning(
-            "task %r is past its soft_timeout_ms, but its thread is blocked%s. It gets SoftTimeout "
-            "when that call returns, and timeout_ms ends the attempt otherwise. Give the call a "
-            'timeout, or use run_in="process"',
+            "task %r is past its soft_timeout_ms, but is blocked%s. It gets SoftTimeout when that "
+            "call returns, and timeout_ms ends the attempt otherwise. Give the call a timeout",
             self._name,
             f" at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else "",
         )
@@ -224,37 +285,27 @@ def _take_pending_exception() -> None:
     """Do nothing. Python raises a pending asynchronous exception when a function starts."""
 
 
-def _raise_in(thread: int, frame: FrameType) -> bool:
-    """Raise `SoftTimeout` in a thread if `frame` is still its innermost. Return whether it is.
+def _place(frame: FrameType) -> tuple[str, str]:
+    return str(frame.f_globals.get("__name__")), frame.f_code.co_qualname
+
+
+def _raise_in(thread: int, frame: FrameType, error: type[SoftTimeout]) -> bool:
+    """Raise an error in a thread if `frame` is still its innermost. Return whether it is.
 
     The check and the call are a chain of C iterators, so that no thread switch comes between them.
     """
     import ctypes
 
     innermost = map(methodcaller("get", thread), starmap(sys._current_frames, [()]))
-    arguments = [(ctypes.c_ulong(thread), ctypes.py_object(SoftTimeout))]
+    arguments = [(ctypes.c_ulong(thread), ctypes.py_object(error))]
     calls = compress(arguments, map(partial(is_, frame), innermost))
     return any(starmap(ctypes.pythonapi.PyThreadState_SetAsyncExc, calls))
 
 
 def _end_socket_read(frame: FrameType) -> None:
     """Shut down the socket that a frame reads. An abandoned read leaves it unusable anyway."""
-    if (frame.f_globals.get("__name__"), frame.f_code.co_qualname) in _SOCKET_READS:
+    if _place(frame) in _SOCKET_READS:
         reader = frame.f_locals.get("self")
         if isinstance(connection := getattr(reader, "_sock", reader), socket.socket):
             with contextlib.suppress(OSError):
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)
-
-
-def _sleep(seconds: float, /) -> None:
-    limit = _LIMIT.get(None)
-    if limit is not None and limit.thread == threading.get_ident():
-        limit.sleep(seconds)
-    else:
-        _real_sleep(seconds)
-
-
-def _replace_sleep(*namespaces: dict[str, Any]) -> None:
-    for namespace in namespaces:
-        if namespace.get("sleep") is _real_sleep:
-            namespace["sleep"] = staticmethod(_sleep)  # like the original, it never binds

@@ -3,24 +3,28 @@
 import asyncio
 import contextlib
 import logging
+import pickle
 import select
 import socket
+import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from time import sleep
 
+import anyio
 import pytest
+from asgiref.sync import sync_to_async
 
 from support.tasks import limited
-from timeball.client import App, Retry, SoftTimeout, TaskFailed, Worker, task
+from timeball.client import App, Retry, SoftTimeout, TaskFailed, Worker, current_execution, task
 from timeball.client.handlers.limits import soft_timeouts
 from timeball.client.handlers.limits.soft_timeouts import LimitedCall
 from timeball.client.testing import VirtualCluster
 
 
-async def run(chosen, *args, served=None):
-    async with VirtualCluster(patience_s=60) as cluster:
+async def run(chosen, *args, served=None, patience_s=60):
+    async with VirtualCluster(patience_s=patience_s) as cluster:
         client = cluster.client()
         job = await chosen.with_options(retry=Retry(max_attempts=2)).submit(client, *args)
         async with Worker(client, tasks=[served or chosen]):
@@ -117,6 +121,69 @@ async def test_an_async_task_catches_a_soft_timeout_that_also_cancels_its_childr
     assert await run(work) == [True, 0]
 
 
+async def rows(block):
+    yield await sync_to_async(block)()
+
+
+async def iterate(block):  # as a QuerySet does
+    async for _ in rows(block):
+        pass
+
+
+async def in_task_group(block):
+    async with asyncio.TaskGroup():
+        await sync_to_async(block)()
+
+
+async def in_anyio_group(block):
+    async with anyio.create_task_group():
+        await sync_to_async(block)()
+
+
+async def in_timeout(block):
+    async with asyncio.timeout(600):
+        await sync_to_async(block)()
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda block: sync_to_async(block)(),
+        lambda block: asyncio.gather(sync_to_async(block)()),
+        lambda block: asyncio.wait_for(sync_to_async(block)(), 600),
+        lambda block: current_execution().checkpoint("query", iterate, block),
+        iterate,
+        in_task_group,
+        in_anyio_group,
+        in_timeout,
+    ],
+)
+async def test_a_soft_timeout_reaches_a_task_that_awaits_sync_to_async(wait):
+    released = threading.Event()
+
+    @task(soft_timeout_ms=1_000)
+    async def work():
+        try:
+            await wait(released.wait)
+        except SoftTimeout:
+            return asyncio.current_task().cancelling()
+        finally:
+            released.set()
+
+    assert await run(work, patience_s=0) == 0
+
+
+async def test_a_soft_timeout_that_a_library_replaces_still_fails_the_attempt_by_its_name():
+    @task(soft_timeout_ms=1_000)
+    async def work():
+        try:
+            await asyncio.sleep(600)
+        except asyncio.CancelledError:
+            raise asyncio.CancelledError from None
+
+    assert (await failure_of(work)).error_type == "SoftTimeout"
+
+
 async def test_the_hard_timeout_ends_a_task_that_ignores_the_soft_one_and_is_retried():
     @task(soft_timeout_ms=1_000, timeout_ms=2_000, retry_on=())
     async def work():
@@ -146,12 +213,50 @@ def read_socket():
         file.read()
 
 
+def compute_in_event_loop():
+    async def main():
+        asyncio.get_running_loop().call_soon(compute)
+        await asyncio.Event().wait()
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize(
-    "function", [compute, read_socket, lambda: time.sleep(600), lambda: sleep(600)]
+    "function",
+    [compute, read_socket, lambda: time.sleep(600), lambda: sleep(600)],
 )
 def test_a_soft_timeout_is_raised_in_a_thread(function):
     with pytest.raises(SoftTimeout, match="soft_timeout_ms of 100"):
         in_thread(function, 100)
+
+
+def test_a_soft_timeout_leaves_an_event_loop_that_the_task_runs():
+    with pytest.raises(SoftTimeout) as caught:
+        in_thread(compute_in_event_loop, 500)
+    assert type(caught.value) is SoftTimeout
+
+
+def test_a_soft_timeout_ends_a_sleep_that_another_module_has_imported():
+    woken = []
+    with pytest.raises(SoftTimeout):
+        in_thread(lambda: limited.pause(woken), 100)
+    assert woken == ["interrupted"]
+
+
+def test_other_code_keeps_the_original_sleep_during_and_after_a_soft_timeout():
+    original, names = time.sleep, dir(time)
+
+    def observe():
+        return time.sleep, pickle.loads(pickle.dumps(original)), dir(time)
+
+    def work():
+        with ThreadPoolExecutor(1) as other:
+            return other.submit(observe).result(), pickle.dumps([time.sleep, limited.sleep])
+
+    during, pickled = in_thread(work, 600_000)
+    assert during == observe() == (original, original, names)
+    assert [*pickle.loads(pickled), vars(time)["sleep"], limited.sleep] == [original] * 4
+    assert original.__name__ == "sleep"
 
 
 def test_a_soft_timeout_waits_until_a_thread_has_left_protected_code():
@@ -205,4 +310,19 @@ def test_a_thread_that_cannot_be_interrupted_is_logged(monkeypatch):
     monkeypatch.setattr(soft_timeouts.log, "warning", warning)
     with pytest.raises(SoftTimeout):
         in_thread(lambda: blocked.acquire(), 100)
-    assert 'run_in="process"' in warnings[0]
+    assert "Give the call a timeout" in warnings[0]
+
+
+@pytest.mark.timeout(60, method="thread")  # the other method takes SIGALRM
+def test_a_query_that_the_signal_cannot_interrupt_is_logged(monkeypatch):
+    monkeypatch.setattr(soft_timeouts, "_WARN_S", 0.01)
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+        monkeypatch.setattr(soft_timeouts.log, "warning", lambda *_: connection.interrupt())
+
+        def work():
+            with contextlib.suppress(sqlite3.OperationalError):
+                connection.execute(endless)
+
+        with pytest.raises(SoftTimeout):
+            LimitedCall(100, "work").run(work, {})
