@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import pickle
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -48,6 +48,12 @@ __all__ = ["TimeballIntegration"]
 _NOTE = "sentry"
 _MECHANISM = {"type": "timeball", "handled": False}
 _DJANGO_LOGGERS = ("django.tasks", "django_tasks")
+_TELEMETRY = {
+    "before_send_log": {"body", "attributes"},
+    "before_send_metric": {"attributes"},
+    "before_send_span": {"name", "attributes"},
+}
+"""The SDK's callbacks for what no event processor sees, and the fields that a task writes."""
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in (.+)\n(?:    (.+)\n)?', re.MULTILINE)
 
 
@@ -72,6 +78,30 @@ class TimeballIntegration(Integration):
         # First, or the SDK would take the real event for a duplicate of the dropped one.
         global_event_processors.insert(0, _drop_logged_failure)
         global_event_processors.append(_attach_stack)
+
+    def setup_once_with_options(self, options: dict[str, Any] | None = None) -> None:
+        """Cover an attempt that calls `init` itself, as by setting up Django in its process."""
+        _mask_telemetry(options or {})
+
+
+class _MaskingCallback(NamedTuple):
+    """Masks a log, a metric or a span of an attempt, and passes it to the user's callback."""
+
+    fields: set[str]
+    callback: Callable[[Any, Any], Any] | None
+
+    def __call__(self, item: Any, hint: Any) -> Any:
+        if (masker := masker_of(CURRENT.get(None))) is not None:
+            _mask_fields(masker, item, self.fields)
+        return item if self.callback is None else self.callback(item, hint)
+
+
+def _mask_telemetry(options: dict[str, Any]) -> None:
+    experiments = options.get("_experiments") or {}  # where version 2 first had these callbacks
+    for name, fields in _TELEMETRY.items():
+        holder = options if name in options else experiments
+        if not isinstance(holder.get(name), _MaskingCallback):
+            holder[name] = _MaskingCallback(fields, holder.get(name) or experiments.get(name))
 
 
 class _ChildEvent(NamedTuple):
@@ -132,16 +162,54 @@ def _drop_logged_failure(event: Any, hint: Any) -> Any:
 def _attach_stack(event: Any, _hint: Any) -> Any:
     """Forestall the SDK, which adds the stack with its local variables after all processors."""
     if (
-        masker_of(CURRENT.get(None)) is not None
+        (context := CURRENT.get(None)) is not None
+        and (masker_of(context) is not None or not _sends_arguments())
         and sentry_sdk.get_client().options.get("attach_stacktrace")
         and event.get("type") is None
         and not event.keys() & {"exception", "stacktrace", "threads"}
     ):
         stack = current_stacktrace()
-        for frame in stack["frames"]:
-            frame.pop("vars", None)
         event["threads"] = {"values": [{"stacktrace": stack, "crashed": False, "current": True}]}
+        _limit_frames(event, variables=False)
     return event
+
+
+def _frames_of(event: Any) -> Iterator[dict[str, Any]]:
+    for section in ("exception", "threads"):
+        for value in event.get(section, {}).get("values", ()):
+            if isinstance(stack := value.get("stacktrace"), dict):
+                yield from stack.get("frames", ())
+
+
+def _limit_frames(event: Any, *, variables: bool = True) -> None:
+    """Apply the SDK's options to frames that were made without them, as in another process.
+
+    The variables are already text, so an option that filters or renders them removes them all.
+    """
+    options = sentry_sdk.get_client().options
+    collected = options.get("data_collection") or {
+        "stack_frame_variables": bool(options.get("include_local_variables")),
+        "frame_context_lines": 5 if options.get("include_source_context") else 0,
+    }
+    keeps_all = collected["stack_frame_variables"] is True and not options.get("custom_repr")
+    lines = collected["frame_context_lines"]
+    for frame in _frames_of(event):
+        if not (variables and keeps_all):
+            frame.pop("vars", None)
+        if not lines:
+            for key in ("pre_context", "context_line", "post_context"):
+                frame.pop(key, None)
+        elif "pre_context" in frame:
+            frame["pre_context"] = frame["pre_context"][-lines:]
+            frame["post_context"] = frame["post_context"][:lines]
+
+
+def _event_of(error: BaseException) -> tuple[Any, Any]:
+    """Return the event of an error, and its hint. Only version 3 finds the options by itself."""
+    client, arguments = sentry_sdk.get_client(), dict[str, Any](mechanism=dict(_MECHANISM))
+    if sentry_sdk.VERSION.startswith("2.") and client.is_active():
+        arguments["client_options"] = client.options
+    return event_from_exception(error, **arguments)
 
 
 @contextmanager
@@ -149,6 +217,8 @@ def _scope_of(context: ExecutionContext) -> Iterator[None]:
     with sentry_sdk.isolation_scope() as scope:
         with capture_internal_exceptions():
             stored, task = headers_in(context.payload), _task_of(context)
+            if (client := sentry_sdk.get_client()).is_active():
+                _mask_telemetry(client.options)
             scope.clear_breadcrumbs()
             sentry_sdk.continue_trace(
                 {name: stored[ours] for name, ours in SENTRY_HEADERS.items() if ours in stored}
@@ -194,7 +264,7 @@ def _call_in_process(handler: Handler, context: ExecutionContext) -> object:
 
 
 def _child_event(error: BaseException) -> _ChildEvent:
-    event, _ = event_from_exception(error, mechanism=dict(_MECHANISM))
+    event, _ = _event_of(error)
     for scope in (sentry_sdk.get_isolation_scope(), sentry_sdk.get_current_scope()):
         event.setdefault("tags", {}).update(scope._tags)
         event.setdefault("extra", {}).update(scope._extras)
@@ -210,8 +280,7 @@ def _child_event(error: BaseException) -> _ChildEvent:
 
 def _capture(context: ExecutionContext, error: BaseException, child: _ChildEvent | None) -> None:
     error = original_error(error)
-    event: Any
-    event, hint = event_from_exception(error, mechanism=dict(_MECHANISM))
+    event, hint = _event_of(error)
     if isinstance(error, RemoteError) and child is not None:
         event = child.event
         with suppress(Exception):  # for `ignore_errors` and `before_send`
@@ -222,6 +291,8 @@ def _capture(context: ExecutionContext, error: BaseException, child: _ChildEvent
         _replace_exception(event, failure.error_type, failure.message, failure.backtrace)
     elif isinstance(error, AttemptTimedOut):
         _replace_exception(event, "AttemptTimedOut", error.why, error.stack)
+    if isinstance(error, RemoteError | AttemptTimedOut):
+        _limit_frames(event)
     if isinstance(error, AttemptTimedOut | ProcessDied):  # their stacks do not identify the task
         event["fingerprint"] = [type(error).__name__, _task_of(context) or context.queue]
     sentry_sdk.capture_event(event, hint=hint)
@@ -241,7 +312,10 @@ def _replace_exception(event: Any, kind: str, message: str, stack: str) -> None:
 
 def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
     """Add the execution to any event of an attempt, and remove what would reveal its arguments."""
+    masker = masker_of(context)
     if event.get("type") in ("transaction", "check_in"):
+        if masker is not None:
+            _mask(masker, event)
         return event
     event.setdefault("transaction", _task_of(context) or context.queue)
     details = event.setdefault("contexts", {})["timeball"] = {
@@ -251,7 +325,6 @@ def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
         "max_attempts": context.max_attempts,
     }
     payload = context.payload
-    masker = masker_of(context)
     sensitive = masker.names if masker else ()
     allowed = _sends_arguments()
     if allowed and is_call(payload):
@@ -261,10 +334,8 @@ def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
     elif allowed:
         details["payload"] = masked_payload(payload)
     if sensitive or not allowed:
-        for section in ("exception", "threads"):
-            for value in event.get(section, {}).get("values", ()):
-                for frame in (value.get("stacktrace") or {}).get("frames", ()):
-                    frame.pop("vars", None)
+        for frame in _frames_of(event):
+            frame.pop("vars", None)
     if masker is not None:
         _mask(masker, event)
     return event
@@ -273,22 +344,29 @@ def _describe(context: ExecutionContext, event: Any, _hint: Any) -> Any:
 def _mask(masker: Masker, event: Any) -> None:
     """Mask the parts of an event that the task wrote. The SDK's own hold times and ids."""
     crumbs, errors = (event.get(key, {}).get("values", ()) for key in ("breadcrumbs", "exception"))
-    contexts = event["contexts"]
+    contexts = event.get("contexts", {})
     for part, keys in (
-        (event, {"message", "logentry", "extra", "tags", "user", "request"}),
+        (event, {"message", "transaction", "logentry", "extra", "tags", "user", "request"}),
         (contexts, contexts.keys() - {"trace", "runtime", "timeball"}),
-        (contexts["timeball"], {"arguments", "headers", "payload"}),
+        (contexts.get("timeball", {}), {"arguments", "headers", "payload"}),
+        (contexts.get("trace", {}), {"description", "data"}),
+        *((span, {"description", "data", "tags"}) for span in event.get("spans", ())),
         *((crumb, {"message", "data"}) for crumb in crumbs),
         *((error, {"value"}) for error in errors),
     ):
-        part.update({key: masker.mask_data(part[key]) for key in keys & part.keys()})
+        _mask_fields(masker, part, keys)
+
+
+def _mask_fields(masker: Masker, part: dict[str, Any], keys: set[str]) -> None:
+    part.update({key: masker.mask_data(part[key]) for key in keys & part.keys()})
 
 
 def _sends_arguments() -> bool:
     chosen = getattr(_integration(), "send_arguments", None)
-    return bool(
-        sentry_sdk.get_client().options.get("send_default_pii") if chosen is None else chosen
-    )
+    options = sentry_sdk.get_client().options
+    collected = options.get("data_collection") or {"queues": True}
+    by_default = options.get("send_default_pii") and collected["queues"]
+    return bool(by_default if chosen is None else chosen)
 
 
 def _task_of(context: ExecutionContext) -> str:

@@ -69,4 +69,20 @@ RULES = (
         "if False:",
         ["test_arguments_are_sent_on_request_except_sensitive_ones"],
     ),
+    Mutant(
+        "sentry-logs-reveal-arguments",
+        "Sentry's logs, metrics and spans do not reveal sensitive arguments.",
+        "client/sentry.py::_MaskingCallback.__call__",
+        "_mask_fields(masker, item, self.fields)",
+        "pass",
+        ["test_logs_metrics_and_spans_mask_sensitive_values"],
+    ),
+    Mutant(
+        "sentry-ignores-its-options",
+        "The SDK's options also apply to the frames of a handler's process.",
+        "client/sentry.py::_capture",
+        "_limit_frames(event)",
+        "pass",
+        ["test_variables_and_source_are_sent_only_if_the_sdk_allows_it"],
+    ),
 )

@@ -6,6 +6,8 @@ import logging
 
 import pytest
 import sentry_sdk
+import sentry_sdk.logger
+import sentry_sdk.metrics
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 from sentry_sdk.scope import global_event_processors
@@ -23,6 +25,12 @@ CARD = "4242" * 4
 TRACE = "ab" * 16
 ONCE = Retry(max_attempts=1)
 slow = pytest.mark.slow
+IS_SDK_2 = sentry_sdk.VERSION.startswith("2.")
+NO_FRAME_DATA = (
+    {"include_local_variables": False, "include_source_context": False}
+    if IS_SDK_2
+    else {"data_collection": {"stack_frame_variables": False, "frame_context_lines": 0}}
+)
 
 
 class Events(Transport):
@@ -30,16 +38,17 @@ class Events(Transport):
 
     def __init__(self):
         super().__init__()
-        self.queued, self.sent = [], []
+        self.queued, self.sent, self.items = [], [], []
 
     def capture_envelope(self, envelope):
         self.queued += filter(None, [envelope.get_event()])
+        self.items += [(item.type, item.get_bytes().decode()) for item in envelope.items]
 
     def flush(self, timeout, callback=None):
         self.sent = list(self.queued)
 
 
-def init(**options):
+def init(sdk=None, **options):
     sentry_sdk.init(
         dsn="http://key@127.0.0.1/1",
         transport=(events := Events()),
@@ -49,6 +58,7 @@ def init(**options):
             LoggingIntegration(event_level=logging.ERROR),
             DedupeIntegration(),
         ],
+        **(sdk or {}),
     )
     return events
 
@@ -125,6 +135,56 @@ async def test_events_mask_sensitive_values_in_messages_and_breadcrumbs(cluster,
     assert events.sent[-1]["exception"]["values"][-1]["value"].startswith("'***' and pin")
     assert events.sent[0]["logentry"]["message"] == "lookup failed"
     assert CARD not in json.dumps(events.sent)
+
+
+@pytest.mark.parametrize("one", [hooked.in_thread, pytest.param(hooked.in_process, marks=slow)])
+@pytest.mark.parametrize("allowed", [True, False])
+async def test_variables_and_source_are_sent_only_if_the_sdk_allows_it(cluster, one, allowed):
+    events = init({} if allowed else NO_FRAME_DATA, send_arguments=True)
+    await run(cluster.client(), one.with_options(retry=ONCE), "decline")
+    [event] = events.sent
+    frame = event["exception"]["values"][-1]["stacktrace"]["frames"][-1]
+    assert ("vars" in frame, "context_line" in frame) == (allowed, allowed)
+
+
+async def test_the_stack_of_a_message_has_no_variables_unless_arguments_are_sent(cluster):
+    @task
+    def announce(card: str) -> None:
+        sentry_sdk.capture_message("charged")
+
+    events = init({"attach_stacktrace": True})
+    await run(cluster.client(), announce, CARD)
+    assert events.sent[0]["threads"]["values"][0]["stacktrace"]["frames"]
+    assert CARD not in json.dumps(events.sent)
+
+
+async def test_logs_metrics_and_spans_mask_sensitive_values(cluster):
+    log, seen = logging.getLogger("test_sentry.charges"), []
+    log.setLevel(logging.INFO)
+    log.propagate = False  # so that no log handler masks the record first
+
+    @task(sensitive=["card"])
+    def charge(card: str) -> None:
+        log.info("charging %s", card)
+        sentry_sdk.logger.info("charged {card}", card=card)
+        sentry_sdk.metrics.count("charges", 1, attributes={"card": card})
+        start = sentry_sdk.start_transaction if IS_SDK_2 else sentry_sdk.start_span
+        sentry_sdk.continue_trace({})
+        with start(name="charge"), sentry_sdk.start_span(name=f"GET /cards/{card}"):
+            pass
+
+    def own_callback(item, _hint):
+        seen.append(item["body"])
+        return item
+
+    options = {"before_send_log": own_callback, "traces_sample_rate": 1}
+    events = init(options | ({"enable_logs": True} if IS_SDK_2 else {}))
+    await run(cluster.client(), charge, CARD)
+    sentry_sdk.flush()
+    assert CARD not in str(events.items)
+    masked = {kind for kind, text in events.items if "***" in text}
+    assert masked == {"log", "trace_metric", "transaction" if IS_SDK_2 else "span"}
+    assert {"charging ***", "charged ***"} <= set(seen)
 
 
 async def test_a_timeout_gives_an_event_with_the_handlers_stack(cluster):
