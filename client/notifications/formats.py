@@ -13,8 +13,10 @@ from urllib.parse import quote
 from timeball.client.logs import printable
 from timeball.client.messages import Notification, NotificationExample
 
-_MAX_SLACK_TEXT = 300
-_SLACK_EXAMPLES = 5
+_MAX_CHAT_MESSAGE = 1_900
+"""In UTF-16 code units. Discord has the lowest limit, 2,000, and rewrites the links first."""
+_CHAT_LAYOUTS = ((5, 300), (5, 200), (5, 120), (4, 120), (3, 120), (2, 120), (1, 120), (0, 120))
+"""The number of examples and the length of each text. The first layout that fits is used."""
 _SLACK_ACTIVE = re.compile(r"(?<=@)|(?<=:)(?=//)|(?<=www)(?=\.)|(?<=\])(?=\()", re.IGNORECASE)
 """Where a mention or a link begins, also in Mattermost, Rocket.Chat and Discord."""
 
@@ -58,26 +60,36 @@ def html(notification: Notification) -> str:
 
 
 def slack_text(notification: Notification) -> str:
-    """Render a chat message, with one line for each example."""
+    """Render a chat message that every service accepts, with one line for each example."""
+    for shown, width in _CHAT_LAYOUTS:
+        text = _slack_message(notification, shown, width)
+        if len(text.encode("utf-16-le", "replace")) // 2 <= _MAX_CHAT_MESSAGE:
+            return text
+    return f"*{_slack(notification.title, 300)}*"
+
+
+def _slack_message(notification: Notification, shown: int, width: int) -> str:
+    examples = notification.examples[:shown]
     title = notification.title.partition(": ")[0] if notification.examples else notification.title
-    lines = [f"*{_slack(title)}*"]
-    for example in notification.examples[:_SLACK_EXAMPLES]:
+    lines = [f"*{_slack(title, width)}*"]
+    for example in examples:
         texts = (example.name, example.arguments, _error(example))
-        quoted = " ".join(f"`{_slack(each)}`" for each in texts if each)
-        lines.append(f"• {quoted}{_similar(example)} {_slack_link(example.url, example.id)}")
-    lines += map(_slack, _remarks(notification, _SLACK_EXAMPLES))
+        quoted = " ".join(f"`{_slack(each, width)}`" for each in texts if each)
+        link = _slack_link(example.url, _slack(example.id, width) or "details")
+        lines.append(f"• {quoted}{_similar(example)} {link}")
+    lines += [_slack(remark, width) for remark in _remarks(notification, shown)]
     return "\n".join([*lines, _slack_link(notification.url, "Open in Timeball")])
 
 
-def _slack(text: str) -> str:
+def _slack(text: str, width: int) -> str:
     """Keep text on one line, within its code span, and free of mentions and links."""
     line = printable(" ".join(text.split())).replace("`", "'")
-    line = line if len(line) <= _MAX_SLACK_TEXT else line[: _MAX_SLACK_TEXT - 1] + "…"
+    line = line if len(line) <= width else line[: width - 1] + "…"
     return escape(_SLACK_ACTIVE.sub("\u200b", line), quote=False)
 
 
 def _slack_link(url: str, label: str) -> str:
-    return f"<{escape(_link(url), quote=False)}|{_slack(label) or 'details'}>"
+    return f"<{escape(_link(url), quote=False)}|{label}>"
 
 
 def _link(url: str) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
+import re
 import smtplib
 import socket
 from collections.abc import Mapping
@@ -11,8 +13,8 @@ from email.message import EmailMessage
 from email.utils import formatdate, parseaddr
 from urllib.parse import urlsplit
 
-from timeball.client.handlers.context import NonRetryable
-from timeball.client.messages import Notification
+from timeball.client.handlers.context import NonRetryable, current_execution
+from timeball.client.messages import MAIL_TASK, Notification
 from timeball.client.notifications import formats
 from timeball.client.transport.tls import verifying_context
 
@@ -22,7 +24,12 @@ SMTP_PASSWORD = "TIMEBALL_SMTP_PASSWORD"
 SMTP_FROM = "TIMEBALL_SMTP_FROM"
 SMTP_CA_FILE = "TIMEBALL_SMTP_CA_FILE"
 TIMEOUT_S = 30.0
-"""For connecting, and for each response of the server."""
+"""For connecting, and for each response before the mail is sent."""
+TRANSACTION_TIMEOUT_S = 600.0
+"""For each response to the mail. A server may deliver it first (RFC 5321, 4.5.3.2.6)."""
+_DOMAIN = re.compile(r"([a-z0-9]+(-+[a-z0-9]+)*\.)+[a-z]+[a-z0-9]*(-+[a-z0-9]+)*", re.IGNORECASE)
+_TOO_MANY_RECIPIENTS = 552
+"""Temporary, despite its first digit (RFC 5321, 4.5.3.1.10)."""
 _PORTS = {"smtp": 587, "smtps": 465, "smtp+insecure": 25}
 _THIS_MACHINE = ("localhost", "127.0.0.1", "::1")
 
@@ -33,6 +40,10 @@ class MailNotSent(Exception):
 
 class MailRefused(NonRetryable):
     """The server refused the message or a recipient for good."""
+
+
+class _AllAccepted(Exception):
+    """Ends a delivery without a checkpoint, for which a full cluster would have no room."""
 
 
 class Mailer:
@@ -72,23 +83,42 @@ class Mailer:
     def send(self, notification: Notification, to: list[str], sender: str = "") -> None:
         """Mail a notification. It returns only if the server has accepted every recipient."""
         message = _message(notification, to, sender or self._sender)
+        context = current_execution(required=False)
+        with contextlib.suppress(_AllAccepted):
+            for number in itertools.count(1):
+                if context is not None and context.delivery.task == MAIL_TASK:
+                    # A retry replays this, so it skips the recipients who have the mail.
+                    to = context.sync.checkpoint(f"refused {number}", self._send_some, message, to)
+                else:
+                    to = self._send_some(message, to)
+
+    def _send_some(self, message: EmailMessage, to: list[str]) -> list[str]:
+        """Send the mail once, and return the refused recipients. Raises if that is none or all."""
         try:
             with contextlib.closing(self._connect()) as server:
+                assert server.sock is not None
+                server.local_hostname = _client_name(self._hostname, server.sock.getsockname()[0])
                 if self._scheme == "smtp":
                     server.starttls(context=self._trust)
                 if self._user:
                     server.login(self._user, self._password)
+                server.ehlo_or_helo_if_needed()
+                server.sock.settimeout(TRANSACTION_TIMEOUT_S)
                 refused = server.send_message(message, to_addrs=to)
                 with contextlib.suppress(OSError):  # the mail is sent, whatever happens now
+                    server.sock.settimeout(TIMEOUT_S)
                     server.quit()
         except smtplib.SMTPRecipientsRefused as error:
-            refused = error.recipients
+            replies = error.recipients
+            reasons = "; ".join(f"{who}: {self._reply(*why)}" for who, why in replies.items())
+            is_final = all(500 <= code != _TOO_MANY_RECIPIENTS for code, _ in replies.values())
+            kind = MailRefused if is_final else MailNotSent
+            raise kind(f"the server refused {reasons}") from None
         except OSError as error:  # includes the errors of smtplib and ssl
             raise self._explain(error) from None
-        if refused:
-            reasons = "; ".join(f"{who}: {self._reply(*why)}" for who, why in refused.items())
-            is_final = all(code >= 500 for code, _ in refused.values())
-            raise (MailRefused if is_final else MailNotSent)(f"the server refused {reasons}")
+        if not refused:
+            raise _AllAccepted
+        return list(refused)
 
     def _connect(self) -> smtplib.SMTP:
         address = (self._host, self._port, self._hostname)
@@ -107,12 +137,21 @@ class Mailer:
         if isinstance(error, smtplib.SMTPResponseException):
             is_final = isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500
             reply = self._reply(error.smtp_code, error.smtp_error)
+            if isinstance(error, smtplib.SMTPSenderRefused):
+                reply += f" to the sender {error.sender}: check {SMTP_FROM}"
             return (MailRefused if is_final else MailNotSent)(f"{place} responded with {reply}")
         return MailNotSent(f"cannot send through {place}: {type(error).__name__}: {error}")
 
     def _reply(self, code: int, text: bytes | str) -> str:
         reply = text.decode(errors="replace") if isinstance(text, bytes) else text
         return f"{code} {reply.replace(self._password, '***') if self._password else reply}"
+
+
+def _client_name(hostname: str, address: str) -> str:
+    """Return the name for EHLO: a full domain name, or an address literal (RFC 5321, 4.1.4)."""
+    if _DOMAIN.fullmatch(hostname):
+        return hostname
+    return f"[IPv6:{address.partition('%')[0]}]" if ":" in address else f"[{address}]"
 
 
 def _message(notification: Notification, to: list[str], sender: str) -> EmailMessage:

@@ -46,13 +46,14 @@ class SlackPoster:
         variable = f"{SLACK_URL}_{webhook.upper().replace('-', '_')}" if webhook else SLACK_URL
         if variable not in self._urls:
             raise WebhookUnknown(f"set {variable} in the environment of this worker")
-        body = {"text": formats.slack_text(notification), "parse": "none", "unfurl_links": False}
+        url = self._urls[variable]
+        body: dict[str, object] = {"text": formats.slack_text(notification)}
+        if (url.host or "").endswith(".slack.com"):  # Google Chat refuses a field that it lacks
+            body |= {"parse": "none", "unfurl_links": False}
         try:
             async with (
                 aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT_S)) as session,
-                session.post(
-                    self._urls[variable], json=body, ssl=self._trust, allow_redirects=False
-                ) as response,
+                session.post(url, json=body, ssl=self._trust, allow_redirects=False) as response,
             ):
                 reply = await response.content.read(100)
         except (aiohttp.ClientError, OSError) as error:

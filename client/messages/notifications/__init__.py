@@ -75,7 +75,7 @@ class NotificationJob(Request, frozen=True):
     queue: QueueName = NOTIFICATION_QUEUE
     priority: Annotated[int, Meta(ge=0, le=9)] = 9
     retry: Retry = Retry(max_attempts=20, initial_ms=5_000, max_ms=600_000)
-    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = 300_000
+    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = 900_000
     requires: Tags = ()
 
 

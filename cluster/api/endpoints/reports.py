@@ -37,7 +37,10 @@ from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_fol
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.state.model.backoff import backoff_ms
+from timeball.cluster.state.model.records import retry_of
 from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.schema.results import ItemResult
 
 endpoints: Final = Endpoints("workers")
@@ -219,7 +222,7 @@ def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
         if item.timeout is not None and not _takes_timeouts(call):
             why = f"needs feature level {feature_levels.REPORTED_TIMEOUTS}"
             raise InvalidRequest.at(f"{prefix.format(place)}timeout", why)
-        return _failure(job, nominal_ms, item, pack_output(call, item.output))
+        return _failure(call, job, nominal_ms, item)
 
     _annotate(call, ids, items)
     return _report(call, ids, items, build, operations.Fail)
@@ -371,21 +374,35 @@ def _hold(job: int, nominal_ms: int, item: Any, _place: int) -> tuple[int, int, 
     return job, nominal_ms, item.token
 
 
-def _failure(job: int, nominal_ms: int, item: Any, output: bytes) -> operations.Failure:
+def _failure(call: Call, job: int, nominal_ms: int, item: Any) -> operations.Failure:
     return operations.Failure(
         job,
         nominal_ms,
         item.token,
         clip(item.error_type, messages.MAX_ERROR_TYPE),
         clip(item.message, messages.MAX_ERROR_MESSAGE),
-        -1 if item.retry_after_ms is None else item.retry_after_ms,
+        _retry_delay_ms(call, job, nominal_ms, item.retry_after_ms),
         item.non_retryable,
         item.started_ms or 0,
         clip_beginning(item.backtrace, messages.MAX_BACKTRACE),
-        output,
+        pack_output(call, item.output),
         item.timeout is not None,
         item.timeout == "running",
     )
+
+
+def _retry_delay_ms(call: Call, job: int, nominal_ms: int, requested_ms: int | None) -> int:
+    """Return the delay that a worker asks for, or -1 for that of the retry policy.
+
+    A notification waits at least the policy's delay, or `Retry-After: 1` would use up its attempts.
+    """
+    if requested_ms is None:
+        return -1
+    execution = call.services.state.execution(job, nominal_ms)
+    if execution is None or NOTIFICATION_TAG not in execution.job.options.tags:
+        return requested_ms
+    policy_ms = backoff_ms(retry_of(execution), job, nominal_ms, execution.attempts_used)
+    return max(requested_ms, policy_ms)
 
 
 def _takes_timeouts(call: Call) -> bool:

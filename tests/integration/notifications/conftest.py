@@ -21,8 +21,12 @@ class Mailbox:
 
     def __init__(self):
         self.messages, self.recipients, self.refusals = [], [], {}
+        self.client_names = []
 
-    async def handle_RCPT(self, _server, _session, envelope, address, _options):
+    async def handle_RCPT(self, _server, session, envelope, address, _options):
+        if "." not in session.host_name:  # as Postfix's reject_non_fqdn_helo_hostname
+            return "504 Helo command rejected: need fully-qualified hostname"
+        self.client_names.append(session.host_name)
         if address not in self.refusals:
             envelope.rcpt_tos.append(address)
         return self.refusals.get(address, "250 OK")
@@ -79,13 +83,18 @@ async def smtp(tmp_path):
 
 @pytest.fixture
 async def webhook():
-    """Records the `texts` that are posted to its `url`. It first gives the `responses`."""
+    """Records the `texts` that are posted to its `url`. It first gives the `responses`.
+
+    It has the strictest rules of all services: Discord's length, and Google Chat's fields.
+    """
     hook = SimpleNamespace(texts=[], responses=[])
 
     async def receive(request):
         body = await request.json()
         if hook.responses:
             return hook.responses.pop(0)
+        if body.keys() != {"text"} or len(body["text"].encode("utf-16-le")) > 2 * 2_000:
+            return web.Response(status=400, text="too_long" if len(body) == 1 else "unknown_field")
         hook.texts.append(body["text"])
         return web.Response(text="ok")
 

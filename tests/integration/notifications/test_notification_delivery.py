@@ -2,8 +2,12 @@
 
 import asyncio
 import re
+import smtplib
+import socket
 import traceback
+from datetime import timedelta
 
+import msgspec
 import pytest
 from aiohttp import web
 from click.testing import CliRunner
@@ -12,14 +16,18 @@ from timeball.client import (
     Client,
     NonRetryable,
     Notification,
+    NotificationCondition,
     NotificationExample,
+    NotificationJob,
+    Retry,
     RetryLater,
     Worker,
 )
 from timeball.client.cli import main
-from timeball.client.notifications import delivery_tasks
+from timeball.client.notifications import delivery_tasks, formats
 from timeball.client.notifications.mail import MailNotSent, MailRefused
 from timeball.client.runners.job_command import JobCommandRunner
+from timeball.client.testing import VirtualCluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -103,6 +111,74 @@ async def test_refused_recipient_fails_the_job_and_only_a_temporary_refusal_is_r
     assert smtp.recipients == [["ops@example.com"]]
 
 
+async def test_only_a_refused_recipient_is_retried(smtp):
+    smtp.refusals = {"full@example.com": "452 mailbox full", "many@example.com": "552 too many"}
+    (send,) = delivery_tasks(environ=smtp.environ("tls"))
+    slowly = send.with_options(retry=Retry(backoff="fixed", initial_ms=10_000, jitter_pct=0))
+    async with VirtualCluster(tasks=[send], patience_s=60) as cluster:
+        job = await slowly.submit(
+            cluster.client(), NOTIFICATION, ["ops@example.com", *smtp.refusals]
+        )
+        await cluster.advance(seconds=15)
+        for address in list(smtp.refusals):
+            del smtp.refusals[address]
+            await cluster.advance(seconds=10)
+        assert smtp.recipients == [["ops@example.com"], ["full@example.com"], ["many@example.com"]]
+        await job.result()
+
+
+async def test_the_reply_to_a_mail_is_awaited_for_ten_minutes(smtp, monkeypatch):
+    send_data, timeouts_s = smtplib.SMTP.data, []
+
+    def observed(server, message):
+        timeouts_s.append(server.sock.gettimeout())
+        return send_data(server, message)
+
+    monkeypatch.setattr(smtplib.SMTP, "data", observed)
+    await mail(smtp.environ("starttls"))
+    assert timeouts_s == [600]
+    assert NotificationJob().timeout_ms > 600_000
+
+
+@pytest.mark.parametrize(
+    ("host", "name"),
+    [("3f2a9c1b", "[127.0.0.1]"), ("a_b.test", "[127.0.0.1]"), ("web-1.test", "web-1.test")],
+)
+async def test_the_ehlo_name_is_a_domain_or_an_address_literal(smtp, monkeypatch, host, name):
+    monkeypatch.setattr(socket, "gethostname", lambda: host)
+    await mail(smtp.environ("starttls"))
+    assert smtp.client_names == [name]
+
+
+@pytest.mark.parametrize(
+    ("text", "url", "examples"),
+    [
+        ("HTTPSConnectionPool(host='api.test', port=443): Max retries exceeded " * 5, "", 5),
+        ("&<😀" * 200, "", 1),
+        ("x" * 400, "é" * 500, 0),
+    ],
+    ids=["errors", "escapes", "links"],
+)
+async def test_a_chat_message_fits_every_service(webhook, text, url, examples):
+    url = f"https://jobs.test/ui/{url}"
+    example = NotificationExample(
+        name="shop.sync",
+        id="1-2",
+        arguments=text,
+        error_type="ConnectionError",
+        message=text,
+        url=url,
+    )
+    notification = msgspec.structs.replace(
+        NOTIFICATION, count=10, examples=(example,) * 10, url=url
+    )
+    assert len(formats.slack_text(notification)) <= 2_000
+    (task,) = delivery_tasks(environ={"TIMEBALL_SLACK_URL": webhook.url})
+    await task(notification)
+    assert webhook.texts[0].startswith("*3 jobs died")
+    assert webhook.texts[0].count("ConnectionError") >= examples
+
+
 async def test_names_and_errors_stay_text_in_slack_markup(webhook):
     await post(webhook.url, webhook="on-call")
     title, example, *_ = lines = webhook.texts[0].split("\n")
@@ -113,6 +189,30 @@ async def test_names_and_errors_stay_text_in_slack_markup(webhook):
     ]
     assert "&lt;!channel&gt;" in example
     assert not re.search(r"@here|://other|\]\(", example)
+
+
+@pytest.mark.parametrize(("after_s", "delay_s"), [(1, 10), (20, 20)])
+async def test_retry_after_lengthens_the_retries_of_a_notification_but_never_shortens_them(
+    webhook, after_s, delay_s
+):
+    busy = {"status": 429, "headers": {"Retry-After": str(after_s)}}
+    webhook.responses += [web.Response(**busy) for _ in range(3)]
+    (task,) = delivery_tasks(environ={"TIMEBALL_SLACK_URL": webhook.url})
+    async with VirtualCluster() as cluster:
+
+        async def in_real_time(context, call_next):
+            with cluster.elsewhere():
+                return await call_next(context)
+
+        client = cluster.client()
+        retry = Retry(max_attempts=4, backoff="fixed", initial_ms=10_000, jitter_pct=0)
+        condition, job = NotificationCondition("job_died"), NotificationJob(task.name, retry=retry)
+        await client.put_notification_rule("chat", condition, job)
+        await client.send_test_notification("chat")
+        async with Worker(client, tasks=[task], middleware=[in_real_time]):
+            took = await cluster.run_until_idle()
+    assert len(webhook.texts) == 1
+    assert took // timedelta(seconds=1) == 3 * delay_s
 
 
 async def test_webhook_failure_is_retried_as_asked_and_never_quotes_the_url(webhook):
