@@ -24,6 +24,7 @@ _FORBID = "timeball_forbid_real_clusters"
 _REAL = "timeball_real_cluster"
 _ONLY_INLINE = ("retry", "raise_errors")
 _ONLY_VIRTUAL = ("patience_s",)
+_LOOP_SCOPES = ("function", "class", "module", "package", "session")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -61,7 +62,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the markers, and the async fixture in the form that the async test runner needs."""
+    """Register the markers, and an async fixture for each event loop that a test may run in."""
     _apply_setting(config)  # a conftest.py may have loaded this plugin
     config.addinivalue_line(
         "markers",
@@ -71,25 +72,50 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers", f"{_REAL}(urls=None): the test means to reach a real Timeball cluster"
     )
-    decorate: Any = pytest.fixture(name="timeball_cluster")
-    if any(map(config.pluginmanager.hasplugin, ("asyncio", "pytest_asyncio.plugin"))):
+    _register_cluster(config, "anyio", pytest.fixture)
+    if _has_pytest_asyncio(config):
         import pytest_asyncio
 
-        try:
-            decorate = pytest_asyncio.fixture(name="timeball_cluster", loop_scope="function")
-        except TypeError:  # before pytest-asyncio 0.24
-            decorate = pytest_asyncio.fixture(name="timeball_cluster")
+        for scope in _LOOP_SCOPES:
+            try:
+                _register_cluster(config, scope, pytest_asyncio.fixture, loop_scope=scope)
+            except TypeError:  # before pytest-asyncio 0.24
+                _register_cluster(config, scope, pytest_asyncio.fixture)
 
+
+def _has_pytest_asyncio(config: pytest.Config) -> bool:
+    return any(map(config.pluginmanager.hasplugin, ("asyncio", "pytest_asyncio.plugin")))
+
+
+def _register_cluster(config: pytest.Config, loop: str, fixture: Any, **options: str) -> None:
     class AsyncFixture:
-        @decorate  # type: ignore[untyped-decorator]
+        @fixture(name=f"_timeball_{loop}_cluster", **options)  # type: ignore[untyped-decorator]
         async def cluster(self, request: pytest.FixtureRequest) -> AsyncIterator[VirtualCluster]:
-            """A started `VirtualCluster`, for async tests. See the `timeball` marker."""
             from timeball.client.testing import VirtualCluster
 
             async with VirtualCluster(**_options(request, _ONLY_INLINE)) as cluster:
                 yield cluster
 
-    config.pluginmanager.register(AsyncFixture(), "timeball-async-fixture")
+    config.pluginmanager.register(AsyncFixture(), f"timeball-{loop}-cluster")
+
+
+@pytest.fixture
+def timeball_cluster(request: pytest.FixtureRequest) -> VirtualCluster:
+    """A started `VirtualCluster`, in the event loop of an async test. See the `timeball` marker."""
+    cluster: VirtualCluster = request.getfixturevalue(f"_timeball_{_loop_of(request)}_cluster")
+    return cluster
+
+
+def _loop_of(request: pytest.FixtureRequest) -> str:
+    """Return the scope of the loop in which pytest-asyncio runs a test, or else "anyio"."""
+    marker = request.node.get_closest_marker("asyncio")
+    if marker is None or not _has_pytest_asyncio(request.config):
+        uses_anyio = "anyio_backend" in request.fixturenames
+        return "function" if _has_pytest_asyncio(request.config) and not uses_anyio else "anyio"
+    scope = marker.kwargs.get("loop_scope") or marker.kwargs.get("scope")
+    with contextlib.suppress(ValueError):  # before pytest-asyncio 0.26
+        scope = scope or request.config.getini("asyncio_default_test_loop_scope")
+    return str(scope or "function")
 
 
 @pytest.fixture

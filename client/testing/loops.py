@@ -10,7 +10,7 @@ from concurrent import futures
 from functools import partial
 from typing import Any, TypeVar
 
-from timeball.client.testing.virtual_time import TimeStood
+from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood
 from timeball.client.transport.scopes import current_loop
 
 T = TypeVar("T")
@@ -33,6 +33,9 @@ async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, An
     """Await `work` in `loop`, which may be the running one."""
     if current_loop() is loop:
         return await work
+    if not loop.is_running():
+        work.close()
+        raise RuntimeError(OTHER_LOOP)
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
 
 

@@ -26,6 +26,10 @@ from typing import Any
 
 MAX_WAIT_MS = 24 * 3_600_000
 """The most virtual time that may pass while a test waits without advancing time itself."""
+OTHER_LOOP = (
+    "the virtual cluster runs in another event loop: give the test and its async fixtures the same "
+    "loop_scope"
+)
 _NUDGE_S = 1e-6
 """Keeps times just above whole milliseconds, so that truncating them gives the intended value."""
 _RESOLUTION_S = 2e-6
@@ -95,10 +99,16 @@ class VirtualTime:
         """The wall clock, in epoch milliseconds."""
         return self._start_ms + int((self._now_s - self._begin_s) * 1_000 + 1e-3)
 
+    def check_loop(self) -> None:
+        """Raise RuntimeError in any other event loop, which would wait forever."""
+        if asyncio.get_running_loop() is not self._loop:
+            raise RuntimeError(OTHER_LOOP)
+
     # --- letting it pass ---------------------------------------------------------------------
 
     async def pass_until(self, instant_ms: int) -> None:
         """Advance to a time in epoch milliseconds, and run everything that is due by then."""
+        self.check_loop()
         reached = self._loop.create_future()
         at_s = self._begin_s + (instant_ms - self._start_ms) / 1_000
         timer = self._loop.call_at(at_s, _end, reached)
@@ -111,6 +121,7 @@ class VirtualTime:
 
     async def rest(self) -> None:
         """Wait until nothing is left to run at the current time."""
+        self.check_loop()
         future = self._loop.create_future()
         self._at_rest.append(future)
         await future

@@ -32,6 +32,37 @@ def test_plain(timeball_sync_cluster):
     assert double.submit(timeball_sync_cluster.client(), 3).result() == 6
     assert timeball_sync_cluster.now.year == 2040
 """
+IN_WIDER_LOOPS = """
+import pytest, pytest_asyncio
+from timeball.client import task
+
+@task
+def double(number: int) -> int:
+    return 2 * number
+
+pytestmark = pytest.mark.timeball(tasks=[double])
+
+@pytest.mark.parametrize(
+    "number",
+    [
+        pytest.param(number, marks=pytest.mark.asyncio(loop_scope=scope))
+        for number, scope in enumerate(["session", "module", "function", "session"])
+    ],
+)
+async def test_in_the_loop_of_the_test(timeball_cluster, number):
+    assert await (await double.aenqueue(number)).result() == 2 * number
+
+@pytest_asyncio.fixture(loop_scope="function")
+async def in_another_loop(timeball_cluster):
+    client = timeball_cluster.client()
+    for call in (timeball_cluster.advance(), double.aenqueue(1), double.submit(client, 1)):
+        with pytest.raises(RuntimeError, match="the same loop_scope"):
+            await call
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_with_a_fixture_in_another_loop(in_another_loop):
+    pass
+"""
 WITHOUT_THE_SERVER = """
 import sys
 
@@ -56,6 +87,7 @@ def run_pytest(directory, source, *plugins):
         capture_output=True,
         text=True,
         check=False,
+        timeout=100,
     ).stdout
 
 
@@ -63,6 +95,11 @@ def run_pytest(directory, source, *plugins):
 def test_pytest_fixtures_run_a_worker_in_virtual_time(tmp_path, runner):
     output = run_pytest(tmp_path, USES_THE_FIXTURES.format(runner=runner), "timeball", runner)
     assert "2 passed" in output, output
+
+
+def test_the_async_cluster_runs_in_the_loop_of_its_test_and_refuses_any_other(tmp_path):
+    output = run_pytest(tmp_path, IN_WIDER_LOOPS, "timeball", "asyncio")
+    assert "5 passed" in output, output
 
 
 def test_the_plugin_imports_nothing_and_names_the_missing_extra(tmp_path):
