@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from typing import Any
 
@@ -19,6 +20,7 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
+from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
@@ -29,9 +31,6 @@ from timeball.client.handlers.outcomes import (
 )
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
-
-_FAILURES = (Exception, SystemExit, KeyboardInterrupt)
-"""A worker handles its signals itself, so a `KeyboardInterrupt` comes from the task."""
 
 
 def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
@@ -46,7 +45,9 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         try:
             attempt.start()
             value = _storable(task.func(*attempt.args, **attempt.kwargs), context)
-        except _FAILURES as error:
+        except BaseException as error:
+            if not _is_failure(error, context):
+                raise
             raise attempt.fail(error) from None
         return attempt.succeed(value)
 
@@ -59,12 +60,28 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         try:
             await sync_to_async(attempt.start)()
             value = _storable(await task.func(*attempt.args, **attempt.kwargs), context)
-        except _FAILURES as error:
+        except BaseException as error:
+            if _is_ended_by_loop(error) or not _is_failure(error, context):
+                raise
             raise await sync_to_async(attempt.fail)(error) from None
         return await sync_to_async(attempt.succeed)(value)
 
     function = run_async if inspect.iscoroutinefunction(task.func) else run
     return Task(function, name=task.module_path, options={"queue": task.queue_name})
+
+
+def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
+    """As in Django's backends, any error is. A worker's signals raise no `KeyboardInterrupt`."""
+    if context.is_interrupted and isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+        return False
+    return not (context.suspending or isinstance(error, Suspended))
+
+
+def _is_ended_by_loop(error: BaseException) -> bool:
+    """Whether the coroutine is being closed, or cancelled from outside, as by middleware."""
+    if isinstance(error, asyncio.CancelledError):
+        return (task := asyncio.current_task()) is not None and task.cancelling() > 0
+    return isinstance(error, GeneratorExit)
 
 
 class _Attempt:
@@ -97,10 +114,6 @@ class _Attempt:
 
     def fail(self, error: BaseException) -> BaseException:
         """Return what to raise. Call it while handling `error`, which Django's logging reads."""
-        if self._context.is_interrupted and isinstance(error, ExecutionCancelled):
-            return error
-        if self._context.suspending:
-            return error
         # As in Django's own backends, a return value that is not JSON is a `TypeError`.
         kind = type(error.__cause__ or error if isinstance(error, ResultNotStored) else error)
         path = f"{kind.__module__}.{kind.__qualname__}"

@@ -3,6 +3,7 @@
 `test_django_backend.py` runs this with `django.tasks` and with the backport.
 """
 
+import asyncio
 import functools
 import tempfile
 import time
@@ -122,8 +123,13 @@ class Contract(unittest.IsolatedAsyncioTestCase):
         assert "Unsupported type" in result.errors[0].traceback
         assert result.errors[0].exception_class is TypeError
 
-    def test_a_keyboard_interrupt_fails_only_its_task(self):
+    def test_an_interrupt_or_a_cancellation_of_its_own_fails_the_task_at_once(self):
         assert until(tasks.interrupt.enqueue()).errors[0].exception_class is KeyboardInterrupt
+        for task in (tasks.cancel, tasks.cancel_async):
+            result = until(task.enqueue())
+            assert (result.status, result.attempts) == (Status.FAILED, 1)
+            assert result.errors[0].exception_class is asyncio.CancelledError
+            assert value(tasks.signals_of.enqueue(result.id))[-1][::2] == ["finished", "FAILED"]
 
     def test_enqueue_on_commit_waits_for_every_open_transaction(self):
         task = tasks.own_id.using(backend="on_commit")
@@ -228,6 +234,8 @@ class Contract(unittest.IsolatedAsyncioTestCase):
     def test_the_worker_also_runs_timeball_tasks(self):
         job = tasks.native_in_process.submit(api.default_task_backend.client)
         assert job.result(wait_ms=60_000) is True
+        job = tasks.native_past_its_limit.submit(api.default_task_backend.client)
+        assert job.result(wait_ms=60_000) == "cleaned up"
 
     def test_django_system_checks_report_invalid_settings(self):
         assert checks.run_checks() == []

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 import time
 
 import django
@@ -86,6 +87,29 @@ def own_id(context):
 @task(queue_name=QUEUE)
 async def interrupt():
     raise KeyboardInterrupt
+
+
+@task(queue_name=QUEUE)
+def cancel():
+    raise asyncio.CancelledError
+
+
+@task(queue_name=QUEUE)
+async def cancel_async():
+    child = asyncio.create_task(asyncio.sleep(60))
+    child.cancel()
+    await child
+
+
+@timeball.client.task(queue=QUEUE, soft_timeout_ms=100)
+async def native_past_its_limit() -> str:
+    released = threading.Event()
+    try:
+        await sync_to_async(released.wait)()
+    except timeball.client.SoftTimeout:
+        released.set()
+        return await sync_to_async(query)("select 'cleaned up'")
+    return "finished"
 
 
 @task(queue_name=QUEUE)
