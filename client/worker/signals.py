@@ -47,6 +47,18 @@ def on_stop_signal(
             _received_s.clear()
 
 
+def hold_stop_signals() -> None:
+    """Before `exec` in this thread: keep signals pending, and also those that have arrived."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    for number in list(_received_s):
+        signal.pthread_kill(threading.get_ident(), number)
+
+
+def release_stop_signals() -> None:
+    """Undo `hold_stop_signals`, once the new program handles them."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+
 def is_caused_by_signal(error: BaseException) -> bool:
     """Whether a handler has probably failed because its subprocess got the worker's signal.
 

@@ -120,6 +120,22 @@ async def test_a_stuck_task_is_shown_and_its_process_is_replaced(project):
     assert await worker.exit_code() == 0
 
 
+SIGNALS_ITSELF_AFTER_EXEC = """\
+import os, signal
+if "_TIMEBALL_HANDOVER" in os.environ:
+    os.kill(os.getpid(), signal.SIGTERM)
+"""
+
+
+async def test_a_signal_just_after_a_worker_has_replaced_its_process_stops_it_cleanly(project):
+    (project.directory / "sitecustomize.py").write_text(SIGNALS_ITSELF_AFTER_EXEC)
+    before = ("env", f"PYTHONPATH={project.directory}")
+    worker = await project.run("worker tasks --kill-grace 0s", before)
+    hung = await project.call("hang", timeout_ms=500)
+    assert await worker.exit_code() == 0
+    assert (await project.ended(hung)).attempts[0].outcome == "timed_out"
+
+
 async def test_a_recycled_process_ends_despite_a_thread_and_is_replaced_despite_a_task(project):
     worker = await project.run("worker tasks --max-jobs 1 --drain 1ms")
     leaker = await project.result(await project.call("leak"))
