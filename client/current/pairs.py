@@ -164,10 +164,19 @@ class _BackgroundLoop:
                 loop = asyncio.new_event_loop()
                 loop.call_soon(started.set_result, loop)
                 threading.Thread(
-                    target=loop.run_forever, name="timeball-client", daemon=True
+                    target=_run_loop, args=(loop, started), name="timeball-client", daemon=True
                 ).start()
                 self._loop = started
         return self._loop.result()
+
+
+def _run_loop(loop: asyncio.AbstractEventLoop, started: Future[asyncio.AbstractEventLoop]) -> None:
+    if current_loop() is None:
+        loop.run_forever()
+    else:  # this thread is a greenlet
+        loop.close()
+        why = "a blocking call cannot run beside an event loop in a process that gevent has patched"
+        started.set_exception(RuntimeError(f"{why}: await the async form, or do not patch it"))
 
 
 _background_loop = PerProcess(_BackgroundLoop)

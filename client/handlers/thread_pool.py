@@ -7,6 +7,7 @@ threads: a stopping worker abandons a handler that does not end, and its lease e
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -14,6 +15,9 @@ from functools import partial
 from queue import SimpleQueue
 
 from timeball.client.handlers.context import post
+from timeball.client.transport.scopes import current_loop
+
+log = logging.getLogger("timeball.worker")
 
 
 class ThreadPool:
@@ -47,6 +51,12 @@ class ThreadPool:
             self._work.put(None)
 
     def _serve(self) -> None:
+        if self._threads <= 1 and current_loop() is not None:
+            log.warning(
+                "gevent has patched this process, so plain tasks run in the thread of the worker's "
+                "event loop: they cannot enqueue or use Django's ORM, and only a sleep ends at "
+                "their soft timeout. Do not call monkey.patch_all() in a worker"
+            )
         while (work := self._work.get()) is not None:
             work()
             del work

@@ -1,0 +1,47 @@
+"""Clients and workers in a process that gevent has patched."""
+
+import asyncio
+import os
+import sys
+
+import pytest
+
+from support.tasks.worker_programs import open_project
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+TASKS = """\
+from timeball.client import task
+
+@task(queue="{queue}")
+def double(number: int) -> int:
+    return 2 * number
+
+@task(queue="{queue}")
+def parent():
+    double.enqueue(1)
+"""
+PATCH = "from gevent import monkey; monkey.patch_all()\n"
+WEB_SERVER = """\
+import gevent, tasks
+requests = [gevent.spawn(lambda n=n: tasks.double.enqueue(n).result()) for n in range(20)]
+assert [request.get() for request in requests] == list(range(0, 40, 2))
+"""
+
+
+async def test_greenlets_can_enqueue_and_a_patched_worker_says_why_its_tasks_cannot(
+    tmp_path, shared_cluster
+):
+    async with open_project(tmp_path, shared_cluster.urls) as project:
+        project.write(TASKS)
+        (tmp_path / "site").mkdir()
+        (tmp_path / "site/sitecustomize.py").write_text(PATCH)
+        worker = await project.run("worker tasks", ("env", f"PYTHONPATH={tmp_path / 'site'}"))
+        [attempt] = (await project.ended(await project.call("parent"))).attempts
+        assert "gevent has patched" in attempt.message
+        await worker.expect("WARNING .* Do not call monkey.patch_all")
+        environment = {**os.environ, "TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+        server = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", PATCH + WEB_SERVER, cwd=tmp_path, env=environment
+        )
+        assert await server.wait() == 0
