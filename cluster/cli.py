@@ -41,7 +41,7 @@ from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.aligned_timers import AlignedTimers
 from timeball.cluster.runtime.loop_errors import log_loop_error
-from timeball.cluster.runtime.memory_limits import MIB, plan_memory
+from timeball.cluster.runtime.resources import MIB, plan_memory
 from timeball.cluster.runtime.timers import LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
 

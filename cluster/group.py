@@ -36,7 +36,7 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.metrics import Metrics
-from timeball.cluster.node_health.sources import storage_problems, view_problems
+from timeball.cluster.node_health.monitor import storage_problems, view_problems
 from timeball.cluster.raft.config import CommitSettings, RaftSettings
 from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.core.clock_monitor import Clocks
@@ -50,7 +50,7 @@ from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
 from timeball.cluster.roster import Roster
-from timeball.cluster.runtime.memory_limits import MemoryPlan
+from timeball.cluster.runtime.resources import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.search.pending import PendingIndex
 from timeball.cluster.state.machine import ApplyResult, StateMachine

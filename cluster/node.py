@@ -46,8 +46,7 @@ from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.roster import Roster
-from timeball.cluster.runtime.memory import configure_gc
-from timeball.cluster.runtime.memory_limits import UNLIMITED, MemoryPlan
+from timeball.cluster.runtime.resources import UNLIMITED, MemoryPlan, configure_gc
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.ui.routes import ui_routes
@@ -105,7 +104,7 @@ class Node:
         self.metrics = Metrics(self)
         self.tls = None
         if settings.tls is not None:  # `cryptography` is slow to import, and large
-            from timeball.cluster.monitoring.tls_metrics import TlsMetrics
+            from timeball.cluster.monitoring.http_metrics import TlsMetrics
             from timeball.cluster.tls import NodeTls
 
             self.tls = NodeTls(settings, name)

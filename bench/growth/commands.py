@@ -21,7 +21,7 @@ from timeball.bench.harness.console import (
     report_console,
     run_or_exit,
 )
-from timeball.cluster.runtime.open_files import raise_open_files_limit
+from timeball.cluster.runtime.resources import raise_open_files_limit
 
 
 @click.command()

@@ -38,14 +38,9 @@ from timeball.cluster.api.encoding.responses import ResponseEncoder
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.handler import APPLIED_INDEX, HOPS, REQUEST_RULES, Deferred, HandlerResult
 from timeball.cluster.api.origins import OriginPolicy, grant, preflight_response
-from timeball.cluster.api.problems import (
-    ELECTION_MS,
-    RETRY_MS,
-    as_timeball_error,
-    problem_response,
-)
+from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS, as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
-from timeball.cluster.dispatch.errors import NotServing
+from timeball.cluster.dispatch.interfaces import NotServing
 from timeball.cluster.http.buffers import LARGE_BYTES, BufferPool
 from timeball.cluster.http.interface import (
     Application,
@@ -132,7 +127,7 @@ class ApiApplication(Application):
         before it can decide, it returns an awaitable that does either.
         """
         self._router = Router(routes)
-        self._group = group
+        self.group: Final = group
         self._origins = origins or OriginPolicy()
         self._checks_host: bool = self._origins.checks_host
         self._before_handler = before_handler
@@ -184,16 +179,11 @@ class ApiApplication(Application):
         """Run the step before the handler, which raises to reject the request."""
         return None if self._before_handler is None else self._before_handler(route, request)
 
-    def group_for(self, request: Request) -> GroupAccess:  # noqa: ARG002
-        """Return the Raft group that serves a request. There is one for now (decision 0010)."""
-        return self._group
-
     def error_response(self, request: Request, error: Exception) -> Response:
         """Render the problem document for `error` in the format that the client accepts."""
-        group = self.group_for(request)
-        public = as_timeball_error(error, leader_url=group.forwarder.leader_url() or "")
+        public = as_timeball_error(error, leader_url=self.group.forwarder.leader_url() or "")
         response = problem_response(public, _error_format(request))
-        response.headers[APPLIED_INDEX] = group.position()
+        response.headers[APPLIED_INDEX] = self.group.position()
         return response
 
     def count(self, route: Route | None, status: int) -> None:
@@ -209,7 +199,7 @@ class ApiApplication(Application):
 
     def _finish_settled(self) -> None:
         settled, self._settled = self._settled, []
-        position = self._group.position()
+        position = self.group.position()
         delivered = size = 0
         try:
             for place, task in enumerate(settled):
@@ -277,8 +267,7 @@ class RequestTask(PendingResponse, Watcher):
             else:
                 if not route.plain:
                     _negotiate(request)
-                group = application.group_for(request)
-                if not (route.leader or route.prefers_leader) or group.serving():
+                if not (route.leader or route.prefers_leader) or application.group.serving():
                     begun = route.handler(request)
         except Exception as error:  # noqa: BLE001 — all are rendered
             self._render_error(error)
@@ -464,7 +453,7 @@ class RequestTask(PendingResponse, Watcher):
         self._running.start()
 
     async def _respond(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
-        group = self._application.group_for(self.request)
+        group = self._application.group
         if handler is not None:
             try:
                 result = await handler

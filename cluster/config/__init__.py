@@ -5,9 +5,8 @@
 """
 
 from timeball.cluster.config.address import Address
-from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings, parse_settings
-from timeball.cluster.config.schema import Limits, Process
+from timeball.cluster.config.schema import ConfigError, Limits, Process
 from timeball.cluster.config.settings import NodeSettings, Settings, TlsFiles
 
 __all__ = [

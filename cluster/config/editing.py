@@ -7,8 +7,8 @@ import re
 from collections.abc import Mapping
 
 from timeball.cluster.config.address import Address
-from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import parse_settings
+from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import NodeSettings, Settings
 
 Addresses = tuple[Address, Address]

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import inspect
 
-from timeball.cluster.config.errors import ConfigError
+from timeball.cluster.config.schema import ConfigError
 
 REFERENCE = re.compile(
     r"(?P<escape>\$)?\$\{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>(?:[^{}]|\{node\})*))?\}"

@@ -16,11 +16,9 @@ from timeball.client.messages.text import decode_text
 from timeball.client.messages.validation import explain
 from timeball.cluster.config.address import Address, parse_address, parse_listen_address
 from timeball.cluster.config.environment import REFERENCE, Expander
-from timeball.cluster.config.errors import ConfigError
-from timeball.cluster.config.origins import normalize_origins
-from timeball.cluster.config.schema import ConfigFile, NodeTable
+from timeball.cluster.config.schema import ConfigError, ConfigFile, NodeTable
 from timeball.cluster.config.settings import NodeSettings, Settings
-from timeball.cluster.config.validation import find_warnings, validate
+from timeball.cluster.config.validation import find_warnings, normalize_origins, validate
 
 MAX_SECRET_BYTES = 4096
 

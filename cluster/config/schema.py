@@ -5,6 +5,7 @@ docs/reference/settings.md gives the meaning of each key; a test keeps it comple
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
@@ -17,6 +18,17 @@ from timeball.cluster.state.schema.settings import ClusterSettings
 Name = QueueName
 FilePath = Annotated[str, Meta(pattern=r"\A[^\x00]+\Z")]
 """Absolute, or relative to the directory of the configuration file."""
+
+
+class ConfigError(Exception):
+    """The configuration is invalid. The message names the file, the key and the remedy."""
+
+    def __init__(self, path: str | Path, field: str, detail: str) -> None:
+        place = f"{field}: " if field else ""
+        super().__init__(f"{path}: {place}{detail}")
+        self.path = str(path)
+        self.field = field
+        self.detail = detail
 
 
 class Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

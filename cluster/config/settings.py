@@ -9,8 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from timeball.cluster.config.address import Address
-from timeball.cluster.config.errors import ConfigError
-from timeball.cluster.config.schema import Archive, Auth, Limits, Process, Tls
+from timeball.cluster.config.schema import Archive, Auth, ConfigError, Limits, Process, Tls
 from timeball.cluster.raft.members import ClusterMember, Members
 
 

@@ -1,4 +1,4 @@
-"""Checks the relations between settings, which the schema cannot express."""
+"""Checks what the schema cannot express: the relations between settings, origins and hosts."""
 
 from __future__ import annotations
 
@@ -6,11 +6,18 @@ import codecs
 import re
 from collections.abc import Iterable, Iterator
 from itertools import combinations
+from pathlib import Path
 
-from timeball.cluster.config.errors import ConfigError
+from msgspec.structs import replace
+
+from timeball.cluster.config.schema import ConfigError, Process
 from timeball.cluster.config.settings import Settings
 
 MIN_SECRET_CHARACTERS = 16
+_HOST = r"[a-z0-9_-]+(?:\.[a-z0-9_-]+)*\.?"
+_ORIGIN = re.compile(rf"(https?)://({_HOST}|\[[0-9a-f:.]+\])(?::([0-9]{{1,5}}))?/?")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_MAX_PORT = 65_535
 
 
 def validate(settings: Settings) -> None:
@@ -131,3 +138,21 @@ def _reject_duplicates(settings: Settings, what: str, values: Iterable[str]) -> 
         if value in seen:
             raise ConfigError(settings.path, "nodes", f"the {what} {value} is used twice")
         seen.add(value)
+
+
+def normalize_origins(process: Process, path: Path) -> Process:
+    """Return `process` with its origins written as browsers send them. Raises ConfigError."""
+    for index, host in enumerate(process.allowed_hosts or ()):
+        if not re.fullmatch(_HOST, host.lower()):
+            detail = f"{host!r} is not a host name without a port, such as jobs.example.com"
+            raise ConfigError(path, f"process.allowed_hosts[{index}]", detail)
+    origins = []
+    for index, text in enumerate(process.allowed_origins):
+        found = _ORIGIN.fullmatch(text.lower())
+        if found is None or int(found[3] or 0) > _MAX_PORT:
+            detail = f"{text!r} is not an origin, such as https://app.example.com (no path, no *)"
+            raise ConfigError(path, f"process.allowed_origins[{index}]", detail)
+        scheme, host, port = found.groups()
+        default = port is None or int(port) == _DEFAULT_PORTS[scheme]
+        origins.append(f"{scheme}://{host}" if default else f"{scheme}://{host}:{int(port)}")
+    return replace(process, allowed_origins=tuple(origins))

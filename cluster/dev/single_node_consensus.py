@@ -12,10 +12,9 @@ from collections.abc import Callable
 from typing import Literal
 
 from timeball.cluster.raft.errors import ChangeRefused, NotLeader
-from timeball.cluster.raft.interface import PeerStatus, StateMachine
+from timeball.cluster.raft.interface import PeerStatus, StateMachine, Stats
 from timeball.cluster.raft.members import ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.stats import Stats
 
 TERM = 1
 

@@ -11,9 +11,7 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.errors import NotServing
-from timeball.cluster.dispatch.interfaces import Commit, Context, Instruments
-from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
+from timeball.cluster.dispatch.interfaces import Commit, Context, Heartbeat, Instruments, NotServing
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry

@@ -1,4 +1,4 @@
-"""The interfaces that dispatch depends on: group commit and metrics.
+"""The interfaces of dispatch: group commit and metrics, and the results and errors of its calls.
 
 Dispatch reads no clock directly. Timers and clocks are injected, so the simulator can supply its
 own.
@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
+
+import msgspec
 
 from timeball.cluster.dispatch.config import DispatchSettings
 from timeball.cluster.raft.interface import Proposer
@@ -18,6 +20,25 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
+
+
+class Heartbeat(msgspec.Struct, frozen=True):
+    """The result of one heartbeat. The protocol reference defines each `verdict`."""
+
+    verdict: Literal["extended", "cancel_requested", "lost", "finished", "unknown"]
+    lease_remaining_ms: int = 0
+    instruction: str | None = None
+    """The pending instruction for the lease's worker, if any."""
+    wanted: bool = False
+    """Whether the execution is buffered while a claim of another worker waits for it."""
+
+
+class NotServing(Exception):
+    """This node is not the leader, or no longer is. Nothing was granted; retry on the leader."""
+
+
+class TooManyClaims(Exception):
+    """The limit on waiting claims is reached; retry later."""
 
 
 class Commit(Protocol):

@@ -19,7 +19,7 @@ from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import Application
 from timeball.cluster.http.parser import RequestParser
 from timeball.cluster.http.tls import ServerTls, TlsLayer
-from timeball.cluster.runtime.open_files import raise_open_files_limit
+from timeball.cluster.runtime.resources import raise_open_files_limit
 
 _log = logging.getLogger(__name__)
 

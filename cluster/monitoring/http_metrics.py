@@ -1,4 +1,4 @@
-"""Metrics of the memory that a node holds for its clients."""
+"""Metrics of a node's connections: the memory that they hold, and their TLS certificates."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from timeball.cluster.http.server import HttpServer
+from timeball.cluster.tls import NodeTls
 
 
 class HttpMetrics(Collector):
@@ -45,3 +46,25 @@ class HttpMetrics(Collector):
             shortages.add_metric([name, "refused"], pool.refused)
             shortages.add_metric([name, "dropped"], pool.dropped)
         yield from (held, limit, shortages)
+
+
+class TlsMetrics(Collector):
+    """Reports the certificates in use, which may differ from the files on disk."""
+
+    def __init__(self, tls: NodeTls) -> None:
+        self._tls = tls
+
+    def collect(self) -> Iterator[Metric]:
+        expiry = GaugeMetricFamily(
+            "timeball_tls_certificate_expiry_timestamp_seconds",
+            "When the node's certificate, or the CA that issued it, expires (Unix time).",
+            labels=["certificate"],
+        )
+        for certificate, seconds in self._tls.expiry_s.items():
+            expiry.add_metric([certificate], seconds)
+        yield expiry
+        yield GaugeMetricFamily(
+            "timeball_tls_reload_failing",
+            "1 while the TLS files on disk are invalid and the node uses the previous ones.",
+            value=self._tls.reload_error is not None,
+        )

@@ -25,12 +25,11 @@ from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.histogram import BatchHistogram
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
-from timeball.cluster.monitoring.memory_metrics import memory_metrics
 from timeball.cluster.monitoring.queue_activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.monitoring.schedule_metrics import ScheduleMetrics
+from timeball.cluster.monitoring.state_metrics import memory_metrics, workflow_metrics
 from timeball.cluster.monitoring.task_activity import TaskActivity
-from timeball.cluster.monitoring.workflow_metrics import workflow_metrics
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock

@@ -18,9 +18,11 @@ import msgspec
 
 from timeball.client.messages import NodeProblem, Severity
 from timeball.cluster import derived
+from timeball.cluster.archive.interface import Archive
+from timeball.cluster.derived import DerivedViews
 from timeball.cluster.node_health.probes import Ask, Probe, Target
 from timeball.cluster.raft.errors import ConsensusError
-from timeball.cluster.raft.interface import PeerStatus, Replica
+from timeball.cluster.raft.interface import Member, PeerStatus, Replica
 from timeball.cluster.raft.members import ClusterMember
 
 _log = logging.getLogger(__name__)
@@ -214,3 +216,21 @@ class HealthMonitor:
 
 def _is_in_touch(peer: PeerStatus) -> bool:
     return peer.connected and (peer.last_response_age_s or 0) < IN_TOUCH_S
+
+
+def storage_problems(member: Member, archive: Archive) -> Iterator[Found]:
+    """Report a disk that is filling up, and what can no longer be written to it."""
+    if member.room == "full":
+        yield "disk_full", "critical", "its disk is full, so its journal has stopped: free space"
+    elif member.room == "low":
+        yield "disk_low", "warning", "it is low on disk space, so it does not lead: free space"
+    if error := member.stats.snapshot_error:
+        yield "snapshot", "warning", f"its latest snapshot failed, so its journal grows: {error}"
+    if (status := archive.status()).state == "degraded":
+        yield "archive", "warning", status.detail
+
+
+def view_problems(views: DerivedViews) -> Iterator[Found]:
+    """Report the derived views that have failed recently."""
+    if texts := views.problems():
+        yield "derived_view", "warning", "; ".join(texts)

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 
 from timeball.cluster.config.address import Address
-from timeball.cluster.config.errors import ConfigError
 from timeball.cluster.config.loader import load_settings
+from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
 from timeball.cluster.provisioning.member_files import set_members
 from timeball.cluster.provisioning.options import InvalidConfig

@@ -12,10 +12,16 @@ from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
-from timeball.cluster.raft.interface import DiskState, MemberStatus, PeerStatus, Role, StateMachine
+from timeball.cluster.raft.interface import (
+    DiskState,
+    MemberStatus,
+    PeerStatus,
+    Role,
+    StateMachine,
+    Stats,
+)
 from timeball.cluster.raft.members import MEMBERS_PREFIX, ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.filesystem import Disk, RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, founding_id
 from timeball.cluster.raft.storage.metadata import cluster_id as derive_cluster_id

@@ -11,7 +11,8 @@ A job that was submitted for the same task stands in for the declared one, for a
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -27,11 +28,14 @@ from timeball.cluster.api.declarations.reconcile import (
     Reconciler,
     is_permitted,
     owner_of,
+    recurring_jobs,
     result_for,
 )
-from timeball.cluster.api.declarations.submitted import find_submitted
 from timeball.cluster.api.encoding.ids import encode_execution_id
+from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
+from timeball.cluster.api.parsing.tasks import called_task
+from timeball.cluster.api.services import Services
 from timeball.cluster.api.views.descriptions import describe_timetable
 from timeball.cluster.api.views.schedules import render_fires
 from timeball.cluster.state.model.records import Job
@@ -271,3 +275,46 @@ def _why_superseded(known: Declaration) -> str:
         f"a later deploy has {what}; this version takes effect again {HOLD_S // 60} minutes after "
         "the last worker of that deploy has stopped"
     )
+
+
+class _Call(msgspec.Struct):
+    """A task's payload, without headers such as a trace context."""
+
+    task: str
+    args: dict[str, Any] = {}
+
+
+_decoder = msgspec.msgpack.Decoder(_Call)
+
+
+async def find_submitted(
+    services: Services, declarations: Iterable[DeclaredJob]
+) -> dict[str, list[tuple[Job, bool]]]:
+    """By declared name: the ownerless jobs that call its task, and whether their arguments differ.
+
+    For a declaration with arguments, only jobs with the same ones count: a task may have a schedule
+    for each of many values. The payload is read because a job from before feature level 4 has no
+    task name.
+    """
+    names: dict[tuple[str, str], list[tuple[str, object]]] = {}
+    for declared in declarations:
+        await services.time_slice.begin()
+        payload = decode_value(declared.job.payload, "payload")
+        arguments = payload.get("args") if isinstance(payload, dict) else None
+        key = declared.job.queue, called_task(payload)
+        names.setdefault(key, []).append((declared.name, arguments))
+    queues = {queue for queue, _ in names}
+    found: dict[str, list[tuple[Job, bool]]] = {}
+    if not names:
+        return found
+    async for job in recurring_jobs(services):
+        if job.queue not in queues or owner_of(job):
+            continue
+        try:
+            call = _decoder.decode(job.payload)
+        except msgspec.DecodeError:
+            continue
+        for name, arguments in names.get((job.queue, call.task), ()):
+            if not arguments or arguments == call.args:
+                found.setdefault(name, []).append((job, bool(call.args) and not arguments))
+    return found

@@ -32,7 +32,7 @@ from timeball.cluster.api.spec import (
 )
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
-from timeball.cluster.dispatch.errors import TooManyClaims
+from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.schema import operations

@@ -19,17 +19,13 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lease_ahead import (
-    LeaseAhead,
-)
+from timeball.cluster.dispatch.claims.lease_ahead import LeaseAhead
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter
-from timeball.cluster.dispatch.errors import NotServing, TooManyClaims
 from timeball.cluster.dispatch.hooks import SchedulerHooks
-from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.lag import count_by_lag
+from timeball.cluster.dispatch.interfaces import Context, NotServing, TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded
 from timeball.cluster.raft.interface import Proposer
@@ -561,3 +557,16 @@ def _undelivered_grant_error() -> OutcomeUnknown:
     return OutcomeUnknown(
         "leadership was lost after leases were granted; retry with the same request id"
     )
+
+
+def count_by_lag(lags_ms: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield (lag, count) for each distinct lag. A batch has few distinct values."""
+    lag_ms = count = 0
+    for each_ms in sorted(lags_ms):  # partitions take turns, so equal ones need not be neighbours
+        if each_ms != lag_ms:
+            if count:
+                yield lag_ms, count
+            lag_ms, count = each_ms, 0
+        count += 1
+    if count:
+        yield lag_ms, count

@@ -16,8 +16,7 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.dispatch.leases.heartbeat import Heartbeat
+from timeball.cluster.dispatch.interfaces import Context, Heartbeat
 from timeball.cluster.dispatch.leases.progress import LeaseId, ProgressReports
 from timeball.cluster.dispatch.outbox import Outbox
 from timeball.cluster.state.apply.leases import is_unstarted_reservation

@@ -29,10 +29,9 @@ from timeball.cluster.raft.core.read_waiters import ReadWaiters
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull, Halted, NotLeader, OutcomeUnknown
-from timeball.cluster.raft.interface import StateMachine
+from timeball.cluster.raft.interface import StateMachine, Stats
 from timeball.cluster.raft.members import MEMBERS_PREFIX, ClusterMember, Members
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.memory_log import Entry, MemoryLog
 from timeball.cluster.raft.storage.snapshots import Snapshot
 from timeball.cluster.raft.storage.storage import Storage

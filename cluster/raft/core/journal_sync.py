@@ -20,7 +20,7 @@ from functools import partial
 from typing import Protocol
 
 from timeball.cluster.raft.core.context import Local
-from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.interface import Stats
 from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.io_thread import Work
 

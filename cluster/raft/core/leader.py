@@ -22,8 +22,8 @@ from timeball.cluster.raft.core.read_waiters import ReadWaiters
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, Halted
+from timeball.cluster.raft.interface import Stats
 from timeball.cluster.raft.members import Members
-from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import (
     Admission,

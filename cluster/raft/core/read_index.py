@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from timeball.cluster.raft.stats import Stats
+from timeball.cluster.raft.interface import Stats
 
 
 class Host(Protocol):

@@ -17,9 +17,8 @@ from typing import Any, Protocol
 from timeball.cluster.raft.core.context import Leading, Local
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
-from timeball.cluster.raft.interface import Dump, StateMachine
+from timeball.cluster.raft.interface import Dump, StateMachine, Stats
 from timeball.cluster.raft.members import Members
-from timeball.cluster.raft.stats import Stats
 from timeball.cluster.raft.storage.snapshots import SnapshotFileWriter, SnapshotPosition
 
 _logger = logging.getLogger(__name__)

@@ -31,7 +31,7 @@ from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Removed
 from timeball.cluster.raft.observer import Observer
-from timeball.cluster.runtime.memory_limits import UNLIMITED
+from timeball.cluster.runtime.resources import UNLIMITED
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 

@@ -86,7 +86,7 @@ def test_sorted_queue_names_track_changes_and_survive_a_snapshot(log):
 
 def test_a_low_soft_limit_of_open_files_is_raised_to_the_hard_limit():
     program = (
-        "import resource; from timeball.cluster.runtime.open_files import raise_open_files_limit;"
+        "import resource; from timeball.cluster.runtime.resources import raise_open_files_limit;"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (64, 512));"
         "print(raise_open_files_limit(), resource.getrlimit(resource.RLIMIT_NOFILE))"
     )

@@ -7,7 +7,7 @@ import pytest
 from support.clock_nodes import Nodes
 from support.raft_harness import virtual
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.cluster.runtime.memory_limits import MIB, MemoryPlan, plan_memory
+from timeball.cluster.runtime.resources import MIB, MemoryPlan, plan_memory
 from timeball.cluster.search.pending import BUDGET_SHARE
 
 LIMIT = str(300 * MIB)

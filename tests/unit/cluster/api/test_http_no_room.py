@@ -13,7 +13,7 @@ from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.config import parse_settings
 from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.errors import TooManyClaims
+from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import Expired, Overloaded
 from timeball.cluster.state.machine import StateMachine

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from timeball.cluster.dispatch.errors import TooManyClaims
+from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.operations import Change, Claim, NewJob, UpdateJob
 

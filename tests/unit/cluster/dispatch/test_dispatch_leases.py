@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.dispatch.errors import NotServing
+from timeball.cluster.dispatch.interfaces import NotServing
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.model.records import ExecutionState, Outcome
 from timeball.cluster.state.schema.operations import Expire, Fail, Failure, NewJob, Release, Start

@@ -1,9 +1,10 @@
-"""How much memory a node may use, and how it divides that between its state and its buffers."""
+"""A node's memory and open files: their limits, and how it divides and collects its memory."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import os
 import resource
 from collections.abc import Iterator
@@ -20,6 +21,10 @@ _MAX_BUFFER_BYTES: Final = 128 * MIB
 _THREAD_BYTES: Final = 48 * MIB
 """Address space for the stacks of the threads that a node starts later."""
 _M_ARENA_MAX: Final = -8
+YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD = 10_000, 50, 100_000
+"""The thresholds of the three generations."""
+_WANTED: Final = (65_536, 10_240)
+"""The second value is the most that macOS may grant, regardless of its hard limit."""
 
 
 class MemoryPlan(NamedTuple):
@@ -124,3 +129,30 @@ def _lines(path: Path) -> list[str]:
         return path.read_text("utf-8", "replace").splitlines()
     except OSError:
         return []
+
+
+def configure_gc() -> None:
+    """Keep full collections from stalling the event loop.
+
+    A full collection visits every container, which takes tens of milliseconds on a large state.
+    Objects created at start-up live forever, so they are frozen. Records are not tracked by the
+    collector, so most tracked objects are short-lived. The two young generations cost microseconds
+    and are collected as usual; the oldest is practically never collected.
+    """
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS, YOUNG_TO_MIDDLE, MIDDLE_TO_OLD)
+
+
+def raise_open_files_limit() -> int:
+    """Raise the soft limit, often 1,024 or less, as far as the system allows; returns it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return _WANTED[0]
+    for wanted in _WANTED:
+        limit = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        if limit > soft:
+            with contextlib.suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                return limit
+    return soft
