@@ -31,10 +31,10 @@ _MIN_POLL_S, _MAX_POLL_S = 0.002, 0.1
 
 def underlying_client() -> Client | None:
     """Return the current client's own state; None in a task's process, which has only a proxy."""
-    for client in (getattr(current_sync_client(), "stepped", None), current_client()):
-        if isinstance(client, Client) and "direct_urls" in vars(client):
-            return client
-    return None
+    client = getattr(current_sync_client(), "stepped", None)
+    if not isinstance(client, Client):
+        client = current_client()
+    return client if "direct_urls" in vars(client) else None
 
 
 def uses_network(client: Client) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from functools import partial
+from functools import lru_cache, partial
 from importlib import import_module
 from typing import Any
 
@@ -90,7 +90,13 @@ def _adopt(connect: Any) -> Any:
 
 
 def _adapter_of(value: object) -> Any:
-    packages = (kind.__module__.partition(".")[0] for kind in type(value).__mro__)
+    kind: type = type(value)
+    return _adapter_of_type(kind)
+
+
+@lru_cache
+def _adapter_of_type(kind: type) -> Any:
+    packages = (base.__module__.partition(".")[0] for base in kind.__mro__)
     return next((_module(_MODULES[name]) for name in packages if name in _MODULES), None)
 
 

@@ -1,7 +1,7 @@
 """Commits orders from many processes, alternating between a plain INSERT and an enqueue.
 
 Arguments: the number of processes, of rounds, and the seconds of each half of a round. It prints
-the commits per second of each half.
+the commits per second of each half, after one more round to warm up.
 """
 
 import multiprocessing
@@ -27,7 +27,7 @@ def enqueue(connection, order):
 def write(start_s, rounds, half_s):
     counts = []
     with psycopg.connect(os.environ["DATABASE"]) as connection:
-        for number, way in enumerate([insert, enqueue] * rounds):
+        for number, way in enumerate([insert, enqueue] * (1 + rounds)):
             begin_s = start_s + number * (half_s + GAP_S)
             time.sleep(max(begin_s - time.monotonic(), 0))
             count = 0
@@ -37,7 +37,7 @@ def write(start_s, rounds, half_s):
                 connection.commit()
                 count += 1
             counts.append(count)
-    return counts
+    return counts[2:]
 
 
 if __name__ == "__main__":

@@ -71,12 +71,12 @@ def test_frozen_relay_does_not_use_a_newer_index_for_the_rest_of_its_rows(shop):
         shop.outbox.relay()
         forget_released(shop.client)
 
-    for number in range(3):
-        shop.commit(number)
+    shop.commit(0, queue="unknown")  # its refusal comes with a newer index
+    shop.commit(1), shop.commit(2)
     with shop.connection:  # this makes the relay split its request
         shop.connection.execute("UPDATE timeball_outbox SET body = x'01' WHERE id = 2")
     shop.sender(Interrupted(shop.client, "send_outbox_rows", before=meanwhile)).send()
-    assert (shop.numbers(), shop.states()) == ([0, 2], ["done", "refused", "done"])
+    assert (shop.numbers(), shop.states()) == ([2], ["refused", "refused", "done"])
 
 
 def test_frozen_relay_gets_the_first_result_soon_after_the_release(shop):
