@@ -33,6 +33,7 @@ class Checkpoint(Request, frozen=True):
     name: str
     command: str
     """Identifies the command, so that a repeat after its failure can be recognised."""
+    unchecked: bool = False
 
 
 class Sleep(Request, frozen=True):
@@ -57,6 +58,7 @@ class Call(Request, frozen=True):
     name: str
     job: bytes
     """A `NewJob` as MessagePack."""
+    unchecked: bool = False
 
 
 class Snooze(Request, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random
-from typing import Any, Unpack
+from typing import Any, ClassVar, Unpack
 
 import msgspec
 
@@ -24,6 +24,7 @@ from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_k
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.outbox import OutboxCalls
 from timeball.client.api.queues import QueueCalls
+from timeball.client.api.replayable import replayable
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
@@ -91,6 +92,9 @@ class Client(
         ValueError: A URL, the key, a file or a limit is invalid, or there is a key but no URL.
     """
 
+    is_transactional: ClassVar[bool] = False
+    """Whether its creates write to an outbox (for the worker)."""
+
     def __init__(
         self,
         urls: Urls = None,
@@ -137,6 +141,7 @@ class Client(
         await super().close()
 
     @shows_keywords(CreateKeywords)
+    @replayable
     async def create(
         self,
         *,
@@ -182,6 +187,7 @@ class Client(
             return await self._batchers.get().create(job)
         return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
 
+    @replayable
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:
         """Create any number of jobs, and return one result per job, in order.
 

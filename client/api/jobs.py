@@ -9,6 +9,7 @@ from msgspec import UNSET
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.replayable import replayable
 from timeball.client.messages import Consistency
 from timeball.client.times import Time
 from timeball.client.transport.flow import Call, encode_request
@@ -64,6 +65,7 @@ class JobCalls(BaseClient):
             for job in page.jobs:
                 yield job
 
+    @replayable
     async def rerun(
         self,
         job_id: str,

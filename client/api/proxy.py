@@ -17,7 +17,8 @@ from concurrent.futures import Future
 from typing import Any, Literal, NamedTuple, cast
 
 from timeball.client.api.client import Client
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.replayable import EXECUTION, LOGGED, through_log
+from timeball.client.api.sync_client import SyncClient, run_sync
 
 
 class Request(NamedTuple):
@@ -88,12 +89,22 @@ class ProxyTarget:
                 return [await anext(self._iterators[target])]
             except StopAsyncIteration:
                 return []
+        LOGGED.set(EXECUTION.get(None))  # by `_call`, in the handler's own thread or process
         member = getattr(self.client, target)
         value = member(*args, **kwargs) if callable(member) else member
         if isinstance(value, AsyncGenerator):
             self._iterators[number := next(self._numbers)] = value
             return number
         return await value if inspect.iscoroutine(value) else value
+
+
+def _call(
+    perform: Callable[[Request], Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Any:
+    async def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        return perform(Request("call", method, args, kwargs))
+
+    return run_sync(through_log(method, args, kwargs, send))
 
 
 class _SteppedProxy:
@@ -109,7 +120,7 @@ class _SteppedProxy:
             return self._perform(Request("call", name))
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            return self._perform(Request("call", name, args, kwargs))
+            return _call(self._perform, name, args, kwargs)
 
         return call
 
@@ -133,7 +144,7 @@ class ClientProxy(SyncClient):
     ) -> Any:
         if method is Client.close:
             return None
-        return self._perform(Request("call", method.__name__, args, kwargs))
+        return _call(self._perform, method.__name__, args, kwargs)
 
     def _iterate(
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -12,6 +12,7 @@ from timeball.client import messages, older_servers
 from timeball.client.api.base import segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
+from timeball.client.api.replayable import replayable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
@@ -158,6 +159,7 @@ class TimetableCalls(JobCalls):
         request = messages.ResumeRequest(missed)
         return await self._change("POST", f"{segment(job_id)}/resume", request)
 
+    @replayable
     async def trigger_job(
         self, job_id: str, *, request_id: str | None = None
     ) -> messages.JobTriggered:

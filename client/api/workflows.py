@@ -11,6 +11,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.base import log_warnings, paginate, segment
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.api.replayable import replayable
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
@@ -21,6 +22,7 @@ from timeball.client.transport.flow import Call, encode_request
 class WorkflowCalls(ExecutionCalls):
     """The workflow methods of `Client`."""
 
+    @replayable
     async def create_workflow(
         self,
         steps: Mapping[str, NewStep],

@@ -54,10 +54,16 @@ def durable() -> None:
     """
 
 
+_unchecked = click.option(
+    "--unchecked", is_flag=True, help="Use what is stored under NAME even if the arguments differ."
+)
+
+
 @durable.command(context_settings={"allow_interspersed_args": False})
+@_unchecked
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-def checkpoint(name: str, command: tuple[str, ...]) -> None:
+def checkpoint(name: str, command: tuple[str, ...], unchecked: bool) -> None:
     """Run COMMAND once, and store and print its standard output.
 
     If it fails, nothing is stored and this exits with its code. Until its output is stored it may
@@ -65,7 +71,7 @@ def checkpoint(name: str, command: tuple[str, ...]) -> None:
     """
     if not (command := command[command[0] == "--" :]):
         raise click.UsageError("Missing argument 'COMMAND...'.")
-    _request(channel.Checkpoint(name, ascii(command)), command)
+    _request(channel.Checkpoint(name, ascii(command), unchecked), command)
 
 
 @durable.command()
@@ -96,6 +102,7 @@ def receive(name: str, timeout: int | None) -> None:
 @click.option("--arg", "arguments", multiple=True, help="With --task: NAME=VALUE. Repeatable.")
 @click.option("--payload", help="Instead of --task: JSON, @FILE, or @- for standard input.")
 @click.option("--attempt-timeout", type=DURATION, help="Time limit for each attempt.")
+@_unchecked
 @retry_options
 def call(
     name: str,
@@ -104,6 +111,7 @@ def call(
     arguments: tuple[str, ...],
     payload: str | None,
     attempt_timeout: int | None,
+    unchecked: bool,
     retry_changes: dict[str, Any],
 ) -> None:
     """Create a child job once, suspend until it ends, and print its result.
@@ -118,7 +126,7 @@ def call(
         data = read_json("null" if payload is None else payload, "--payload")
     retry = apply_retry_options(Retry(), retry_changes)
     job = NewJob(queue, data, retry=retry, timeout_ms=attempt_timeout)
-    _request(channel.Call(name, msgspec.msgpack.encode(job)))
+    _request(channel.Call(name, msgspec.msgpack.encode(job), unchecked))
 
 
 @durable.command()

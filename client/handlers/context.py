@@ -16,13 +16,14 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
+from timeball.client.api.replayable import EXECUTION
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
+from timeball.client.handlers.durable.enqueues import Enqueues
 from timeball.client.handlers.durable.methods import Durable, DurableMethods
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
-from timeball.client.hooks.calling import EXECUTION
 from timeball.client.messages import Delivery, NewStep, StepContext
 from timeball.client.sensitive import Masker, arguments_in, names_in
 from timeball.client.times import Duration, duration_ms
@@ -170,6 +171,7 @@ class ExecutionContext(DurableMethods):
         "output",
         "packed_progress",
         "retry_on",
+        "started_work",
         "tell_progress",
         "warnings",
         "worker_access",
@@ -198,6 +200,8 @@ class ExecutionContext(DurableMethods):
         """The checkpoints, once the handler has made a durable call (for the worker)."""
         self.warnings: tuple[str, ...] | None = None
         """What the report will carry; not None if the cluster may add some (for the worker)."""
+        self.started_work: Enqueues | None = None
+        """The jobs that the handler has enqueued, once there are any (for the worker)."""
         self._signals: dict[str, Signal] | None = None
 
     def _signal(self, name: str) -> Signal:
@@ -279,6 +283,15 @@ class ExecutionContext(DurableMethods):
                 self.durable = self.durable or created
                 self.warnings = self.warnings or ()
         return self.durable
+
+    def enqueues(self) -> Enqueues:
+        """Return `started_work`, which is created on first use (for the client)."""
+        if self.started_work is None:
+            table = self.delivery.durable
+            created = Enqueues(self.execution_id, table.checkpoints if table else ())
+            with _lock:
+                self.started_work = self.started_work or created
+        return self.started_work
 
     def _follow_ups(self) -> FollowUps:
         if self.durable is not None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from itertools import count
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from timeball.client.handlers.context import CURRENT
+from timeball.client.handlers.timers import TICKS, TIMERS, record_timers
 
 
 class Origin(NamedTuple):
@@ -30,7 +30,8 @@ class Origin(NamedTuple):
 
 ORIGINS: WeakKeyDictionary[asyncio.Task[Any], Origin] = WeakKeyDictionary()
 """Of the tasks that handlers have started."""
-TICKS = count()
+FAMILIES: WeakKeyDictionary[asyncio.Task[Any], WeakSet[asyncio.Task[Any]]] = WeakKeyDictionary()
+"""The same tasks, by their handler's own task."""
 
 
 class HandlerExited(Exception):
@@ -43,15 +44,21 @@ class HandlerExited(Exception):
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory, once per loop. A factory that was there before is still used."""
-    factory = loop.get_task_factory()
-    if not isinstance(factory, _TaskFactory):
-        loop.set_task_factory(_TaskFactory(factory))
+    if not is_observed(loop):
+        loop.set_task_factory(_TaskFactory(loop.get_task_factory()))
+        record_timers(loop)
+
+
+def is_observed(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether the tasks and timers of a loop's handlers are recorded."""
+    return isinstance(loop.get_task_factory(), _TaskFactory)
 
 
 def mark_as_root() -> None:
     """Record that the handler runs in the current task, which middleware may have started."""
     if (task := asyncio.current_task()) is not None:
         ORIGINS.pop(task, None)
+        TIMERS.pop(task, None)  # the limits of middleware are those of one run
 
 
 class _TaskFactory:
@@ -67,6 +74,9 @@ class _TaskFactory:
             origin = ORIGINS.get(parent)
             root = ref(parent) if origin is None else origin.root
             ORIGINS[task] = Origin(root, ref(parent), tick)
+            if (family := FAMILIES.get(first := root() or parent)) is None:
+                family = FAMILIES[first] = WeakSet()
+            family.add(task)
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coroutine: Any, options: Any) -> Any:

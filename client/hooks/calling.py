@@ -18,14 +18,12 @@ import sys
 import threading
 from collections.abc import Awaitable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from typing import Any
 
+from timeball.client.api.replayable import EXECUTION
 from timeball.client.hooks.registry import Hook
 from timeball.client.transport.scopes import current_loop
-
-EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
-"""`handlers.context.CURRENT`, for the layers below handlers."""
 
 _MISSING = object()
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
+from timeball.client.api.replayable import EXECUTION
 from timeball.client.headers import (
     TRACE_HEADERS,
     TaskCall,
@@ -24,7 +25,7 @@ from timeball.client.headers import (
     is_passed_on,
     is_reserved,
 )
-from timeball.client.hooks.calling import EXECUTION, AsyncCaller, call_blocking
+from timeball.client.hooks.calling import AsyncCaller, call_blocking
 from timeball.client.hooks.registry import Hook
 from timeball.client.messages import NewJob, Recurring
 

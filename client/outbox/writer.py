@@ -75,6 +75,8 @@ class Writer(Client):
     `key` is for a caller that writes one job, and needs to know the row's key beforehand.
     """
 
+    is_transactional = True
+
     def __init__(
         self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
     ) -> None:

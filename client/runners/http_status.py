@@ -8,7 +8,7 @@ any other        failure; the job's retry policy applies. Redirects are not foll
 
 from __future__ import annotations
 
-from datetime import UTC
+from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
@@ -70,7 +70,7 @@ def outcome_of(
 def snooze_of(header: str) -> Snooze | RequestFailed:
     """Return the exception for a 2xx response that has `SNOOZE_HEADER`."""
     try:
-        return Snooze(int(header))
+        return Snooze(timedelta(milliseconds=int(header)))
     except (ValueError, TypeError, OverflowError):
         return RequestFailed(f"{SNOOZE_HEADER} must be 0 to {MAX_DELAY_MS}, got {header[:40]!r}")
 

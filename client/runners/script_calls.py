@@ -14,8 +14,8 @@ import fcntl
 import os
 import socket
 from collections.abc import Callable
-from contextlib import suppress
-from datetime import datetime
+from contextlib import nullcontext, suppress
+from datetime import datetime, timedelta
 from typing import Any
 from weakref import ref
 
@@ -25,7 +25,8 @@ from timeball.client import script_channel as channel
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable.errors import CheckpointError, StoredFailure
 from timeball.client.handlers.durable.suspension import Snooze, Suspended
-from timeball.client.handlers.exits import ORIGINS, TICKS, Origin
+from timeball.client.handlers.exits import ORIGINS, Origin
+from timeball.client.handlers.timers import TICKS
 from timeball.client.messages import MAX_BODY_BYTES, NewJob
 from timeball.client.script_channel import Finished
 
@@ -86,7 +87,9 @@ class ScriptCalls:
         try:
             if line := await reader.readline():
                 request = msgspec.json.decode(line, type=channel.AnyRequest)
-                writer.write(channel.encode_line(await self._reply(request, reader, writer)))
+                is_unchecked = getattr(request, "unchecked", False)
+                with self._context.unchecked() if is_unchecked else nullcontext():
+                    writer.write(channel.encode_line(await self._reply(request, reader, writer)))
         except BaseException as error:  # noqa: BLE001 (the handler raises it)
             if self._socket.fileno() >= 0:
                 self._ending = self._ending or (Suspended() if self._context.suspending else error)
@@ -106,14 +109,15 @@ class ScriptCalls:
                 case channel.Checkpoint():
                     return await self._checkpoint(request, reader, writer)
                 case channel.Sleep(name, delay_ms, until):
-                    await run.sleep(name, datetime.fromisoformat(until) if until else delay_ms)
+                    delay = timedelta(milliseconds=delay_ms)
+                    await run.sleep(name, datetime.fromisoformat(until) if until else delay)
                     return Finished()
                 case channel.Receive(name, timeout_ms):
                     return _printed(await run.receive(name, object, timeout_ms=timeout_ms))
                 case channel.Call(name, job):
                     return _printed(await run.call(name, msgspec.msgpack.decode(job, type=NewJob)))
                 case channel.Snooze(delay_ms):
-                    raise Snooze(delay_ms)
+                    raise Snooze(timedelta(milliseconds=delay_ms))
                 case channel.Misuse(problem):
                     raise ValueError(problem)
         except StoredFailure as failure:

@@ -13,6 +13,7 @@ from typing import Any
 
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.durable.suspension import LIKELY_SECONDS
 from timeball.client.messages import After, Debounce, Every, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters
@@ -22,8 +23,6 @@ DECORATOR_ONLY = (
     "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout_ms", "sensitive",
 )  # fmt: skip
 """The arguments of `@task` that `with_options` cannot change."""
-
-_LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
 
 
 def checked_options(options: Mapping[str, Any], task: str, others: Sequence[str]) -> dict[str, Any]:
@@ -63,7 +62,7 @@ def warn_if_seconds(schedule: object, task: str) -> None:
     if not isinstance(schedule, Every | After):
         return
     number = schedule.interval_ms if isinstance(schedule, Every) else schedule.delay_ms
-    if isinstance(number, int | float) and number in _LIKELY_SECONDS:
+    if isinstance(number, int | float) and number in LIKELY_SECONDS:
         kind = type(schedule).__name__
         warnings.warn(
             f"task {task!r}: {kind}({number}) means {number / 1_000:g} s, because numbers are "

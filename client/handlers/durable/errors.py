@@ -23,7 +23,7 @@ class CheckpointError(NonRetryable):
 
 
 class CheckpointMismatch(Exception):
-    """A checkpoint does not fit the code, as after a deploy that changed a type.
+    """A checkpoint does not fit the code, as after a change of a type or of a loop's items.
 
     The attempt is retried, because another worker may have code that fits. It fails even if the
     handler catches this, unless the error is about a message.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
@@ -18,14 +19,22 @@ D = TypeVar("D")
 
 INSIDE: ContextVar[tuple[Durable, str] | None] = ContextVar("timeball_checkpoint", default=None)
 """The run and the name of the checkpoint whose function is running."""
+UNCHECKED: ContextVar[bool] = ContextVar("timeball_unchecked", default=False)
+"""Whether calls are made without a hash."""
+COLLECTING: ContextVar[bool] = ContextVar("timeball_collecting", default=False)
+"""Whether a plain function is making the async calls that it passes to `first`."""
 
 
 class Durable(Protocol):
     """The durable state of one lease; see `tasks.durable.run.DurableRun`."""
 
+    execution_id: str
+
     @property
     def suspension(self) -> Suspension | None: ...
     def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
+    def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
+    def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
     def key_of(self, name: str) -> str: ...
     def restart(self, value: Any, value_type: Any) -> NoReturn: ...
     def restart_value(self, value_type: Any, default: Any) -> Any: ...
@@ -68,7 +77,8 @@ class DurableMethods:
 
         Raises:
             CheckpointError: The value cannot be stored, or the call could not be replayed.
-            CheckpointMismatch: The stored value does not fit the annotation.
+            CheckpointMismatch: The stored value does not fit the annotation, or `name` repeats and
+                its value was stored for other arguments.
         """
         return self.start_durable().start("value", False, name, function, args, kwargs)
 
@@ -108,6 +118,19 @@ class DurableMethods:
         `job` is ``task.step(…)`` or a `NewJob`. Raises `ChildFailed` if it does not succeed.
         """
         return self.start_durable().start("call", False, name, job)
+
+    def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
+        """Wait for the first of several `receive`, `call` or `sleep`. Return its name and outcome.
+
+        Pass the calls without `await`. The winner is stored, and raises as it would alone. The
+        others are withdrawn: their messages stay unread, and their children are cancelled.
+        """
+        winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
+        return winner
+
+    def unchecked(self) -> AbstractContextManager[None]:
+        """In a `with` block, calls get their stored outcome even if their arguments differ."""
+        return _setting(UNCHECKED)
 
     def restart(self, value: Any = None, *, value_type: Any = None) -> NoReturn:
         """Drop all checkpoints and run the handler again from the top, for an endless loop.
@@ -191,3 +214,21 @@ class BlockingCalls:
     def call(self, name: str, job: Step[Any] | NewJob, /) -> Any:
         """Like `ExecutionContext.call`."""
         return self._durable.start("call", True, name, job)
+
+    def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
+        """Like `ExecutionContext.first`, with a function that returns the async calls."""
+        if not callable(waits):
+            raise TypeError('write run.sync.first(lambda: [run.receive("a"), run.receive("b")])')
+        with _setting(COLLECTING):
+            calls = list(waits())
+        winner: tuple[str, Any] = self._durable.first(calls, True)
+        return winner
+
+
+@contextmanager
+def _setting(flag: ContextVar[bool]) -> Iterator[None]:
+    outer = flag.set(True)
+    try:
+        yield
+    finally:
+        flag.reset(outer)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from timeball.client.hooks.calling import EXECUTION
+import warnings
+
+from timeball.client.api.replayable import EXECUTION
 from timeball.client.messages import MAX_DELAY_MS
-from timeball.client.times import Duration, duration_ms
+from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
+
+LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
 
 
 class Suspended(BaseException):
@@ -25,6 +29,19 @@ class Snooze(Suspended):
         if not 0 <= self.delay_ms <= MAX_DELAY_MS:
             raise ValueError(f"delay_ms must be 0 to {MAX_DELAY_MS}, got {self.delay_ms}")
         super().__init__(self.delay_ms)
+        warn_if_meant_as_seconds(delay_ms, "Snooze")
         context = EXECUTION.get(None)
         if context is not None and context.worker_access is not None:
             context.start_durable().expect(self)
+
+
+def warn_if_meant_as_seconds(number: object, what: str) -> None:
+    """Warn of `sleep("nap", 3600)` and the like, where nothing names the unit."""
+    if isinstance(number, int | float) and number in LIKELY_SECONDS:
+        text = (
+            f"{what}: {number} means {number / 1_000:g} s, because numbers are milliseconds; write "
+            f"timedelta(seconds={number}), or timedelta(milliseconds={number}) if you mean that"
+        )
+        if (context := EXECUTION.get(None)) is not None:
+            context.warn(text)
+        warnings.warn(text, ScheduleWarning, stacklevel=caller_level())

@@ -1,28 +1,34 @@
-"""Reads what the asyncio tasks of a handler wait for.
+"""Relates the asyncio tasks of a handler: their order, their timers, and what they wait for.
 
-A run may suspend only when none of its branches can make progress, and a durable call must not be
-part of a race, whose winner a replay could not reproduce. asyncio has no interface for either
-question before Python 3.14, so this module reads the stacks of suspended tasks, and three private
-attributes: a task's `_fut_waiter`, the `_children` of a `gather`, and a `TaskGroup`'s `_tasks`.
-A wait that it does not recognise counts as work, which keeps the run in its worker.
+The worker records which task has started which (`handlers.exits`) and their timers
+(`handlers.timers`). A run may suspend only when none of its branches can make progress, and asyncio
+has no interface for that question before Python 3.14. So this module reads the future that a task
+awaits, and the done callbacks of the others: a future that such a callback holds is a join, as in
+`gather`, `shield` and any library's task group. A wait that is not recognised counts as work, which
+keeps the run in its worker.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
+import math
 import threading
-from collections.abc import Collection, Iterable, Iterator
-from types import CoroutineType, FrameType, MethodType
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from types import CoroutineType, MethodType
 from typing import Any
 
-from timeball.client.handlers.exits import ORIGINS
+from timeball.client.handlers.exits import FAMILIES, ORIGINS, is_observed
+from timeball.client.handlers.timers import TIMERS, Timer
 
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
-_HANDLER_CALLERS = ("timeball.client.worker.runner", "timeball.client.testing.inline_calls")
-_SOFT_TIMEOUTS = "timeball.client.handlers.limits.soft_timeouts"
+_EARLY = (asyncio.FIRST_COMPLETED, asyncio.FIRST_EXCEPTION)
+_ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
 
 
 def current_branch(blocking: bool) -> object:
@@ -40,7 +46,7 @@ def is_alone(branch: object) -> bool:
     """Whether this is a handler's own task, and all tasks that it has started have ended."""
     if not isinstance(branch, asyncio.Task) or root_of(branch) is not branch:
         return False
-    return not any(each is not branch and root_of(each) is branch for each in asyncio.all_tasks())
+    return all(each.done() for each in FAMILIES.get(branch, ()))
 
 
 def lineage(task: Task | None) -> Iterator[Task]:
@@ -67,145 +73,159 @@ def is_ordered(earlier: object, at: int, later: object) -> bool:
     return earlier.done() and (ORIGINS[own[-1]] if own else origin).tick > at
 
 
+# --- timers ----------------------------------------------------------------------------------
+
+
+def timers_around(task: Task) -> list[Timer]:
+    """Return the live timers of a task, and those of its ancestors that enclose it."""
+    if not TIMERS:
+        return []
+    owners = (each for each in lineage(task) if root_of(each) is root_of(task))
+    timers = [timer for owner in owners for timer in list(TIMERS.get(owner, ()))]
+    return [timer for timer in timers if timer.is_live and encloses(timer, task)]
+
+
+def encloses(timer: Timer, task: Task) -> bool:
+    """Whether a timer is a task's own, or an ancestor's that is older or is waiting for it."""
+    line = list(lineage(task))
+    if timer.task is task or timer.task not in line:
+        return timer.task is task
+    child = line[line.index(timer.task) - 1]
+    ticks = TIMERS.get(timer.task)
+    if ticks is not None and ticks.get(timer, math.inf) < ORIGINS[child].tick:
+        return True
+    return _waiter_of(timer.task) in _dependents(child)
+
+
+# --- joins -----------------------------------------------------------------------------------
+
+
 def race_around(task: Task) -> str:
-    """Name the construct that races this suspended task against something else; "" if none."""
+    """Name the function of asyncio that goes on with whichever task ends first; "" if none."""
     for each in lineage(task):
-        stack = _stack(each)
-        race = _race_in(stack)
-        if race and (each is task or race == "as_completed" or _waits_for(each, task)):
-            return f"asyncio.{race}"
+        for callback in (one for future in _dependents(each) for one in _callbacks(future)):
+            if getattr(callback, "__module__", "") == "asyncio.tasks":
+                for held in _held_by(callback):
+                    if isinstance(held, asyncio.Queue):
+                        return "asyncio.as_completed"
+                    if type(held) is str and held in _EARLY:
+                        return "asyncio.wait"
     return ""
 
 
-def is_working(tasks: Iterable[Task], parked: Collection[Future]) -> bool:
+def is_working(tasks: Collection[Task], parked: Collection[Future]) -> bool:
     """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
+    joined = _joins(tasks)
     pending: list[Future] = list(tasks)
     seen: set[Future] = set()
+    resting: list[Task] = []
     wanted: set[int] = set()
-    holders: list[Task] = []
     while pending:
         future = pending.pop()
-        if future in seen or future.done():
+        if future in seen or future.done() or future in parked:
             continue
         seen.add(future)
         if not isinstance(future, asyncio.Task):
-            if not (children := getattr(future, "_children", None)):
+            members = getattr(future, "_children", None) or joined.get(future)
+            if not members or all(each.done() for each in members) or _has_others(members, future):
                 return True
-            if all(child.done() for child in children):
-                return True  # it is about to end
-            pending += children
-        elif (waiter := waiter_of(future)) is None or waiter.done():
+            pending += members
+        elif (waiter := _waiter_of(future)) is None or waiter.done():
             return True
-        elif waiter in parked:
-            holders.append(future)
-        elif joined := [each for each in _joined(future) if not each.done()]:
-            holders.append(future)
-            pending += joined
-        elif (lock := _awaited_lock(future)) is not None:
+        elif waiter not in parked and (lock := _awaited_lock(future)) is not None:
             wanted.add(id(lock))
+            if any(timer.is_live for timer in TIMERS.get(future, ())):
+                return True
         else:
-            return True
+            resting.append(future)
+            pending.append(waiter)
     # A lock that no waiting branch holds belongs to another execution, which will release it.
-    return bool(wanted) and not wanted <= {id(x) for t in holders for x in _held(_stack(t))}
+    return bool(wanted) and not wanted <= {id(x) for task in resting for x in _entered_by(task)}
 
 
-def waiter_of(task: Task) -> Future | None:
-    """Return the future that a task is suspended on."""
+def _joins(tasks: Collection[Task]) -> dict[Future, list[Future]]:
+    """Map each join among the tasks of these handlers to the futures that it waits for."""
+    loop = next(iter(tasks)).get_loop()
+    family = {each for root in set(map(root_of, tasks)) for each in FAMILIES.get(root, ())}
+    pending: list[Future] = list(family if is_observed(loop) else asyncio.all_tasks(loop))
+    joined: defaultdict[Future, list[Future]] = defaultdict(list)
+    for future in pending:
+        for join in _joins_of(future):
+            if join not in joined:
+                pending.append(join)
+            joined[join].append(future)
+    return joined
+
+
+def _dependents(task: Task) -> list[Future]:
+    """Return a task and the joins that wait for it, directly or through other joins."""
+    found: list[Future] = [task]
+    for future in found:
+        found += [join for join in _joins_of(future) if join not in found]
+    return found
+
+
+def _joins_of(future: Future) -> set[Future]:
+    held = (each for callback in _callbacks(future) for each in _held_by(callback))
+    return {x for x in held if isinstance(x, asyncio.Future) and not isinstance(x, asyncio.Task)}
+
+
+def _has_others(members: Collection[Future], join: Future) -> bool:
+    """`asyncio.wait` may also wait for futures that are not tasks, and only counts them."""
+    for callback in _callbacks(next(iter(members))):
+        variables = _closure_of(callback)
+        if variables.get("waiter") is join and isinstance(count := variables.get("counter"), int):
+            return count > len(members)
+    return False
+
+
+def _held_by(callback: Any) -> Iterator[object]:
+    """Yield what a callback is bound to, and the attributes of that."""
+    bound = [getattr(callback, "__self__", None), *_closure_of(callback).values()]
+    for each in bound + list(callback.args if isinstance(callback, functools.partial) else ()):
+        yield each
+        if not isinstance(each, asyncio.Future | asyncio.AbstractEventLoop):
+            yield from list(getattr(each, "__dict__", {}).values())
+
+
+def _closure_of(callback: Any) -> dict[str, object]:
+    variables = {}
+    if cells := getattr(callback, "__closure__", None):
+        for name, cell in zip(callback.__code__.co_freevars, cells, strict=True):
+            with suppress(ValueError):  # it is not assigned yet
+                variables[name] = cell.cell_contents
+    return variables
+
+
+def _callbacks(future: Future) -> list[object]:
+    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+def _waiter_of(task: Task) -> Future | None:
     waiter: Future | None = getattr(task, "_fut_waiter", None)
     return waiter
 
 
-def _stack(task: Task) -> list[CoroutineType[Any, Any, Any]]:
-    """List the handler's own coroutines in a task, outermost first: not those of middleware."""
-    stack: list[CoroutineType[Any, Any, Any]] = []
+# --- locks -----------------------------------------------------------------------------------
+# A lock does not record its holder, so only the coroutines tell whether a parked branch has it.
+
+
+def _coroutines(task: Task) -> Iterator[CoroutineType[Any, Any, Any]]:
     awaited: Any = task.get_coro()
-    while awaited is not None:
-        if type(awaited) is CoroutineType:
-            stack.append(awaited)
-            if _place(awaited.cr_frame)[0] in _HANDLER_CALLERS:
-                stack.clear()
-            awaited = awaited.cr_await
-        elif type(awaited).__name__ == "coroutine_wrapper":
-            awaited = gc.get_referents(awaited)[0]
-        elif (frame := getattr(awaited, "gi_frame", None)) is not None:
-            is_limit = _place(frame)[0] == _SOFT_TIMEOUTS
-            awaited = frame.f_locals["self"] if is_limit else awaited.gi_yieldfrom
-        else:
-            awaited = getattr(awaited, "_coroutine", None)  # Timeball's proxies
-    return stack
-
-
-def _place(frame: FrameType | None) -> tuple[str, str]:
-    return (
-        ("", "") if frame is None else (frame.f_globals.get("__name__", ""), frame.f_code.co_name)
-    )
-
-
-def _locals(coroutine: CoroutineType[Any, Any, Any]) -> dict[str, Any]:
-    return {} if coroutine.cr_frame is None else coroutine.cr_frame.f_locals
-
-
-def _held(stack: list[CoroutineType[Any, Any, Any]]) -> Iterator[object]:
-    """Yield the variables of coroutines, and the managers of their open `with` blocks."""
-    for each in gc.get_referents(*stack):
-        yield each.__self__ if type(each) is MethodType else each
-
-
-def _race_in(stack: list[CoroutineType[Any, Any, Any]]) -> str:
-    for coroutine in stack:
-        module, function = _place(coroutine.cr_frame)
-        if module != "asyncio.tasks":
-            continue
-        names = _locals(coroutine)
-        if function == "_wait_for_one":
-            return "as_completed"
-        if function in ("wait", "wait_for") and (
-            names["timeout"] is not None
-            or names.get("return_when", asyncio.ALL_COMPLETED) != asyncio.ALL_COMPLETED
-        ):
-            return function
-    for each in _held(stack):
-        if type(each) is asyncio.Timeout and each.when() is not None and _is_open(each):
-            return "timeout"
-    return ""
-
-
-def _is_open(timeout: asyncio.Timeout) -> bool:
-    """A variable may still refer to one whose block has ended."""
-    return "[active]" in repr(timeout)
-
-
-def _joined(task: Task) -> Collection[Future]:
-    """Return the tasks and `gather`s that a task is waiting for."""
-    waiter = waiter_of(task)
-    if isinstance(waiter, asyncio.Task) or hasattr(waiter, "_children"):
-        assert waiter is not None
-        return [waiter]
-    for innermost in _stack(task)[-1:]:
-        place = _place(innermost.cr_frame)
-        if place[0] == "asyncio.taskgroups":
-            return list(_locals(innermost)["self"]._tasks)
-        if place == ("asyncio.tasks", "_wait"):
-            return list(_locals(innermost)["fs"])
-        if place == ("asyncio.tasks", "wait_for"):
-            return [_locals(innermost)["fut"]]
-    return []
-
-
-def _waits_for(ancestor: Task, task: Task) -> bool:
-    pending: list[Future] = [ancestor]
-    seen: set[Future] = set()
-    while pending and (future := pending.pop()) is not task:
-        if future not in seen and not future.done():
-            seen.add(future)
-            is_task = isinstance(future, asyncio.Task)
-            pending += _joined(future) if is_task else getattr(future, "_children", ())  # type: ignore[arg-type]
-    return future is task
+    while type(awaited := getattr(awaited, "_coroutine", awaited)) is CoroutineType:
+        yield awaited
+        awaited = awaited.cr_await
 
 
 def _awaited_lock(task: Task) -> object | None:
-    for innermost in _stack(task)[-1:]:
-        if _place(innermost.cr_frame) == ("asyncio.locks", "acquire"):
-            lock: object = _locals(innermost)["self"]
+    for each in _coroutines(task):
+        if each.cr_code in _ACQUIRES and each.cr_frame is not None:
+            lock: object = each.cr_frame.f_locals["self"]
             return lock
     return None
+
+
+def _entered_by(task: Task) -> Iterator[object]:
+    """Yield a task's variables, and the managers of its open `with` blocks."""
+    for each in gc.get_referents(*_coroutines(task)):
+        yield each.__self__ if type(each) is MethodType else each

@@ -26,20 +26,24 @@ from timeball.client.handlers.durable.errors import (
     ChildFailed,
     ReceiveTimeout,
 )
+from timeball.client.handlers.durable.hashes import hash_of_call, hash_of_job
+from timeball.client.handlers.durable.suspension import warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
 from timeball.client.hooks.calling import call_blocking, uses_django
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_DELAY_MS, Checkpoint, CheckpointKind, NewJob, split_result
 from timeball.client.tasks.durable.checkpoint_values import (
+    HANDLES_KEY,
     decode_value,
     encode_value,
     return_type,
     value_type,
 )
+from timeball.client.tasks.durable.handles import has_handles, with_handles, without_handles
 from timeball.client.times import Duration, caller_level, duration_ms, instant
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.message_values import decode_message
-from timeball.client.values.value_types import ValueType
+from timeball.client.values.value_types import ANY, ValueType
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step
 
@@ -60,6 +64,7 @@ class DurableCall:
     """The numbered name, once the run has given it one."""
     repeats = ""
     """The name of the failed call that this one tries again, and whose key it shares."""
+    call_hash = 0
 
     def __init__(self, given_name: str) -> None:
         self.given_name = given_name
@@ -74,6 +79,10 @@ class DurableCall:
 
     def result(self, stored: Checkpoint) -> Any:
         """Return or raise the outcome of a checkpoint that is no longer pending."""
+
+    def hash(self) -> int:
+        """Return what tells this call from one with other arguments; 0 if its name says it all."""
+        return 0
 
     def may_repeat(self, failed: DurableCall) -> bool:  # noqa: ARG002
         """Whether this call may be meant as a retry of one that ended without an outcome."""
@@ -105,6 +114,9 @@ class ValueCall(DurableCall):
         self._function, self._args, self._kwargs = function, args, kwargs
         self._type = _checked(return_type, function, f"checkpoint {name!r}")
 
+    def hash(self) -> int:
+        return hash_of_call(self._function, self._args, self._kwargs)
+
     async def create(self, blocking: bool) -> Fields:
         call = functools.partial(self._function, *self._args, **self._kwargs)
         if blocking:
@@ -116,6 +128,8 @@ class ValueCall(DurableCall):
         if inspect.isawaitable(value):
             value = _wait_blocking(value) if blocking else await value
         try:
+            if has_handles(value):
+                return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
             return {"value": encode_value(self._type, value)}
         except ValueError as error:
             needs_type = self._type.kind is Any and "annotat" in str(error)
@@ -127,6 +141,8 @@ class ValueCall(DurableCall):
 
     def result(self, stored: Checkpoint) -> Any:
         try:
+            if isinstance(stored.value, dict) and HANDLES_KEY in stored.value:
+                return with_handles(decode_value(ANY, stored.value[HANDLES_KEY]), self._function)
             return decode_value(self._type, stored.value)
         except ValueError as error:
             raise self.mismatch(f"its value is not of the function's type ({error})") from None
@@ -152,6 +168,7 @@ class SleepCall(DurableCall):
             self._fields = {"until_ms": max(duration_ms(duration - _EPOCH, name), 0)}
         else:
             self._fields = {"delay_ms": _delay_ms(duration, f"sleep {name!r}")}
+            warn_if_meant_as_seconds(duration, f"sleep {name!r}")
 
     def poll(self) -> Fields:
         return self._fields
@@ -180,9 +197,6 @@ class ReceiveCall(DurableCall):
                 f"the message of {self.name!r} is not of the given type ({error})"
             ) from None
 
-    def may_repeat(self, failed: DurableCall) -> bool:
-        return isinstance(failed, ReceiveCall)
-
     def skip_request(self) -> ReceiveCall:
         """Return the receive through which an operator skips this one's message."""
         request = ReceiveCall(f"skip-{digest_of(self.name)}", Any, None)
@@ -206,6 +220,10 @@ class ChildCall(DurableCall):
         self._call = as_call(job)
         self._decode = job._decode if isinstance(job, Step) else None
         self._job = self._call.job
+
+    def hash(self) -> int:
+        encoded = encode_request([self._job.queue, self._job.payload])
+        return hash_of_job(*msgspec.msgpack.decode(encoded))
 
     async def create(self, blocking: bool) -> Fields:
         if needs_preparing(self._call.task):

@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
 from timeball.client.tasks.definition import Task
+from timeball.client.tasks.durable.handles import HANDLES
 from timeball.client.values.annotations import resolve, signature_of
 from timeball.client.values.plain import to_builtins, to_plain
 from timeball.client.values.simple import is_storable
@@ -19,6 +20,8 @@ from timeball.client.values.value_types import ValueType, compare_result, decode
 
 RAISED_KEY = "$raised"
 """Marks the value of a checkpoint that holds an error; see `stored_errors`."""
+HANDLES_KEY = "$handles"
+"""Marks a value that holds the handles of jobs or workflows; see `handles`."""
 
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
 _cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
@@ -54,7 +57,9 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
     with suppress(ValueError):  # some built-in functions have no signature
         annotation = signature_of(function).return_annotation
     kind = resolve(function, annotation)
-    return get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+    kind = get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+    has_handles = any((get_origin(each) or each) in HANDLES for each in (kind, *get_args(kind)))
+    return Any if has_handles else kind
 
 
 def encode_value(kind: ValueType, value: Any) -> Any:
@@ -68,7 +73,8 @@ def encode_value(kind: ValueType, value: Any) -> Any:
     types = compare_result(value, plain, kind)
     if types.altered:
         raise ValueError("value" + types.altered.removeprefix("result"))
-    if types == ResultTypes() and split_result(plain)[1] is None and not is_raised(plain):
+    is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)
+    if types == ResultTypes() and split_result(plain)[1] is None and not is_marked:
         return plain
     return {TYPES_KEY: to_builtins(types), "value": plain}
 

@@ -11,10 +11,11 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable.enqueues import ENQUEUED
 from timeball.client.handlers.durable.errors import CheckpointError
 from timeball.client.handlers.durable.suspension import Snooze, Suspended
 from timeball.client.messages import Suspension
@@ -33,6 +34,8 @@ class Decision:
         self.has_ended = False
         """Whether the handler has returned or raised."""
         self.on_change: Callable[[], None] = lambda: None
+        self.stored: Collection[str] = ()
+        """The names of the checkpoints."""
         self._context = context
         self._suspension: Suspension | None = None
         self._snoozes: list[Snooze] = []
@@ -44,7 +47,7 @@ class Decision:
         """The report to send instead of the handler's outcome, if the run suspends."""
         for snooze in self._snoozes:
             if snooze.__traceback__ is not None and not (self._suspension or self.error):
-                self._suspension = self.report(delay_ms=snooze.delay_ms)
+                self._suspension = self._snoozing(snooze)
         return self._suspension
 
     @property
@@ -55,6 +58,11 @@ class Decision:
     def report(self, **fields: Any) -> Suspension:
         """Return a suspension of this lease."""
         return Suspension(self._context.execution_id, self._context.token, **fields)
+
+    def _snoozing(self, snooze: Snooze) -> Suspension:
+        """The next run begins afresh, so it enqueues again."""
+        drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
+        return self.report(delay_ms=snooze.delay_ms, drop=drop or None)
 
     def expect(self, snooze: Snooze) -> None:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from timeball.client.handlers.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.handlers.exits import TICKS
+from timeball.client.handlers.timers import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS
 from timeball.client.tasks.durable.branches import is_ordered
 from timeball.client.tasks.durable.calls import DurableCall
@@ -43,7 +43,9 @@ class Names:
     def __init__(self) -> None:
         self._uses: dict[str, _Use] = {}
 
-    def number(self, call: DurableCall, branch: object, stored_errors: Container[str]) -> str:
+    def number(
+        self, call: DurableCall, branch: object, has_stored_end: Callable[[str], bool]
+    ) -> str:
         """Return "poll", "poll#2" and so on. `branch` is the caller's asyncio task or thread."""
         name = call.given_name
         if (use := self._uses.get(name)) is None:
@@ -54,7 +56,7 @@ class Names:
                 f'swap; give each branch its own names, such as f"{name} {{item}}"'
             )
         elif use.unfinished is not None and call.may_repeat(use.unfinished):
-            if use.unfinished.name not in stored_errors:
+            if not has_stored_end(use.unfinished.name):
                 raise _repeated(use.unfinished)
             call.repeats, use.unfinished = use.unfinished.repeats or use.unfinished.name, None
         use.branch, use.tick = branch, next(TICKS)
@@ -69,11 +71,6 @@ class Names:
 
 
 def _repeated(call: DurableCall) -> Exception:
-    if call.kind == "receive":
-        return CheckpointError(
-            f"receive {call.name!r} was cancelled, but would still take the next message; use "
-            "timeout_ms instead of cancelling it"
-        )
     return CheckpointMismatch(
         f"checkpoint {call.name!r} has raised, and is called again with the same arguments. "
         "Put a durable sleep between the calls, catch the error inside the function, or let it "

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable.errors import CheckpointError
-from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, is_final, original_error
+from timeball.client.handlers.timers import TICKS
 from timeball.client.tasks.durable.branches import is_ordered
 from timeball.client.tasks.durable.stored_errors import how_to_run_again
 
@@ -45,6 +45,11 @@ class Raised:
         self._marked: set[str] = set()
         self.stored: dict[str, Exception] = {}
         self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    @property
+    def has_open(self) -> bool:
+        """Whether there is an error that the task has not gone on from."""
+        return bool(self._open)
 
     def add(self, name: str, error: Exception, branch: object) -> None:
         """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""

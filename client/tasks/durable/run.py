@@ -1,7 +1,8 @@
 """`DurableRun`: the durable calls of one lease.
 
-    call ──▶ number its name ──▶ stored? ──▶ no: run it, write ──▶ pending? ──▶ no: its outcome
-                                                                      └──▶ yes: wait
+    call ──▶ number its name ──▶ stored? ──▶ no: write the facts, run it, write ──▶ pending?
+                                    └──▶ yes: compare its hash ─────────────────────▶  ├ no: outcome
+                                                                                       └ yes: wait
 
 One coroutine serves both forms of a call. With `blocking` it never suspends, as in `SyncClient`.
 """
@@ -12,7 +13,7 @@ import asyncio
 import logging
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, TypeVar
@@ -21,17 +22,21 @@ from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.durable.enqueues import Enqueues
 from timeball.client.handlers.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.handlers.durable.methods import INSIDE
+from timeball.client.handlers.durable.methods import COLLECTING, INSIDE, UNCHECKED
 from timeball.client.handlers.durable.suspension import Snooze, Suspended
 from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import backtrace_of, original_error
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointKind, Suspension
 from timeball.client.tasks.durable.awaited import Awaited
 from timeball.client.tasks.durable.branches import current_branch, is_alone
-from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall
+from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall, digest_of
+from timeball.client.tasks.durable.changes import Changes, repeats_marker
 from timeball.client.tasks.durable.checkpoint_values import is_raised
 from timeball.client.tasks.durable.decision import Decision
+from timeball.client.tasks.durable.facts import Facts
+from timeball.client.tasks.durable.interruptions import Interruptions
 from timeball.client.tasks.durable.names import Names, checked_name
 from timeball.client.tasks.durable.raised import Raised
 from timeball.client.tasks.durable.reactions import KINDS_WITH_EFFECTS, Reactions, marker_of
@@ -48,6 +53,8 @@ log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
 
+_CATCH_UP_ITERATIONS = 32
+
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
     """Return the run of a handler in a process, which writes over the pipe to its worker."""
@@ -62,13 +69,23 @@ class DurableRun:
         self._context = context
         self._decision = decision = Decision(context)
         self._table = Table(writer, context, decision)
-        self._waits = Waits(writer, context, decision, self._table)
-        decision.on_change = self._waits.wake_parked
+        self.execution_id = context.execution_id
+        self._facts = Facts(context, self._table)
+        self._interruptions = Interruptions(context, self._table, self._facts)
+        self._changes = Changes(context, self._table)
+        self._waits = Waits(
+            writer, context, decision, self._table, self._facts, self._interruptions
+        )
+        self._waits.before_suspending = partial(self._queue_interruptions, None)
+        self._waits.on_suspending = self._warn_of_unreached
+        decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
         self._lock = threading.Lock()
         self._names = Names()
         self._unawaited: dict[str, None] = {}
         self._raised = Raised(context)
         self._reactions = Reactions(self._table.stored)
+        self._hashes: dict[str, int] = {}
+        """Those of the calls that have raised, by name."""
         self._has_marked = False
         self._can_resume = True
         """False once an error is stored that a resumption could not raise again."""
@@ -80,19 +97,15 @@ class DurableRun:
         name = checked_name(name)
         method = "checkpoint" if kind == "value" else kind
         self.refuse_in_checkpoint(f"{method} {name!r}")
-        call, loop = CALLS[kind](name, *args), current_loop()
-        if blocking and loop is not None and not self._writer.may_block_loop:
-            self._decision.fail(
-                f"run.sync.{method} would block the event loop; write `await run.{method}`"
-            )
-        if not blocking and loop is None:
-            self._decision.fail(
-                f"run.{method} is async; in a plain function, write run.sync.{method}"
-            )
-        branch = current_branch(blocking)
+        call = CALLS[kind](name, *args)
+        if blocking or not COLLECTING.get():
+            self._check_form(method, blocking)
+        call.call_hash = 0 if UNCHECKED.get() else call.hash()
+        branch = current_branch(blocking or current_loop() is None)
         with self._lock:
             try:
-                call.name = self._names.number(call, branch, self._raised.stored)
+                call.name = self._names.number(call, branch, self._has_stored_end)
+                self._changes.note_call(call)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
         self._raised.note_call(branch)
@@ -105,7 +118,40 @@ class DurableRun:
         if blocking:
             return run_sync(self._perform(call, blocking))
         self._unawaited[call.name] = None
-        return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name))
+        return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name), call)
+
+    def first(self, waits: Sequence[object], blocking: bool) -> Any:
+        """Make the calls of `first`. Return the outcome with `blocking`, and else a coroutine."""
+        taken = [each.take_wait() if isinstance(each, Awaited) else None for each in waits]
+        calls = [call for call in taken if call is not None]
+        if not calls or len(calls) < len(waits):
+            self._decision.fail(
+                "first takes one or more calls of receive, call or sleep that are not awaited, as "
+                'in first(run.receive("approval"), run.sleep("expiry", timedelta(days=1)))'
+            )
+        self._check_form("first", blocking)
+        names = [call.name for call in calls]
+        for name in names[not blocking :]:  # one stays, in case `first` is never awaited
+            self._unawaited.pop(name, None)
+        if blocking:
+            return run_sync(self._first(calls, blocking))
+
+        def start() -> Coroutine[Any, Any, Any]:
+            self._unawaited.pop(names[0], None)
+            return self._first(calls, blocking)
+
+        return Awaited(start, partial(self._forgotten, names[0]))
+
+    def _check_form(self, method: str, blocking: bool) -> None:
+        loop = current_loop()
+        if blocking and loop is not None and not self._writer.may_block_loop:
+            self._decision.fail(
+                f"run.sync.{method} would block the event loop; write `await run.{method}`"
+            )
+        if not blocking and loop is None:
+            self._decision.fail(
+                f"run.{method} is async; in a plain function, write run.sync.{method}"
+            )
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -123,7 +169,7 @@ class DurableRun:
             self._decision.fail(
                 "restart would drop follow-ups, which need a success; use call instead"
             )
-        self._refuse_reactions()
+        self._refuse_other_path()
         try:
             stored = encode_message(value, value_type)
         except InvalidRequest as error:
@@ -168,7 +214,11 @@ class DurableRun:
         for name in list(self._unawaited)[:1]:
             self._forgotten(name)
         self._decision.raise_if_made()
-        self._refuse_reactions()
+        self._refuse_other_path()
+
+    def fire(self, timer: Any, action: Callable[[], object]) -> None:
+        """Run the callback of one of the handler's timers."""
+        self._interruptions.fire(timer, action)
 
     async def drain(self) -> None:
         """Let the checkpoints that the handler has left in flight be stored."""
@@ -178,6 +228,7 @@ class DurableRun:
     def end(self, outcome: T) -> T | BaseException:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
         self._decision.end()
+        self._interruptions.close()
         if isinstance(outcome, Snooze):
             self.expect(outcome)
         if self.suspension is None:
@@ -198,6 +249,9 @@ class DurableRun:
         self._names = Names()
         self._raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
+        self._changes = Changes(self._context, self._table)
+        self._interruptions.rewind()
+        self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
     # --- one call ----------------------------------------------------------------------------
 
@@ -206,23 +260,12 @@ class DurableRun:
         return self._perform(call, False)
 
     async def _perform(self, call: DurableCall, blocking: bool) -> Any:
-        if self._decision.is_made:
-            await self._decision.slow_down(blocking)
-        self._decision.raise_if_stopped(blocking)
-        stored = self._table.stored.get(call.name)
-        if stored is not None and stored.kind == "value" and is_raised(stored.value):
+        await self._finish([call], blocking)
+        stored = self._table.stored[call.name]
+        if not blocking and (stored.status != "done" or _is_error(stored)):
+            await self._let_branches_catch_up()
+        if _is_error(stored):
             self._raise_stored(call, stored)
-        if stored is not None and stored.kind != call.kind:
-            self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
-        if stored is None or stored.status == "pending":
-            try:
-                stored = await self._settle(call, stored, blocking)
-            except BaseException as error:
-                if not self._decision.is_made:
-                    self._names.note_unfinished(call)
-                    if call.name not in self._table.stored and isinstance(error, Exception):
-                        self._raised.add(call.name, error, current_branch(blocking))
-                raise
         self._reactions.note_success(call.name)
         try:
             return call.result(copied(stored))
@@ -232,6 +275,98 @@ class DurableRun:
             mismatch = error  # the sender's mistake, which the task may handle
         await self._raise_unless_skipped(call, mismatch, blocking)
         return await self._perform(call.next_message(), blocking)
+
+    async def _first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
+        stored = self._table.stored
+        winner = next((call for call in calls if _winner_marker(call) in stored), None)
+        if winner is None:
+            await self._finish(calls, blocking, then=self._choose_winner)
+            winner = next(call for call in calls if _winner_marker(call) in stored)
+        return winner.given_name, await self._perform(winner, blocking)
+
+    async def _choose_winner(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Store which wait has ended first, and drop the others. A child's result stays."""
+        table = self._table
+        ended = [call for call in calls if table.is_settled(call.name)]
+        winner = min(ended, key=lambda call: table.stored[call.name].end_ms)
+        kept = [x for x in ended if x.kind == "call" and table.stored[x.name].status == "done"]
+        losers = [call.name for call in calls if call is not winner and call not in kept]
+        self._facts.add_value(_winner_marker(winner), winner.name, drop=losers)
+        self._waits.add_in_flight(1)
+        try:
+            await self._waits.store_facts(winner.name, blocking)
+        finally:
+            self._waits.add_in_flight(-1)
+
+    async def _finish(
+        self,
+        calls: Sequence[DurableCall],
+        blocking: bool,
+        then: Callable[[Sequence[DurableCall], bool], Awaitable[None]] | None = None,
+    ) -> None:
+        """Return when the checkpoint of one of these calls is settled."""
+        if self._decision.is_made:
+            await self._decision.slow_down(blocking)
+        self._decision.raise_if_stopped(blocking)
+        table, interruptions = self._table, self._interruptions
+        task = None if blocking else asyncio.current_task()
+        for call in calls:
+            self._check_kind(call)
+            if task is not None:
+                interruptions.unfinished[call.name] = task
+                interruptions.unreached.discard(call.name)
+        try:
+            timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
+            if task is not None and interruptions.is_held(calls, timers):
+                await self._waits.hold(calls, task)
+            if not any(table.is_settled(call.name) for call in calls):
+                await self._settle(calls, task, may_stay=then is None)
+                if task is not None and timers and interruptions.is_held(calls, timers):
+                    await self._waits.hold(calls, task)
+            if then is not None:
+                await then(calls, blocking)
+        except BaseException as error:
+            if not self._decision.is_made:
+                for call in calls:
+                    self._note_unfinished(call, error, task)
+                if isinstance(error, Exception):
+                    await self._mark_repeat(calls[0], blocking)
+            raise
+        finally:
+            for call in calls:
+                interruptions.unfinished.pop(call.name, None)
+
+    def _check_kind(self, call: DurableCall) -> None:
+        stored = self._table.stored.get(call.name)
+        if stored is not None and stored.kind != call.kind and not _is_error(stored):
+            self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
+
+    def _note_unfinished(
+        self, call: DurableCall, error: BaseException, task: asyncio.Task[Any] | None
+    ) -> None:
+        self._names.note_unfinished(call)
+        if call.name not in self._table.stored and isinstance(error, Exception):
+            self._hashes[call.name] = call.call_hash
+            self._raised.add(call.name, error, task or current_branch(True))
+        elif (
+            task and isinstance(error, asyncio.CancelledError) and not self._context.is_interrupted
+        ):
+            self._interruptions.note_cancelled(call, task)
+
+    async def _mark_repeat(self, call: DurableCall, blocking: bool) -> None:
+        """A retry may have lost the first item, whose name would then look as if used once."""
+        first = self._table.stored.get(call.given_name)
+        if call.name == f"{call.given_name}#2" and first is not None and first.call_hash:
+            is_other = call.call_hash not in (0, first.call_hash)
+            if is_other and (marker := repeats_marker(call.given_name)) not in self._table.stored:
+                with suppress(Exception):  # the call's own error matters more
+                    await self._table.write_value(marker, call.given_name, blocking)
+
+    async def _let_branches_catch_up(self) -> None:
+        """A stored failure comes at once, and would cancel other branches sooner than it did."""
+        for _ in range(_CATCH_UP_ITERATIONS):
+            if self._interruptions.unreached:
+                await asyncio.sleep(0)
 
     async def _raise_unless_skipped(
         self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool
@@ -260,7 +395,7 @@ class DurableRun:
         if name in self._raised.stored:  # by another branch
             return
         record = encode_error(error, self._context)
-        stored = await self._table.write_value(name, record, blocking)
+        stored = await self._table.write_value(name, record, blocking, self._hashes.get(name, 0))
         if stored is None:
             await self._waits.leave(name, blocking)
         if not is_raised(stored.value):  # the error came from its first write
@@ -294,42 +429,74 @@ class DurableRun:
                 name,
             )
 
-    def _refuse_reactions(self) -> None:
-        if left_out := self._reactions.error(self._context.execution_id):
-            self._decision.fail(left_out)
+    def _refuse_other_path(self) -> None:
+        """The handler is at its end, so it has made all the calls that it is going to."""
+        error = self._reactions.error(self.execution_id) or self._interruptions.missed_deadline()
+        if error is not None:
+            self._decision.fail(error)
+        self._warn_of_unreached()
+
+    def _warn_of_unreached(self) -> None:
+        if not self._interruptions.unreached:  # a branch may be cancelled before it has caught up
+            self._changes.warn_of_unreached()
+
+    def _has_stored_end(self, name: str) -> bool:
+        """Whether a replay would end this call without a value too."""
+        return name in self._raised.stored or name in self._interruptions.cancelled
+
+    def _queue_interruptions(self, branch: object) -> None:
+        if (error := self._interruptions.missed_deadline()) is not None:
+            self._decision.record(error)
+        self._interruptions.queue_facts(branch, self._raised.has_open)
 
     async def _settle(
-        self, call: DurableCall, stored: Checkpoint | None, blocking: bool
-    ) -> Checkpoint:
-        """Create a checkpoint if need be, and wait until it is no longer pending."""
-        is_new, called_s = stored is None, self._writer.clock()
-        self._raised.note_call(current_branch(blocking))
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
+    ) -> None:
+        """Create the checkpoints that are missing, and wait until one is no longer pending."""
+        call, blocking, table = calls[0], task is None, self._table
+        branch, called_s = task or current_branch(True), self._writer.clock()
+        may_stay = may_stay and not blocking and call.name not in table.stored
+        self._raised.note_call(branch)
         self._waits.add_in_flight(1)
         try:
-            if not blocking:
-                await self._waits.refuse_race(call)
+            if task is not None:
+                await asyncio.sleep(0)  # a cancellation that is due comes before the effect
+                self._waits.add_branch(call, task)
             await self._raised.store(self._store_error, self._mark_error, blocking)
-            if stored is None:
-                stored = await self._store(call, blocking)
+            self._queue_interruptions(branch)
+            if task is not None and call.kind != "value":
+                timers = self._interruptions.timers_around(call.name, task)
+                self._interruptions.queue_deadlines(timers)
+            self._decision.raise_if_stopped(blocking)
+            await self._waits.store_facts(call.name, blocking)
+            for each in calls:
+                if each.name not in table.stored:
+                    await self._store(each, blocking)
+                if table.is_settled(each.name):
+                    return
         finally:
             self._waits.add_in_flight(-1)
-        if is_new and not blocking and stored is not None and self._waits.may_stay(call, stored):
-            return await self._waits.stay(call, stored, called_s)
-        return await self._waits.until_settled(call, stored, blocking)
+        if (
+            may_stay
+            and (stored := table.stored.get(call.name))
+            and self._waits.may_stay(call, stored)
+        ):
+            await self._waits.stay(call, stored, called_s)
+        else:
+            await self._waits.until_settled(calls, blocking)
 
-    async def _store(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
+    async def _store(self, call: DurableCall, blocking: bool) -> None:
         """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
-        fields = self._table.take_unstored(call.name) if call.kind == "value" else None
+        fields = self._table.take_unstored(call) if call.kind == "value" else None
         if fields is None:
             while call.kind == "value" and self._should_hand_over(blocking):
                 await self._waits.hand_over(call.name, blocking)
             fields = await self._create(call, blocking)
         stored = await self._table.write(call, fields, blocking)
         if stored is None and call.kind == "value":
-            self._table.keep_unstored(call.name, fields)
+            self._table.keep_unstored(call, fields)
         if stored is None and call.kind != "call":
             await self._waits.leave(call.name, blocking)
-        return stored
 
     def _should_hand_over(self, blocking: bool) -> bool:
         """A handover must not discard all work so far, an error or an open transaction."""
@@ -358,3 +525,11 @@ class DurableRun:
         if name in self._unawaited:
             message = f"the durable call {name!r} was never awaited; add `await`"
             self._decision.record(CheckpointError(message))
+
+
+def _winner_marker(call: DurableCall) -> str:
+    return f"$first-{digest_of(call.name)}"
+
+
+def _is_error(stored: Checkpoint) -> bool:
+    return stored.kind == "value" and is_raised(stored.value)

@@ -47,23 +47,32 @@ class Table:
         text = f"{self._context.idempotency_key}/{self._generation}/{name}"
         return str(uuid.uuid5(uuid.NAMESPACE_URL, text))
 
-    def take_unstored(self, name: str) -> Fields | None:
+    def take_unstored(self, call: DurableCall) -> Fields | None:
         """Return the value that an earlier run in this process computed but could not store."""
         unstored = self._writer.unstored
-        return unstored.pop(self.key_of(name), None) if unstored else None
+        return unstored.pop(self._key_of_value(call), None) if unstored else None
 
-    def keep_unstored(self, name: str, fields: Fields) -> None:
+    def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
         """Keep a function's value for `take_unstored`."""
         if (unstored := self._writer.unstored) is not None:
-            unstored[self.key_of(name)] = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
+            copy = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
+            unstored[self._key_of_value(call)] = copy
             if len(unstored) > _MAX_UNSTORED:
                 unstored.popitem(last=False)
+
+    def _key_of_value(self, call: DurableCall) -> str:
+        return f"{self.key_of(call.name)}/{call.call_hash}"
+
+    def is_settled(self, name: str) -> bool:
+        """Whether a checkpoint exists and is not pending."""
+        return (stored := self.stored.get(name)) is not None and stored.status != "pending"
 
     async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
         """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context
         context.raise_if_lost()
-        item = CheckpointWrite(context.execution_id, context.token, call.name, call.kind, **fields)
+        head = context.execution_id, context.token, call.name, call.kind
+        item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
         try:
             result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
         except LeaseLost as error:
@@ -74,6 +83,8 @@ class Table:
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)
+            for name in item.drop or ():
+                self.stored.pop(name, None)
             self.stored[call.name] = stored
             self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
             return stored
@@ -89,10 +100,12 @@ class Table:
         self.is_refused = True
         return None
 
-    async def write_value(self, name: str, value: object, blocking: bool) -> Checkpoint | None:
+    async def write_value(
+        self, name: str, value: object, blocking: bool, call_hash: int = 0
+    ) -> Checkpoint | None:
         """Like `write`, for a value that no function has returned."""
         call = DurableCall(name)
-        call.name, call.kind = name, "value"
+        call.name, call.kind, call.call_hash = name, "value", call_hash
         return await self.write(call, {"value": value}, blocking)
 
 

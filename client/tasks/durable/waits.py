@@ -2,7 +2,8 @@
 
 A blocking call that must wait suspends at once. An async one parks, and the run suspends when no
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
-A short async sleep may instead stay in the worker, which times it.
+A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
+interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
 
 In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
 starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
@@ -14,18 +15,23 @@ import asyncio
 import logging
 import math
 import threading
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable.errors import CheckpointError
 from timeball.client.handlers.durable.suspension import Suspended
+from timeball.client.handlers.exits import is_observed
+from timeball.client.handlers.timers import Timer
 from timeball.client.messages import Checkpoint, Suspension
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.calls import DurableCall
 from timeball.client.tasks.durable.decision import Decision
+from timeball.client.tasks.durable.facts import Facts
+from timeball.client.tasks.durable.interruptions import Interruptions
 from timeball.client.tasks.durable.table import Table
 from timeball.client.tasks.durable.writers import Writer
 
@@ -42,12 +48,30 @@ _MAX_CHECK_S = 0.25
 _WARN_S = 60.0
 
 
+class _Parked(NamedTuple):
+    names: Sequence[str]
+    task: asyncio.Task[Any]
+    is_held: bool
+
+
 class Waits:
     """The calls of one lease that are in flight or parked."""
 
     def __init__(
-        self, writer: Writer, context: ExecutionContext, decision: Decision, table: Table
+        self,
+        writer: Writer,
+        context: ExecutionContext,
+        decision: Decision,
+        table: Table,
+        facts: Facts,
+        interruptions: Interruptions,
     ) -> None:
+        self.before_suspending: Callable[[], None] = lambda: None
+        """Called when the branches are at rest, to queue facts."""
+        self.on_suspending: Callable[[], None] = lambda: None
+        """Called when the run suspends for its waits, so it has replayed all that it can."""
+        self._facts = facts
+        self._interruptions = interruptions
         self._writer = writer
         self._context = context
         self._decision = decision
@@ -55,13 +79,14 @@ class Waits:
         self._lock = threading.Condition()
         self._in_flight = 0
         """Calls that are running their function or writing."""
-        self._parked: dict[asyncio.Future[None], str] = {}
+        self._parked: dict[asyncio.Future[None], _Parked] = {}
+        self._held = 0
         self._staying = 0
         """Parked sleeps that keep the run from suspending."""
         self._leaving = 0
         """Checkpoints that wait for a handover."""
         self._recording: set[asyncio.Task[None]] = set()
-        """The writes that mark such sleeps as done. They count as in flight."""
+        """The writes that no call waits for. They count as in flight."""
         self._branches: set[asyncio.Task[Any]] = set()
         """The tasks that have made calls that were not replayed."""
         self._watcher: asyncio.Handle | None = None
@@ -97,13 +122,10 @@ class Waits:
             if not future.done():
                 post(future.get_loop(), _resolve, future)
 
-    async def refuse_race(self, call: DurableCall) -> None:
-        """Fail if the current task is in a race. Its stack can be read only while it waits."""
-        task = asyncio.current_task()
-        assert task is not None
+    def add_branch(self, call: DurableCall, task: asyncio.Task[Any]) -> None:
+        """Note a task whose call is not simply replayed. Fail if it is in a race."""
         self._branches.add(task)
-        task.get_loop().call_soon(self._fail_if_raced, task, call.name)
-        await asyncio.sleep(0)
+        self._fail_if_raced(task, call.name)
         self._decision.raise_if_stopped(False)
 
     def _fail_if_raced(self, task: asyncio.Task[Any], name: str) -> None:
@@ -111,27 +133,47 @@ class Waits:
             self._decision.record(
                 CheckpointError(
                     f"the durable call {name!r} is inside {race}, and a replay could pick another "
-                    "winner. Use gather or TaskGroup. For a time limit, use the timeout_ms of "
-                    "receive or of the child, or put the limit inside a checkpoint's function"
+                    "winner. To wait for the first of several messages, children or sleeps, use "
+                    "`await run.first(…)`. To wait for all, use gather or TaskGroup"
                 )
             )
 
+    async def store_facts(self, name: str, blocking: bool) -> None:
+        """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
+        if self._facts.collect():
+            if not await self._facts.store(blocking):
+                await self.leave(name, blocking)
+            self._decision.raise_if_stopped(blocking)
+
     # --- pending checkpoints -----------------------------------------------------------------
 
-    async def until_settled(
-        self, call: DurableCall, stored: Checkpoint | None, blocking: bool
-    ) -> Checkpoint:
-        """Wait until a checkpoint exists and is no longer pending."""
-        poll_ms = _FIRST_POLL_MS
-        while stored is None or stored.status == "pending":
+    async def until_settled(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Wait until the checkpoint of one of these calls exists and is no longer pending."""
+        poll_ms, names = _FIRST_POLL_MS, [call.name for call in calls]
+        while not any(map(self._table.is_settled, names)):
             if blocking:
-                self._suspend_blocking(call.name)
-            left_ms = None if stored is None else stored.remaining_ms
-            wait_ms = poll_ms if left_ms is None else min(max(left_ms, 1), poll_ms)
-            await self._park(call.name, wait_ms)
+                self._suspend_blocking(names)
+            if wait_ms := min(poll_ms, self._time_left_ms(names)):
+                await self._park(names, wait_ms)
             poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
-            stored = await self.poll(call, blocking)
-        return stored
+            for call in calls:
+                await self.poll(call, blocking)
+
+    def _time_left_ms(self, names: Sequence[str]) -> float:
+        pending = filter(None, map(self._table.stored.get, names))
+        times_ms = [each.remaining_ms for each in pending if each.remaining_ms is not None]
+        return min(times_ms, default=math.inf)
+
+    async def hold(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+        """Wait for what has interrupted these calls in an earlier run. That may cancel them."""
+        interruptions, names = self._interruptions, [call.name for call in calls]
+        self._branches.add(task)
+        self._held += 1
+        try:
+            while interruptions.is_held(calls, interruptions.timers_around(names[0], task)):
+                await self._park(names, _MAX_POLL_MS, is_held=True)
+        finally:
+            self._held -= 1
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `Table.write` does."""
@@ -141,18 +183,22 @@ class Waits:
         finally:
             self.add_in_flight(-1)
 
-    async def _park(self, name: str, wait_ms: float) -> None:
+    async def _park(self, names: Sequence[str], wait_ms: float, is_held: bool = False) -> None:
         self._decision.raise_if_stopped(False)
+        task = asyncio.current_task()
+        assert task is not None
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = name
+        self._parked[woken] = _Parked(names, task, is_held)
         self._watch_soon(loop)
         try:
             await woken
         finally:
             timer.cancel()
             del self._parked[woken]
+            if self._parked:  # if this call was cancelled, its branch may end without another
+                self._watch_soon(loop)
         self._decision.raise_if_stopped(False)
 
     # --- short sleeps ------------------------------------------------------------------------
@@ -164,7 +210,7 @@ class Waits:
         is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
         return is_short and self._writer.may_stay(self._context)
 
-    async def stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> Checkpoint:
+    async def stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> None:
         """Sleep from the time of the call. The task goes on while the end is being stored."""
         clock = self._writer.clock
         ends_s = called_s + call.poll()["delay_ms"] / 1_000
@@ -172,24 +218,23 @@ class Waits:
         self._staying += 1
         try:
             while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
-                await self._park(call.name, 1_000 * left_s)
+                await self._park([call.name], 1_000 * left_s)
         finally:
             self._staying -= 1
-            if self._parked:
-                self._watch_soon(asyncio.get_running_loop())
-        self.add_in_flight(1)
-        # Not `create_task`: it must not count as one of the handler's branches.
-        task = asyncio.Task(self._record_end(call, due_s - clock()))
-        self._recording.add(task)
-        task.add_done_callback(self._recorded)
-        done = self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
-        return done
+        self._record(self._record_end(call, due_s - clock()))
+        self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
 
     async def _record_end(self, call: DurableCall, after_s: float) -> None:
         """If this fails, the sleep stays pending, and a replay finds it due."""
         await asyncio.sleep(after_s)
         with suppress(Exception, Suspended):
             await self._table.write(call, call.poll(), False)
+
+    def _record(self, writing: Coroutine[Any, Any, None]) -> None:
+        self.add_in_flight(1)
+        task = asyncio.Task(writing)  # `create_task` would make it one of the handler's branches
+        self._recording.add(task)
+        task.add_done_callback(self._recorded)
 
     def _recorded(self, task: asyncio.Task[None]) -> None:
         self._recording.discard(task)
@@ -208,8 +253,8 @@ class Waits:
         self.add_in_flight(-1)
         try:
             if blocking:
-                self._suspend_blocking(name)
-            await self._park(name, _MAX_POLL_MS)
+                self._suspend_blocking([name])
+            await self._park([name], _MAX_POLL_MS)
         finally:
             self.add_in_flight(1)
             self._leaving -= 1
@@ -220,30 +265,84 @@ class Waits:
         self._watcher = loop.call_soon(self._watch, loop, 0)
 
     def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
-        """Suspend as soon as every branch waits for a parked call."""
+        """Repeat an earlier interruption, or suspend, as soon as the branches have come to rest."""
         decision = self._decision
-        is_over = decision.has_ended or decision.is_made or self._context.is_interrupted
-        is_staying = self._staying and not self._leaving
-        if is_over or self._in_flight or is_staying or not self._parked:
+        if decision.has_ended or decision.is_made or self._context.is_interrupted:
+            return
+        is_busy = self._in_flight or (self._staying and not self._leaving)
+        if not self._parked or (is_busy and not self._held):
             return
         self._branches = {task for task in self._branches if not task.done()}
         roots = set(map(branches.root_of, self._branches))
-        is_overdue = self._leaving and checks >= _PROMPT_CHECKS
-        if not is_overdue and branches.is_working(roots | self._branches, self._parked):
-            self._warn_if_held(loop.time())
-            if checks < _PROMPT_CHECKS:
-                self._watcher = loop.call_soon(self._watch, loop, checks + 1)
-            else:
-                delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
-                self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
+        is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
+        is_overdue = self._leaving and checks >= _PROMPT_CHECKS and not is_enqueuing
+        is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
+        timers = self._timers() if is_resting or self._held else []
+        if (timer := self._interruptions.next_to_fire(timers)) is not None and not is_overdue:
+            if is_resting or not self._is_working_within(timer):
+                timer.expire()
+                self._wake_held()
+                checks = 0
+        elif is_resting and not (self._held and not self._leaving):
+            self._suspend(roots, timers)
             return
-        for task in self._branches:  # a race may have begun after its calls did
-            if (waiter := branches.waiter_of(task)) is not None and waiter in self._parked:
-                self._fail_if_raced(task, self._parked[waiter])
-        if decision.error is None:
-            for future in [*roots, *self._parked]:
-                future.cancel("the execution suspends")
-            decision.suspend(self._waiting_for(list(self._parked.values())))
+        elif is_resting and not timers and self._time_left_ms(self._waits()) > MAX_STAY_MS:
+            held = {name: x.task for x in self._parked.values() if x.is_held for name in x.names}
+            if (error := self._interruptions.give_up(held)) is not None:
+                decision.record(error)
+            self._wake_held()
+        if not self._held:
+            self._warn_if_held(loop.time())
+        if checks < _PROMPT_CHECKS:
+            self._watcher = loop.call_soon(self._watch, loop, checks + 1)
+        else:
+            delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
+            self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
+
+    def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
+        if any(future.done() for future in self._parked):
+            return True
+        if not is_observed(loop):  # a plain handler's own: any timer but ours may be a deadline
+            live = [each for each in getattr(loop, "_scheduled", ()) if not each.cancelled()]
+            if len(live) > len(self._parked):
+                return True
+        return branches.is_working(roots | self._branches, self._parked)
+
+    def _is_working_within(self, timer: Timer) -> bool:
+        enclosed = {task for task in self._branches if branches.encloses(timer, task)}
+        return branches.is_working(enclosed | {timer.task}, self._parked)
+
+    def _timers(self) -> list[Timer]:
+        """Return the timers around the parked calls."""
+        parked = sorted(self._parked.values(), key=lambda each: min(each.names))
+        around = self._interruptions.timers_around
+        return list({timer: None for x in parked for timer in around(min(x.names), x.task)})
+
+    def _waits(self) -> list[str]:
+        return [name for each in self._parked.values() if not each.is_held for name in each.names]
+
+    def _wake_held(self) -> None:
+        for future, parked in self._parked.items():
+            if parked.is_held:
+                _resolve(future)
+
+    def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
+        for parked in self._parked.values():  # a race may have begun after its calls did
+            self._fail_if_raced(parked.task, parked.names[0])
+        if self._decision.error is not None:
+            return
+        deadlines = self._interruptions.queue_deadlines(timers)
+        self.before_suspending()
+        if self._facts.collect() and not self._table.is_refused:
+            self._record(self._store_last_facts())
+            return
+        for future in [*roots, *self._parked]:
+            future.cancel("the execution suspends")
+        self._decision.suspend(self._waiting_for([*self._parked_names(), *deadlines]))
+
+    async def _store_last_facts(self) -> None:
+        with suppress(Exception, Suspended):  # the decision or the context has the error
+            await self._facts.store(False)
 
     def _warn_if_held(self, now_s: float) -> None:
         if self._warn_at_s is None:
@@ -254,24 +353,28 @@ class Waits:
                 "execution %s waits for %r but cannot suspend, because another of its branches is "
                 "still running; it keeps its slot, and the wait counts towards timeout_ms",
                 self._context.execution_id,
-                next(iter(self._parked.values())),
+                self._parked_names()[0],
             )
 
-    def _suspend_blocking(self, name: str) -> NoReturn:
+    def _suspend_blocking(self, names: list[str]) -> NoReturn:
         decision = self._decision
         with self._lock:
             if (earlier := decision.suspension) is not None and earlier.waiting_for:
-                decision.suspend(self._waiting_for([*earlier.waiting_for, name]), earlier)
-            decision.suspend(self._waiting_for([name, *self._parked.values()]))
+                decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
+            decision.suspend(self._waiting_for([*names, *self._parked_names()]))
             while self._in_flight and not self._context.is_interrupted:  # those of other threads
                 self._lock.wait(_MAX_CHECK_S)
         decision.raise_if_made()
         raise AssertionError("a suspension or an error is recorded")
 
+    def _parked_names(self) -> list[str]:
+        return [name for each in list(self._parked.values()) for name in each.names]
+
     def _waiting_for(self, names: list[str]) -> Suspension:
         if self._leaving:
             return self._decision.report(delay_ms=_FULL_QUEUE_MS if self._table.is_refused else 0)
         if all(name in self._table.stored for name in names):
+            self.on_suspending()
             return self._decision.report(waiting_for=names)
         return self._decision.report(delay_ms=_FULL_QUEUE_MS)
 

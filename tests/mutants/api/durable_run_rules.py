@@ -5,15 +5,17 @@ from mutants.mutant import Mutant
 RUN = "client/tasks/durable/run.py::DurableRun"
 WAITS = "client/tasks/durable/waits.py::Waits"
 NAMES = "client/tasks/durable/names.py::Names.number"
+INTERRUPTIONS = "client/tasks/durable/interruptions.py::Interruptions"
+CHANGES = "client/tasks/durable/changes.py::Changes"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
     Mutant(
         "replay-runs-a-stored-checkpoint",
         "The function of a stored checkpoint does not run again.",
-        f"{RUN}._perform",
-        "self._table.stored.get(call.name)",
-        "None",
+        f"{RUN}._finish",
+        "if not any(table.is_settled(call.name) for call in calls):",
+        "table.stored.pop(calls[0].name, None)\n            if True:",
         ["test_a_task_resumes_with_its_stored_values_and_uses_one_attempt"],
     ),
     Mutant(
@@ -83,9 +85,57 @@ RULES = (
     Mutant(
         "replay-cancels-a-working-branch",
         "A run suspends only when none of its branches can make progress.",
-        f"{WAITS}._watch",
+        f"{WAITS}._is_working",
         "branches.is_working(roots | self._branches, self._parked)",
         "False",
         ["test_a_sleeping_branch_does_not_hold_up_or_cancel_a_working_one"],
+    ),
+    Mutant(
+        "replay-gives-a-value-to-other-arguments",
+        "A repeated name does not get a value that was stored for other arguments.",
+        f"{CHANGES}._compare",
+        "call.call_hash == stored.call_hash",
+        "True",
+        ["test_a_loop_over_changed_items_does_not_get_the_values_of_others"],
+    ),
+    Mutant(
+        "replay-forgets-a-cancellation",
+        "A cancelled call is stored before the task goes on.",
+        f"{RUN}._note_unfinished",
+        "self._interruptions.note_cancelled(call, task)",
+        "pass",
+        ["test_a_replay_in_which_nothing_cancels_the_call_fails_before_its_next_effect"],
+    ),
+    Mutant(
+        "suspension-loses-a-deadline",
+        "A suspended execution resumes at the deadline around its wait.",
+        f"{WAITS}._suspend",
+        ", *deadlines]",
+        "]",
+        ["test_a_deadline_spans_several_waits"],
+    ),
+    Mutant(
+        "replay-takes-a-message-after-its-deadline",
+        "A wait that has ended after the deadline around it times out.",
+        f"{INTERRUPTIONS}._ended_before",
+        "stored.end_ms <= deadline.end_ms",
+        "True",
+        ["test_a_message_after_the_deadline_is_late_although_no_worker_saw_it_pass"],
+    ),
+    Mutant(
+        "first-prefers-the-first-argument",
+        "The wait that has ended first wins, however late the execution resumes.",
+        f"{RUN}._choose_winner",
+        "table.stored[call.name].end_ms",
+        "0",
+        ["test_the_earlier_message_wins_in_every_replay_and_the_other_stays_unread"],
+    ),
+    Mutant(
+        "replay-skips-an-enqueue-that-was-rolled-back",
+        "An enqueue in a transaction is not stored as done.",
+        "client/handlers/durable/enqueues.py::Enqueues.start",
+        "if is_transactional or ",
+        "if ",
+        ["test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped"],
     ),
 )

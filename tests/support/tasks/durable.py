@@ -37,3 +37,17 @@ def order_in_process(order: int) -> list[object]:
 @task(run_in="process")
 def steps_in_process() -> list[int]:
     return [current_execution().sync.checkpoint("step", int, n) for n in range(4)]
+
+
+def enqueue_blocking() -> list[str]:
+    run = current_execution()
+    jobs = [double.enqueue(1), double.enqueue(1), *double.enqueue_many([(2,), (3,)])]
+    first_ids = run.sync.checkpoint("ids", lambda: [job.job_id for job in jobs])
+    run.sync.sleep("pause", DAY)
+    assert first_ids == [job.job_id for job in jobs]
+    return first_ids
+
+
+@task(run_in="process")
+def enqueue_in_process() -> list[str]:
+    return enqueue_blocking()

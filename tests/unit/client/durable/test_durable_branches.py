@@ -231,31 +231,18 @@ async def late_race(run):
     await asyncio.wait(waits, return_when="FIRST_COMPLETED")
 
 
-async def wait_for(run):
-    await asyncio.wait_for(run.receive("approval"), 5)
-
-
-async def timeout(run):
-    async with asyncio.timeout(5):
-        await run.receive("approval")
-
-
-async def timeout_around_gather(run):
-    async with asyncio.timeout(5):
-        await asyncio.gather(run.sleep("a", HOUR), run.sleep("b", HOUR))
-
-
 async def as_completed(run):
     for each in asyncio.as_completed([run.sleep("a", HOUR), run.sleep("b", HOUR)]):
         await each
 
 
-async def cancelled_receive(run):
-    waiting = asyncio.create_task(run.receive("approval"))
-    await asyncio.sleep(1)
-    waiting.cancel()
-    await asyncio.sleep(1)
-    await run.receive("approval")
+async def first_of_a_checkpoint(run):
+    await run.first(run.checkpoint("a", echo, 1), run.sleep("b", HOUR))
+
+
+async def forgotten_first(run):
+    run.first(run.receive("a"), run.receive("b"))
+    await run.checkpoint("early", pytest.fail)
 
 
 async def restart_after_follow_up(run):
@@ -276,12 +263,10 @@ async def restart_after_follow_up(run):
         (unannotated, "this Point would arrive as dict"),
         (too_large, "cannot be stored"),
         (first_completed, "is inside asyncio.wait,"),
-        (late_race, "is inside asyncio.wait,"),
-        (wait_for, "is inside asyncio.wait_for"),
-        (timeout, "is inside asyncio.timeout"),
-        (timeout_around_gather, "is inside asyncio.timeout"),
+        (late_race, "use `await run.first(…)`"),
         (as_completed, "is inside asyncio.as_completed"),
-        (cancelled_receive, "would still take the next message"),
+        (first_of_a_checkpoint, "first takes one or more calls of receive"),
+        (forgotten_first, "'a' was never awaited"),
         (restart_after_follow_up, "would drop follow-ups"),
     ],
     ids=lambda value: getattr(value, "__name__", ""),

@@ -1,0 +1,110 @@
+"""The hash by which a replay recognises a call: its function's name and its plain arguments.
+
+It is the same in every process and release. Values that differ between two runs of correct code
+are left out: times, floats, and objects that could not be a task's argument.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import functools
+import hashlib
+import re
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from timeball.client.headers import is_call
+
+_MAX_PARTS = 10_000
+_MAX_DEPTH = 32
+_LEFT_OUT = "?"
+_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
+
+
+class _TooLarge(Exception):
+    """An argument is cyclic, or would take long to hash."""
+
+
+def hash_of(name: str, arguments: Iterable[object]) -> int:
+    """Return a positive number of 48 bits."""
+    text = ",".join([name, *map(_describe_argument, arguments)])
+    digest = hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()
+    return int.from_bytes(digest) or 1
+
+
+def hash_of_call(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> int:
+    """Hash a call. What a lambda or a method is bound to counts too, if it is immutable."""
+    while isinstance(function, functools.partial):
+        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        function = function.func
+    name = getattr(function, "__name__", None) or type(function).__name__
+    bound = [getattr(function, "__self__", None)]
+    if name == "<lambda>":
+        bound = list(function.__defaults__ or ())
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # it is not assigned yet
+                bound.append(cell.cell_contents)
+    arguments = [each for each in bound if each is not None and type(each).__hash__ is not None]
+    return hash_of(str(name), [*arguments, *args, *sorted(kwargs.items())])
+
+
+def hash_of_job(queue: str, payload: Any) -> int:
+    """Hash a job by its task and arguments, or else its queue and payload, as they are encoded."""
+    if not is_call(payload):
+        return hash_of(queue, [payload])
+    args = payload.get("args", {})
+    return hash_of(payload["task"], sorted(args.items()) if isinstance(args, dict) else [args])
+
+
+def _describe_argument(value: object) -> str:
+    try:
+        return _describe(value, [_MAX_PARTS], 0)
+    except Exception:  # noqa: BLE001 (`_TooLarge`, or an error of the user's class)
+        return _LEFT_OUT
+
+
+def _describe(value: Any, budget: list[int], depth: int) -> str:
+    budget[0] -= 1
+    if budget[0] < 0 or depth > _MAX_DEPTH:
+        raise _TooLarge
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if isinstance(value, UUID | Decimal | PurePath):
+        value = str(value)
+    if isinstance(value, str):
+        return _LEFT_OUT if _TIME.fullmatch(value) else f"s{len(value)}:{value}"
+    if value is None or isinstance(value, int):
+        return str(value)
+    if isinstance(value, bytes | bytearray):
+        return hashlib.blake2b(value, digest_size=8).hexdigest()
+    inner = functools.partial(_describe, budget=budget, depth=depth + 1)
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(inner, value))}]"
+    if isinstance(value, set | frozenset):
+        return f"[{','.join(sorted(map(inner, value)))}]"
+    if (fields := _fields_of(value)) is not None:
+        return f"{{{','.join(sorted(map(inner, fields.items())))}}}"
+    return _LEFT_OUT
+
+
+def _fields_of(value: Any) -> Mapping[Any, Any] | None:
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.asdict(value)
+    if dataclasses.is_dataclass(type(value)):
+        names: Iterable[str] = [field.name for field in dataclasses.fields(value)]
+    elif hasattr(type(value), "__pydantic_validator__"):
+        names = type(value).model_fields
+    else:
+        return None
+    return {name: getattr(value, name) for name in names}

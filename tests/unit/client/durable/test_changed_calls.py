@@ -1,0 +1,154 @@
+"""A replay whose calls differ from the stored ones, after its data or its code has changed."""
+
+import asyncio
+import uuid
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from functools import partial
+
+import pytest
+
+from support.tasks.durable import double
+from support.tasks.replays import HOUR, result_of, started
+from timeball.client import ScheduleWarning, Snooze, TaskFailed
+
+
+@dataclass
+class User:
+    name: str
+    seen: datetime | None = None
+
+
+def paying(names, failing, form):
+    """Return a loop over those who are unpaid, in which one payment fails once."""
+    unpaid, failures = list(names), [failing]
+
+    async def pay(who) -> str:
+        name = getattr(who, "name", who)
+        if name in failures:
+            raise ConnectionError(failures.pop())
+        unpaid.remove(name)
+        return f"receipt of {name}"
+
+    async def body(run):
+        calls = {
+            "argument": lambda who: run.checkpoint("pay", pay, who),
+            "keyword": lambda who: run.checkpoint("pay", pay, who=User(who)),
+            "partial": lambda who: run.checkpoint("pay", partial(pay, who)),
+            "lambda": lambda who: run.checkpoint("pay", lambda: pay(who)),
+            "named": lambda who: run.checkpoint(f"pay {who}", pay, who),
+        }
+        return {who: await calls[form](who) for who in list(unpaid)}
+
+    return body
+
+
+@pytest.mark.parametrize("form", ["argument", "keyword", "partial", "lambda"])
+async def test_a_loop_over_changed_items_does_not_get_the_values_of_others(form):
+    with pytest.raises(TaskFailed, match=r"'pay' was stored for .*f\"pay \{item\}\"") as raised:
+        await result_of(paying(["ann", "bob", "eve", "joe"], "eve", form))
+    assert raised.value.error_type == "CheckpointMismatch"
+
+
+async def test_a_loop_that_has_lost_the_first_of_two_items_fails_too():
+    with pytest.raises(TaskFailed, match="its name repeats"):
+        await result_of(paying(["ann", "bob"], "bob", "argument"))
+
+
+async def test_a_loop_that_names_its_items_goes_on():
+    body = paying(["ann", "eve"], "eve", "named")
+    assert await result_of(body) == {"eve": "receipt of eve"}
+
+
+@pytest.mark.parametrize("before", [[1], [1, 2]])
+async def test_children_of_a_list_that_a_deploy_has_changed_are_not_mixed_up(before):
+    versions = [before] * (len(before) + 1)
+
+    async def body(run):
+        items = versions.pop() if versions else [2, 3]
+        results = [await run.call("double", double.step(n)) for n in items]
+        await run.sleep("pause", HOUR)
+        return results
+
+    with pytest.raises(TaskFailed, match="'double' was stored for another function or other"):
+        await result_of(body)
+
+
+async def test_a_name_that_is_used_once_keeps_its_value_with_a_warning():
+    amounts = ["5", "7"]
+
+    async def body(run):
+        charged = await run.checkpoint("charge", str, amounts.pop(0))
+        await run.sleep("pause", HOUR)
+        return charged
+
+    async with started(body) as execution:
+        assert await execution.result() == "5"
+        [warning] = (await execution.view()).warnings
+    assert "checkpoint 'charge' was stored for another function or other arguments" in warning
+
+
+async def test_times_floats_objects_and_unchecked_calls_may_differ():
+    runs, cyclic = [], []
+    cyclic.append(cyclic)
+
+    async def echo(n: int, *_: object, **__: object) -> int:
+        return n
+
+    async def body(run):
+        runs.append(len(runs) + 1)
+        now, values = datetime(2026, 1, runs[-1], tzinfo=UTC), []
+        others = now, now.isoformat(), date(2026, 1, runs[-1]), runs[-1] / 3, asyncio.Lock()
+        keys = dict.fromkeys("ab" if runs[-1] == 1 else "ba")
+        for n in range(2):
+            values.append(await run.checkpoint("a", echo, n, *others, User("x", now), keys, cyclic))
+            with run.unchecked():
+                values.append(await run.checkpoint("b", echo, n, request_id=uuid.uuid4()))
+        await run.sleep("pause", HOUR)
+        return values
+
+    async with started(body) as execution:
+        assert await execution.result() == [0, 0, 1, 1]
+        assert not (await execution.view()).warnings
+
+
+def test_the_hash_of_a_call_is_the_same_in_every_release():
+    from timeball.client.handlers.durable.hashes import hash_of_call
+
+    assert hash_of_call(max, ("ann", 1, {2, 3}, User("bob")), {"key": None}) == 259335018071516
+
+
+@pytest.mark.parametrize("kind", ["checkpoint", "receive"])
+async def test_a_renamed_call_is_warned_of(kind, caplog):
+    names = ["charge", "charge card"]
+
+    async def body(run):
+        name = names.pop(0) if len(names) > 1 else names[0]
+        await (run.receive(name) if kind == "receive" else run.checkpoint(name, int))
+        await run.sleep("pause", HOUR)
+
+    async with started(body) as execution:
+        await execution.cluster.advance(minutes=1)
+        if kind == "receive":
+            await execution.send("charge")
+        await execution.cluster.advance(hours=2)
+        assert "passed over the stored checkpoint 'charge'" in caplog.text
+        assert "stored checkpoint 'charge'" in (await execution.view()).warnings[0]
+
+
+@pytest.mark.parametrize("how", ["sleep", "Snooze"])
+async def test_a_number_that_looks_like_seconds_is_warned_of(how):
+    runs = []
+
+    async def body(run):
+        runs.append(1)
+        if how == "sleep":
+            await run.sleep("nap", 3600)
+        elif len(runs) == 1:
+            raise Snooze(3600)
+
+    async with started(body) as execution:
+        with pytest.warns(ScheduleWarning, match=r"3600 means 3.6 s.*timedelta\(seconds=3600\)"):
+            await execution.result()
+        [warning] = (await execution.view()).warnings
+    assert warning.startswith(how)

@@ -1,0 +1,164 @@
+"""A replay does not repeat the work that its task has started, and job handles can be stored."""
+
+import asyncio
+import sqlite3
+import uuid
+from datetime import UTC, datetime
+
+import pytest
+
+from support.tasks.durable import double, enqueue_blocking, enqueue_in_process
+from support.tasks.replays import HOUR, result_of, started
+from timeball.client import (
+    NewJob,
+    Outbox,
+    Snooze,
+    TaskJob,
+    Workflow,
+    current_client,
+    current_execution,
+    task,
+)
+from timeball.client.testing import ImmediateCluster
+
+
+@task
+async def mail(to: str, at: datetime | None = None) -> str:
+    return f"sent to {to}"
+
+
+async def mails_of(body):
+    async with started(body, mail) as execution:
+        await execution.result()
+        return [job.payload["args"]["to"] async for job in execution.client.jobs(task="mail")]
+
+
+WAYS = {
+    "aenqueue": lambda: mail.aenqueue("ann", datetime.now(UTC)),
+    "batch": lambda: mail.aenqueue_many([("ann",)]),
+    "workflow": lambda: Workflow(mail.step("ann")).aenqueue(),
+    "create": lambda: current_client().create(payload=mail.envelope("ann")),
+    "create_many": lambda: current_client().create_many([NewJob(payload=mail.envelope("ann"))]),
+    "thread": lambda: asyncio.to_thread(mail.enqueue, "ann"),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_an_enqueue_before_three_waits_makes_one_job(way):
+    handles = []
+
+    async def body(run):
+        handles.append(await WAYS[way]())
+        for _ in range(3):
+            await run.sleep("pause", HOUR)
+
+    assert await mails_of(body) == ["ann"]
+    assert handles == [handles[0]] * 4
+
+
+async def test_an_enqueue_beside_a_wait_makes_one_job():
+    async def body(run):
+        async def later():
+            await asyncio.sleep(1)
+            await mail.aenqueue("ann")
+
+        await asyncio.gather(run.sleep("pause", HOUR), later())
+
+    assert await mails_of(body) == ["ann"]
+
+
+@pytest.mark.parametrize("kind", ["thread", pytest.param("process", marks=pytest.mark.slow)])
+async def test_a_plain_task_enqueues_each_job_once(kind):
+    async with started(enqueue_in_process if kind == "process" else task(enqueue_blocking)) as one:
+        assert len(set(await one.result())) == 4
+        assert len([job async for job in one.client.jobs(task="double")]) == 4
+
+
+async def test_a_replay_sends_only_the_new_jobs_of_a_batch():
+    lists = [["ann", "bob"], ["bob", "eve", "ann"]]
+
+    async def body(run):
+        names = lists.pop(0)
+        jobs = await mail.aenqueue_many([(name,) for name in names])
+        await run.sleep("pause", HOUR)
+        assert [await job.result() for job in jobs] == [f"sent to {name}" for name in names]
+
+    assert sorted(await mails_of(body)) == ["ann", "bob", "eve"]
+
+
+async def test_an_enqueue_whose_arguments_change_is_sent_with_a_warning(caplog):
+    async def body(run):
+        await mail.aenqueue(uuid.uuid4().hex)
+        await run.sleep("pause", HOUR)
+
+    assert len(await mails_of(body)) == 2
+    assert "a replay has enqueued other jobs than an earlier run" in caplog.text
+
+
+@pytest.mark.parametrize("how", ["retry", "snooze", "snooze after a checkpoint", "restart"])
+async def test_a_run_that_begins_afresh_enqueues_again(how):
+    runs = []
+
+    async def body(run):
+        runs.append(await mail.aenqueue("ann"))
+        if how in ("snooze after a checkpoint", "restart"):
+            await run.checkpoint("step", int)
+        if len(runs) == 1:
+            if how == "restart":
+                run.restart()
+            raise ConnectionError if how == "retry" else Snooze(HOUR)
+
+    assert await mails_of(body) == ["ann", "ann"]
+
+
+async def test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped(tmp_path, caplog):
+    connection = sqlite3.connect(tmp_path / "app.db", check_same_thread=False)
+    Outbox(tmp_path / "app.db").create_tables()
+    rows = []
+
+    async def body(run):
+        await mail.using(connection).aenqueue("ann")
+        rows.append(connection.execute("select count(*) from timeball_outbox").fetchone()[0])
+        connection.rollback()
+        await run.sleep("pause", HOUR)
+
+    await result_of(body)
+    connection.close()
+    assert rows == [1, 1]
+    assert "enqueued in a database transaction, outside a checkpoint" in caplog.text
+
+
+async def annotated() -> TaskJob[str]:
+    return await mail.aenqueue("ann")
+
+
+@pytest.mark.parametrize("form", ["method", "lambda", "annotated", "batch", "workflow"])
+async def test_a_checkpoint_stores_a_handle(form):
+    calls = {
+        "method": (mail.aenqueue, "ann"),
+        "lambda": (lambda: mail.aenqueue("ann"),),
+        "annotated": (annotated,),
+        "batch": (mail.aenqueue_many, [("ann",)]),
+        "workflow": (Workflow(mail.step("ann")).aenqueue,),
+    }
+
+    async def body(run):
+        handle = await run.checkpoint("mail", *calls[form])
+        await run.sleep("pause", HOUR)
+        assert await (handle[0] if form == "batch" else handle).result() == "sent to ann"
+
+    assert await mails_of(body) == ["ann"]
+
+
+def test_a_plain_task_stores_a_handle_in_a_test_cluster():
+    @task
+    def plain() -> int:
+        run = current_execution().sync
+        mail.enqueue("ann")
+        job = run.checkpoint("double", double.enqueue, 2)
+        run.sleep("pause", HOUR)
+        return job.result()
+
+    with ImmediateCluster() as cluster:
+        assert plain.enqueue().result() == 4
+        assert len(list(cluster.client().jobs(task="mail"))) == 1
