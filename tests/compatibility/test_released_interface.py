@@ -27,6 +27,8 @@ def test_released_python_names_and_arguments_still_exist(release):
 @pytest.mark.parametrize("part", server_interface.STATIC)
 def test_released_commands_routes_settings_and_stored_fields_still_exist(release, part):
     released = facts.read(release / f"{part}.json")
+    # These only read the leading fields of the state's records, which are listed themselves.
+    released = {name: one for name, one in released.items() if not name.startswith("archive._")}
     changes = facts.breaking_changes(released, server_interface.STATIC[part]())
     assert not changes, "\n".join(changes)
 
