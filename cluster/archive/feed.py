@@ -26,7 +26,7 @@ from timeball.cluster.state.model.records import Execution, RunDetails, run_deta
 _log = logging.getLogger(__name__)
 
 MAX_BUFFER_BYTES = 128 * 1024 * 1024
-WRITE_BYTES = 512 * 1024
+WRITE_BYTES = 1024 * 1024
 """A write is due when this much is buffered, and ends with the chunk that reaches it."""
 MAX_SALVAGED = 50_000
 """Of the finished executions in memory, and of the dead ones."""

@@ -57,9 +57,10 @@ class Histogram(msgspec.Struct, array_like=True, gc=False):
 
     def add(self, other: Histogram) -> None:
         """Add the counts of another histogram."""
-        bins = self.bins
-        for place, count in other.bins.items():
-            bins[place] = bins.get(place, 0) + count
+        bins = self.bins | other.bins
+        for place in self.bins.keys() & other.bins.keys():
+            bins[place] += self.bins[place]
+        self.bins = bins
         self.highest = max(self.highest, other.highest)
 
     def percentiles(self) -> Percentiles | None:

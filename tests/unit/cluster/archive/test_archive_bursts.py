@@ -128,7 +128,8 @@ async def test_a_snapshot_waits_for_as_long_as_the_archive_works(tmp_path, monke
 @pytest.mark.parametrize("names", ["a", "abc"])
 @pytest.mark.parametrize("kind", ["rejected", "corrupt"])
 @virtual
-async def test_losing_a_part_of_a_large_entry_leaves_a_gap(tmp_path, kind, names):
+async def test_losing_a_part_of_a_large_entry_leaves_a_gap(tmp_path, monkeypatch, kind, names):
+    monkeypatch.setattr(feed, "WRITE_BYTES", capture.PART_BYTES)
     async with ArchiveNodes(tmp_path, names, limits=NO_MEMORY) as cluster:
         holds = [(await cluster.submit(1, noise=capture.PART_BYTES))[0] for _ in range(3)]
         link, execute, writes = cluster.links["a"], cluster.links["a"].change, []
