@@ -13,13 +13,12 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from timeball.client import messages
+from timeball.client.logs import EXECUTION as EXECUTION
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
 """Makes a call with these positional and keyword arguments."""
 Method = TypeVar("Method", bound=Callable[..., Awaitable[Any]])
 
-EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
-"""`handlers.context.CURRENT`, for the layers below handlers."""
 LOGGED: ContextVar[Any] = ContextVar("timeball_logged", default=None)
 """The execution whose log has already seen the current call."""
 

@@ -83,6 +83,8 @@ class Parameters:
                 )
         self._loaded = [name for name, kind in self._named.items() if not kind.needs_only_msgspec]
         self._needs_only_msgspec = self._others is None and not self._loaded
+        kinds = [*self._named.values(), self._others or ANY]
+        self._has_records = any(kind.fields.has_records for kind in kinds)
         self._fields = fields
         simple_types = {name: kind.simple_types for name, kind in self._named.items()}
         self.simple = SimpleArguments(self.signature, simple_types)
@@ -149,6 +151,10 @@ class Parameters:
         except _Mismatch as mismatch:
             field, detail = mismatch.args
             raise InvalidArguments(": ".join(self._masked(field, detail, args))) from None
+        if self._has_records:
+            for name, value in values.items():
+                if (check := self.type_of(name).fields).has_records:
+                    check.warn(f"the argument {name!r}", args[name], value)
         if hints:
             try:
                 apply_hints(values, hints, {name: self.type_of(name).choices for name in values})

@@ -46,4 +46,4 @@ def decode_message(kind: ValueType, stored: Any) -> Any:
     if types is not None and types.actual_type in ("", kind.key):
         with suppress(ValueError):  # the annotation may give the value another shape
             return decode_result(kind, plain, types)
-    return kind.decode(plain)
+    return kind.decode_stored(plain)

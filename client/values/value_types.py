@@ -23,6 +23,7 @@ from timeball.client.values.decoders import (
     needs_only_msgspec,
 )
 from timeball.client.values.plain import Altered, apply_hints, find_hints
+from timeball.client.values.renamed_fields import FieldCheck
 
 _SIMPLE: frozenset[type] = frozenset({str, int, float, bool, NoneType})
 _JSON = (*_SIMPLE, Any, object, *LISTS, *MAPPINGS, Annotated, Literal, Union, UnionType)
@@ -36,6 +37,7 @@ class ValueType:
         decode: Converts a value that has travelled. Raises ValueError, which says where it differs.
         choices: The classes that a type hint may choose from, by name.
         simple_types: The types of which every value is valid and arrives as it is, such as `int`.
+        fields: Finds the fields that were renamed since a value was stored.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -44,6 +46,7 @@ class ValueType:
         self.kind = kind
         self.decode = decoders.build(kind)
         self.choices = decoders.choices
+        self.fields = FieldCheck(kind)
         self.needs_only_msgspec = needs_only_msgspec(kind)
         allowed = members(kind) if self.needs_only_msgspec else []
         self.simple_types = frozenset(t for t in _SIMPLE if t in allowed or Any in allowed)
@@ -60,6 +63,13 @@ class ValueType:
         """Whether decoding by this type never converts a value, as with `list[str]`."""
         kinds = [get_origin(kind) or kind for kind in map(expand, parts(self.kind))]
         return not has_other_keys(self.kind) and all(kind in _JSON for kind in kinds)
+
+    def decode_stored(self, plain: Any) -> Any:
+        """Like `decode`, for a value that earlier code may have stored."""
+        value = self.decode(plain)
+        if self.fields.has_records:
+            self.fields.warn("a stored value", plain, value)
+        return value
 
     def collect(self, items: list[Any]) -> Any:
         """Return items as a set if this is a type of set, and else as they are."""
@@ -118,8 +128,8 @@ def _script_name() -> str:
 def decode_result(kind: ValueType, stored: Any, types: ResultTypes | None) -> Any:
     """Convert a stored result and apply its hints. Raises ValueError."""
     if types is None or not types.hints:
-        return kind.decode(stored)
-    values = {"result": kind.decode(copy.deepcopy(stored))}
+        return kind.decode_stored(stored)
+    values = {"result": kind.decode_stored(copy.deepcopy(stored))}
     apply_hints(values, types.hints, {"result": kind.choices})
     return values["result"]
 
