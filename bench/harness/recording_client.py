@@ -117,10 +117,10 @@ class RecordingClient(Client):
             raise JobRefused(refusal)
         return results
 
-    async def cancel(self, job_id: str) -> messages.JobCancelled:
+    async def cancel(self, job_id: str, **options: bool) -> messages.JobCancelled:
         """Cancel a job and record the response."""
         sent_us = self.recorder.clock_us()
-        answer = await super().cancel(job_id)
+        answer = await super().cancel(job_id, **options)
         self.recorder.record(
             CancelAcknowledged(
                 **self.recorder.stamp(),

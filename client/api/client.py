@@ -168,6 +168,8 @@ class Client(
             expires_at: For a one-time job: no attempt starts at or after this timestamp.
             expires_after_ms: No attempt starts this long after the nominal time, or later.
             task: The name of what the job runs. `@task` jobs have it without this argument.
+            cleanup_timeout_ms: A cancelled durable task resumes for this long at most, to clean up.
+            hold_key: Whether a durable task keeps its `concurrency_key` while it waits.
             request_id: Lets the cluster recognise a repeat of this call. Default: random.
 
         Raises:

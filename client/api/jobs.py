@@ -96,10 +96,16 @@ class JobCalls(BaseClient):
         path = f"/v1/jobs/{segment(job_id)}/rerun"
         return await self._create(path, messages.JobCreated, body, request_id)
 
-    async def cancel(self, job_id: str) -> messages.JobCancelled:
+    async def cancel(
+        self, job_id: str, *, force: bool = False, children: bool = False
+    ) -> messages.JobCancelled:
         """Cancel a job. Raises `NotFound`.
+
+        `force` skips or ends the clean-up of a durable task and of its children. `children` also
+        cancels the children of one that has already succeeded or died.
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
         path = f"/v1/jobs/{segment(job_id)}/cancel"
-        return await self._call(Call("POST", path, messages.JobCancelled))
+        body = encode_request(messages.JobCancel(force, children)) if force or children else None
+        return await self._call(Call("POST", path, messages.JobCancelled, body))

@@ -29,6 +29,7 @@ from timeball.client.messages import (
 from timeball.client.sensitive import Masker
 from timeball.client.transport.flow import encode_request
 
+RENEWED_NOTE = "attempts_renewed"
 MAX_FRAMES = 50
 """Innermost frames kept of each exception in a chain: those of a recursion are all alike."""
 
@@ -103,10 +104,15 @@ def original_error(error: BaseException) -> BaseException:
     return _unwrapped(error)
 
 
+def is_last_attempt(context: ExecutionContext) -> bool:
+    """Return whether a failure would use up the attempts. A new checkpoint renews them."""
+    return (1 if RENEWED_NOTE in context.notes else context.attempt) >= context.max_attempts
+
+
 def is_final(error: BaseException, context: ExecutionContext) -> bool:
     """Return whether an attempt that fails with this error is the execution's last."""
     return (
-        context.attempt >= context.max_attempts
+        is_last_attempt(context)
         or error_type_of(error) in context.delivery.non_retryable_errors
         or _forbids_retry(_unwrapped(error), context)
     )

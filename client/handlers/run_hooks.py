@@ -199,5 +199,7 @@ def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
             return isinstance(context.error, AttemptTimedOut)
         if isinstance(error, ExecutionCancelled | asyncio.CancelledError):
             return False
+    if context.cleaning_up and isinstance(error, ExecutionCancelled | asyncio.CancelledError):
+        return False
     access = context.worker_access
     return access is None or not access.is_caused_by_signal(error)

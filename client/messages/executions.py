@@ -135,6 +135,8 @@ class ExecutionView(Answer, frozen=True):
     """The execution that called this one."""
     warnings: tuple[str, ...] = ()
     """What its worker or the cluster has noticed that is probably a mistake, oldest first."""
+    cleanup_until_at: str | None = None
+    """Set while it is cancelled but may still clean up: the deadline for that."""
 
     @property
     def progress(self) -> Any:

@@ -244,6 +244,8 @@ class JobView(Answer, frozen=True):
     """In lists: its arguments in at most 120 characters; sensitive ones masked."""
     suspended: int = 0
     """How many of the scheduled executions are suspended."""
+    cleanup_timeout_ms: int | None = None
+    hold_key: bool | None = None
 
 
 class JobList(Answer, frozen=True, omit_defaults=True):
@@ -256,8 +258,23 @@ class JobList(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
 
 
-class JobCancelled(Answer, frozen=True):
-    """The response to a cancel. "requested" means that a worker still holds an execution."""
+class JobCancel(Request, frozen=True, omit_defaults=True):
+    """The optional body of a cancel.
+
+    `force` skips or ends the clean-ups of the job and its children. `children` also cancels the
+    unfinished children of executions that have already succeeded or died.
+    """
+
+    force: bool = False
+    children: bool = False
+
+
+class JobCancelled(Answer, frozen=True, omit_defaults=True):
+    """The response to a cancel. "requested": an execution is with a worker, or cleans up."""
 
     job_id: str
     status: CancelStatusName
+    children: int = 0
+    """The unfinished children of its ended executions. They are cancelled only on request."""
+    cleans_up: bool = False
+    """With "requested": an execution may clean up before it ends."""

@@ -1,4 +1,4 @@
-"""Optional job settings: task, concurrency key, required worker tags, search tags and expiry."""
+"""Optional job settings: task, concurrency key, required worker tags, search tags and others."""
 
 from __future__ import annotations
 
@@ -34,6 +34,10 @@ class JobOptions(Request, frozen=True, kw_only=True):
     execution is skipped if no attempt has started `expires_after_ms` after its nominal time, and no
     retry starts after that. `task` names what the job runs; workers that list their tasks receive
     it only if they have that one. It defaults to the name in a payload `{"task": …, "args": …}`.
+
+    Two settings are for durable tasks. After a cancellation, one with `cleanup_timeout_ms` resumes
+    for at most that long, to clean up. One with `hold_key` keeps its `concurrency_key` while it
+    waits, and lends it to its children.
     """
 
     concurrency_key: Annotated[str, Meta(max_length=255)] = ""
@@ -41,6 +45,8 @@ class JobOptions(Request, frozen=True, kw_only=True):
     tags: Tags = ()
     expires_after_ms: ExpiresAfter | None = None
     task: Annotated[str, Meta(max_length=MAX_TASK_NAME)] = ""
+    cleanup_timeout_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    hold_key: bool | None = None
 
 
 class JobOptionKeywords(TypedDict, total=False):
@@ -51,3 +57,5 @@ class JobOptionKeywords(TypedDict, total=False):
     tags: Sequence[str]
     expires_after_ms: Duration | None
     task: str
+    cleanup_timeout_ms: Duration | None
+    hold_key: bool | None

@@ -26,7 +26,7 @@ from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable
 from timeball.client.handlers.durable.errors import CheckpointError
 from timeball.client.handlers.masking import masker_of
-from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed
+from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed, is_last_attempt
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension
 from timeball.client.older_servers import ReportFallback
@@ -241,12 +241,12 @@ class Reporter:
         planned = failure.retry_after_ms is not None  # `RetryLater` is not an error
         # Log handlers would render the exception itself, with any sensitive value in it.
         remote = isinstance(error, RemoteError) or masker_of(lease.context) is not None
-        early = failure.non_retryable and delivery.attempt < delivery.max_attempts
+        has_attempts = not is_last_attempt(lease.context)
         log.log(
-            logging.INFO if planned and delivery.attempt < delivery.max_attempts else logging.ERROR,
+            logging.INFO if planned and has_attempts else logging.ERROR,
             "%s failed%s: %s",
             self._describe(lease),
-            " and is not retried" if early else "",
+            " and is not retried" if failure.non_retryable and has_attempts else "",
             f"{summary}\n{failure.backtrace.rstrip()}" if remote and failure.backtrace else summary,
             exc_info=None if remote or error.__traceback__ is None else error,
             extra=OBSERVED,

@@ -20,6 +20,7 @@ from timeball.cluster.runtime.loop_errors import reraise
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
+from timeball.cluster.state.model.expiry import may_run_on
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
 
@@ -142,6 +143,9 @@ class Dispatcher:
         execution = self._state.leased.get(token) if beat.lease_remaining_ms else None
         if execution is not None:
             scheduler.workers.heard(execution.latest.worker, execution.job.queue, 0)
+            may_clean_up = execution.cancel_requested and (execution.cleans_up or not buffered)
+            if may_clean_up and may_run_on(execution, scheduler.now_ms()):
+                return Heartbeat("extended", beat.lease_remaining_ms, beat.instruction)
             if buffered and beat.verdict == "extended" and scheduler.claims.wants(execution):
                 return Heartbeat(beat.verdict, beat.lease_remaining_ms, beat.instruction, True)
         return beat

@@ -234,7 +234,7 @@ class Scheduler(SchedulerHooks):
 
         If it expires later, a timer is set for that. The state touches it when the other one ends.
         """
-        if execution.job.options is NO_OPTIONS:
+        if execution.job.options is NO_OPTIONS and not execution.cancel_requested:
             return False
         blocker = self._state.debounce_blocker(execution)
         return blocker is not None or self.expirer.watch(execution, now_ms)

@@ -8,6 +8,7 @@ state, byte for byte (`digest`).
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -331,7 +332,7 @@ class StateMachine:
         return self._store.retrying
 
     @property
-    def dead(self) -> Collection[Execution]:
+    def dead(self) -> OrderedDict[Execution, None]:
         """The dead executions in memory, in the order in which they died."""
         return self._store.dead
 

@@ -36,6 +36,7 @@ from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
+    CancelJobs,
     ConfigureQueue,
     InstructWorker,
     RewindLogTime,
@@ -98,7 +99,7 @@ NOT_LOG_TIMES = fields(
     Timetable="start_ms until_ms catch_up_window_ms jitter_ms",
     Every="anchor_ms",
     At="times_ms",
-    Options="expires_ms",
+    Options="expires_ms cleanup_timeout_ms",
     Definition="timeout_ms",
     NewJob="first_ms",
     IdempotencyKey="nominal_ms",
@@ -112,6 +113,8 @@ NOT_LOG_TIMES = fields(
     Sent="nominal_ms",
     Condition="for_ms",
     Checkpoint="until_ms child",
+    Table="key_lender",
+    KeyHolders="_by_key",
     Parent="nominal_ms",
     QueueSettings="archive_keep_ms",
 )
@@ -367,6 +370,16 @@ def durable_state():
             driver.fail(run)
         else:
             driver.suspend(run, "second")
+    driver.apply(ConfigureQueue(run.job.queue, -1, QueueChange(max_concurrency_per_key=1)))
+    for key in ("ends", "cleans up", "holds"):
+        options = Options(concurrency_key=key, cleanup_timeout_ms=60_000, hold_key=True)
+        run = driver.submit(options=options)
+        driver.receive(run, "never")
+        driver.suspend(run, "never")
+        if key != "holds":
+            driver.apply(CancelJobs([run.job.id]))
+        if key == "ends":
+            driver.fail(run)
     run = driver.submit()
     hold = driver.lease(run)
     write = WriteCheckpoints([CheckpointWrite(*hold, "overdrawn")])

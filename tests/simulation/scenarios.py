@@ -83,7 +83,13 @@ def timetables(
     return Scenario(10, patches=patches, timekeepers=3)
 
 
-def durable_runs(*stages: list[Step], rate: float = 0.0, restarts: int = 0) -> Scenario:
+def durable_runs(
+    *stages: list[Step],
+    rate: float = 0.0,
+    restarts: int = 0,
+    cancelled: float = 0.0,
+    keyed: float = 0.0,
+) -> Scenario:
     """Durable executions with these stages, whose workers misbehave at this rate."""
 
     def program(_rng: random.Random, label: str) -> Program:
@@ -91,13 +97,16 @@ def durable_runs(*stages: list[Step], rate: float = 0.0, restarts: int = 0) -> S
             return replace(step, child=step.child and replace(step.child, run=label))
 
         steps = [[labelled(step) for step in stage] for stage in stages]
-        return Program(label, steps, restarts, may_die=False)
+        return Program(
+            label, steps, restarts, may_die=False, cleanup=[Step("value")] if cancelled else []
+        )
 
     def misbehaves(self: DurableWorker, _rate: float) -> bool:
         return not self.around.honest and self.rng.random() < rate
 
     patches = [(durable, "random_program", program), (DurableWorker, "misbehaves", misbehaves)]
-    patches += [(durable, "MAX_STALL_MS", 4_000), (durable, "CANCELLED_SHARE", 0)]
+    patches += [(durable, "MAX_STALL_MS", 4_000), (durable, "CANCELLED_SHARE", cancelled)]
+    patches.append((durable, "KEYED_SHARE", keyed))
     return Scenario(3, patches=patches, directors=3)
 
 
@@ -160,6 +169,10 @@ OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
 MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
 CALLS = durable_runs([Step("call", child=Program("", [[Step("sleep", 400)]]))])
+CLEANUPS = durable_runs([Step("value")], [Step("value")], cancelled=1.0)
+HELD_KEYS = durable_runs(
+    [Step("call", child=Program("", [[Step("sleep", 900)]]), inherit=True)], keyed=1.0
+)
 REMOVAL = Scenario(3, Fault(QUIET_MS, "remove", LEADER), patches=[(members, "SETTLE_S", 3.0)])
 TRUNCATION = Scenario(
     6,
@@ -226,6 +239,12 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "deadlines-are-rounded": (STEPS, {"sleep_early"}),
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),
     "call-creates-two-children": (CALLS, {"child_once"}),
+    "cancel-skips-the-cleanup": (CLEANUPS, {"cleanup"}),
+    "waits-outlive-the-cancellation": (CLEANUPS, {"cleanup"}),
+    "waiting-holder-frees-its-key": (HELD_KEYS, {"held_key"}),
+    "holder-blocks-its-children": (HELD_KEYS, {"suspended"}),
+    "progress-renews-nothing": (STEPS, {"renewal"}),
+    "last-progress-is-dropped": (CALLS, {"annotation"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),
     "index-reads-a-deleted-job": (SEARCHES, {"derived"}),
     "failed-view-halts-the-node": (SEARCHES, {"halt"}),

@@ -97,6 +97,7 @@ def test_simulation_runs_include_every_durable_operation():
         *("messages received", "retried messages", "timeouts", "races with a timeout"),
         *("children", "failed calls", "cancelled children", "restarts", "waits inspected"),
         *("replays", "replays from a checkpoint", "time repairs", "writes before the upgrade"),
+        *("clean-ups", "held keys", "renewals", "annotations"),
     }
     for seed in range(20):
         run = simulate(plan(seed, [LEAP, UPGRADE], ["durable"], DEFAULTS))

@@ -24,10 +24,11 @@ class BulkCalls(BaseClient):
         action: BulkKind,
         *,
         to_queue: str | None = None,
+        force: bool = False,
         **filters: Unpack[BulkFilterKeywords],
     ) -> BulkPreview:
         """Count what `start_bulk` with the same arguments would change and leave alone."""
-        selection = {"action": action, "filter": filter_fields(filters), "to_queue": to_queue}
+        selection = _selection(action, filter_fields(filters), to_queue, force)
 
         def count(cursor: str | None) -> Awaitable[BulkPreview]:
             body = encode_request({**selection, "cursor": cursor})
@@ -43,6 +44,7 @@ class BulkCalls(BaseClient):
         action: BulkKind,
         *,
         to_queue: str | None = None,
+        force: bool = False,
         expected: int | None = None,
         **filters: Unpack[BulkFilterKeywords],
     ) -> BulkAction:
@@ -56,6 +58,7 @@ class BulkCalls(BaseClient):
                 its waiting ones; "run_now" those that are not due; "retry" dead letters; or "move"
                 waiting jobs.
             to_queue: The target of a move.
+            force: For a cancel: skip or end the clean-ups of durable tasks.
             expected: The preview's `matched`, against which progress is shown.
             filters: At least one of the filters of `search_executions`, or of `created_after`,
                 `created_before`, `due_after` and `due_before`.
@@ -64,7 +67,7 @@ class BulkCalls(BaseClient):
             InvalidRequest: The filter is empty, or does not suit the action.
             Overloaded: Too many bulk actions are running.
         """
-        selection = {"action": action, "filter": filter_fields(filters), "to_queue": to_queue}
+        selection = _selection(action, filter_fields(filters), to_queue, force)
         body = encode_request({**selection, "expected": expected})
         return await self._call(
             Call("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
@@ -103,6 +106,14 @@ class BulkCalls(BaseClient):
     async def stop_bulk(self, bulk_id: str) -> BulkAction:
         """Stop a bulk action, unless it has ended. What it has done stays done."""
         return await self._call(Call("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))
+
+
+def _selection(
+    action: BulkKind, fields: object, to_queue: str | None, force: bool
+) -> dict[str, object]:
+    """Older servers reject `force`, even if it is false."""
+    selection = {"action": action, "filter": fields, "to_queue": to_queue}
+    return {**selection, "force": True} if force else selection
 
 
 def _sum(total: BulkPreview, part: BulkPreview) -> BulkPreview:

@@ -79,12 +79,16 @@ def run_bulk(
     filters: dict[str, Any],
     flags: dict[str, bool],
     to_queue: str | None = None,
+    *,
+    force: bool = False,
 ) -> None:
     """Show what an action matches, ask, start it and follow it to its end."""
     if not filters:
         raise click.UsageError("select the executions with a filter, such as --queue or --task")
     require_utf8(filters)
-    preview = cli.call(lambda client: client.preview_bulk(action, to_queue=to_queue, **filters))
+    preview = cli.call(
+        lambda client: client.preview_bulk(action, to_queue=to_queue, force=force, **filters)
+    )
     if not preview.matched:
         warn_of_short_tasks(cli, [filters.get("task")])
     verb, done = _VERBS[action]
@@ -98,7 +102,7 @@ def run_bulk(
         click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
     started = cli.call(
         lambda client: client.start_bulk(
-            action, to_queue=to_queue, expected=preview.matched, **filters
+            action, to_queue=to_queue, force=force, expected=preview.matched, **filters
         )
     )
     if flags["no_wait"]:

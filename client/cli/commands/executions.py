@@ -147,6 +147,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("state", _state(view)),
             ("waiting for", durable.describe_waits(view.waiting_for)),
             ("called by", view.parent_id),
+            ("cleans up until", view.cleanup_until_at),
             ("progress", running_progress(view)),
             ("reason", view.reason),
             ("origin", view.origin),

@@ -285,30 +285,54 @@ def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
 @job.command()
 @click.argument("job_id", required=False)
 @click.option("--name", "job_name", help="Select the job by name instead of JOB_ID.")
+@click.option("--force", is_flag=True, help="Skip or end the clean-up of durable tasks.")
+@click.option(
+    "--children", is_flag=True, help="If the job has ended, cancel its unfinished children."
+)
 @bulk.bulk_options
 @with_client
-def cancel(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool], **job: Any) -> None:
+def cancel(
+    cli: CliContext,
+    /,
+    filters: dict[str, Any],
+    flags: dict[str, bool],
+    force: bool,
+    children: bool,
+    **job: Any,
+) -> None:
     """Cancel a job, or all executions that match filters.
 
     No further attempt starts, and workers that are running them are notified. A schedule ends only
-    if it is selected by JOB_ID or --name.
+    if it is selected by JOB_ID or --name. Exits with 1 if the job has ended and its children go on.
     """
     if not filters and not flags["dry_run"]:
-        _cancel_one(cli, select_job(cli, **job))
+        _cancel_one(cli, select_job(cli, **job), force, children)
+    elif children:
+        raise click.UsageError("--children cannot be combined with filters or --dry-run")
     elif any(value is not None for value in job.values()):
         raise click.UsageError("JOB_ID and --name cannot be combined with filters or --dry-run")
     else:
-        bulk.run_bulk(cli, "cancel", filters, flags)
+        bulk.run_bulk(cli, "cancel", filters, flags, force=force)
 
 
-def _cancel_one(cli: CliContext, job_id: str) -> None:
-    response = cli.call(lambda client: client.cancel(job_id))
+def _cancel_one(cli: CliContext, job_id: str, force: bool, children: bool) -> None:
+    response = cli.call(lambda client: client.cancel(job_id, force=force, children=children))
     messages: dict[CancelStatusName, str] = {
         "cancelled": "is cancelled",
         "requested": "is being cancelled: the worker that is running it will be notified",
         "finished": "had already finished and was not changed",
     }
-    cli.show(response, lambda: f"job {response.job_id} {messages[response.status]}")
+    text = f"job {response.job_id} {messages[response.status]}"
+    if response.cleans_up:
+        text = f"job {job_id} is being cancelled, and cleans up first; --force skips that"
+    if children:
+        text += f"; children cancelled: {response.children}"
+    cli.show(response, lambda: text)
+    if response.children and not children:
+        raise click.ClickException(
+            f"children that go on: {response.children}; to stop them, run: timeball job cancel"
+            f" {job_id} --children"
+        )
 
 
 def _created(created: JobCreated) -> str:

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.handlers.durable.suspension import Snooze
-from timeball.client.messages import CheckpointKind, NewJob, Suspension
+from timeball.client.messages import CheckpointKind, Delivery, NewJob, Suspension
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Step
 
@@ -53,6 +53,7 @@ class DurableMethods:
     __slots__ = ()
 
     durable: Durable | None
+    delivery: Delivery
 
     def start_durable(self) -> Durable:
         """Return `durable`, which is created on first use (for the worker)."""
@@ -109,15 +110,20 @@ class DurableMethods:
         return self.start_durable().start("receive", False, name, value_type, timeout_ms)
 
     @overload
-    def call(self, name: str, job: Step[T], /) -> Coroutine[Any, Any, T]: ...
+    def call(
+        self, name: str, job: Step[T], /, *, inherit: bool = False
+    ) -> Coroutine[Any, Any, T]: ...
     @overload
-    def call(self, name: str, job: NewJob, /) -> Coroutine[Any, Any, Any]: ...
-    def call(self, name: str, job: Step[Any] | NewJob, /) -> Any:
+    def call(
+        self, name: str, job: NewJob, /, *, inherit: bool = False
+    ) -> Coroutine[Any, Any, Any]: ...
+    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
         """Create a child job exactly once, suspend until it ends, and return its result.
 
         `job` is ``task.step(…)`` or a `NewJob`. Raises `ChildFailed` if it does not succeed.
+        With `inherit`, the child gets this job's key and priority, unless it has its own.
         """
-        return self.start_durable().start("call", False, name, job)
+        return self.start_durable().start("call", False, name, job, inherit)
 
     def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
         """Wait for the first of several `receive`, `call` or `sleep`. Return its name and outcome.
@@ -157,6 +163,11 @@ class DurableMethods:
     def suspending(self) -> bool:
         """Whether the handler is unwinding because its execution suspends."""
         return self.durable is not None and self.durable.suspension is not None
+
+    @property
+    def cleaning_up(self) -> bool:
+        """Whether the job is cancelled, and this run replays only to clean up."""
+        return self.delivery.durable is not None and self.delivery.durable.cancelled
 
     @property
     def checkpoint_key(self) -> str:
@@ -208,12 +219,12 @@ class BlockingCalls:
         return self._durable.start("receive", True, name, value_type, timeout_ms)
 
     @overload
-    def call(self, name: str, job: Step[T], /) -> T: ...
+    def call(self, name: str, job: Step[T], /, *, inherit: bool = False) -> T: ...
     @overload
-    def call(self, name: str, job: NewJob, /) -> Any: ...
-    def call(self, name: str, job: Step[Any] | NewJob, /) -> Any:
+    def call(self, name: str, job: NewJob, /, *, inherit: bool = False) -> Any: ...
+    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
         """Like `ExecutionContext.call`."""
-        return self._durable.start("call", True, name, job)
+        return self._durable.start("call", True, name, job, inherit)
 
     def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
         """Like `ExecutionContext.first`, with a function that returns the async calls."""

@@ -43,12 +43,16 @@ class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):
     due_before: Instant | None = None
 
 
-class BulkSelection(Request, frozen=True, kw_only=True):
-    """An action and the executions that it applies to. Only a move has `to_queue`."""
+class BulkSelection(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """An action and the executions that it applies to. Only a move has `to_queue`.
+
+    Only a cancel has `force`, which skips or ends clean-ups.
+    """
 
     action: BulkKind
     filter: BulkFilter
     to_queue: QueueName | None = None
+    force: bool = False
 
 
 class PreviewBulk(BulkSelection, frozen=True, kw_only=True):

@@ -21,7 +21,7 @@ class LeftAlone(Answer, frozen=True):
 class BulkCounts(Answer, frozen=True, kw_only=True):
     """Each match is counted in `changed` or in `left_alone`.
 
-    `asked_to_stop` is the part of `changed` that is running: it may still succeed.
+    `asked_to_stop` is the part of `changed` that is running or cleans up: it may still succeed.
     """
 
     matched: int
@@ -53,6 +53,7 @@ class BulkAction(BulkCounts, frozen=True, kw_only=True):
     started_at: str
     finished_at: str | None
     expected: int | None
+    force: bool = False
 
 
 class BulkActionList(Answer, frozen=True, kw_only=True):

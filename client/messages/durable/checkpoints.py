@@ -26,12 +26,14 @@ MAX_CHECKPOINT_NAME = 255
 """Maximum length of the name of a checkpoint or a message."""
 RESTART_CHECKPOINT = "$restart"
 """The name of the checkpoint that holds the value of a restart."""
+INTERRUPTED = "$cancelled"
+"""The error type of the checkpoints that were pending when their execution was cancelled."""
 
 CheckpointName = Annotated[str, Meta(min_length=1, max_length=MAX_CHECKPOINT_NAME)]
 CheckpointKind = Literal["value", "sleep", "receive", "call"]
 """A stored value, or a wait for a time, a message or a child job."""
 CheckpointStatus = Literal["pending", "done", "timed_out", "failed"]
-"""Only a receive times out, and only a call fails. Only "pending" ever changes."""
+"""Only a receive times out. Only a call or an interrupted wait fails. Only "pending" changes."""
 _DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 _Names = Annotated[list[CheckpointName], Meta(max_length=MAX_CHECKPOINTS)]
 _TimeMs = Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)]
@@ -43,7 +45,8 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     - `value` stores `value`
     - `sleep` is done after `delay_ms`, or at `until_ms`
     - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
-    - `call` creates `job`, and ends with it
+    - `call` creates `job`, and ends with it; with `inherit`, the child gets its parent's
+      concurrency key and priority
 
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
@@ -61,6 +64,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     job: NewJob | None = None
     call_hash: Annotated[int, Meta(ge=0, lt=2**53)] = 0
     drop: _Names | None = None
+    inherit: bool = False
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -114,6 +118,8 @@ class Durable(Answer, frozen=True):
     checkpoints: list[Checkpoint]
     warnings: tuple[str, ...] = ()
     """Those that the execution already has, which a worker need not log again."""
+    cancelled: bool = False
+    """It resumes only to clean up. Its waits have failed with the error type `INTERRUPTED`."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):
@@ -131,7 +137,9 @@ class CheckpointResult(Answer, frozen=True, omit_defaults=True):
     checkpoint: Checkpoint | None = None
     problem: Problem | None = None
     suspend: bool = False
-    """The queue is short of room: suspend instead of computing a further value."""
+    """Suspend instead of computing a further value: room is short, or a clean-up is to follow."""
+    renewed: bool = False
+    """The execution has made progress, so this attempt now counts as its first."""
 
 
 class CheckpointResults(Answer, frozen=True):
@@ -145,11 +153,12 @@ class CheckpointResults(Answer, frozen=True):
 
 
 class Suspension(Request, frozen=True, omit_defaults=True):
-    """Ends a lease without using an attempt. Exactly one of three fields says when to resume.
+    """Ends a lease without using an attempt. Exactly one of four fields says when to resume.
 
     - `waiting_for`: when any of these checkpoints is no longer pending
     - `delay_ms`: after this long; `drop` is then as in `CheckpointWrite`
     - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
+    - `cleaned_up`: never, because a cancelled execution has finished its clean-up
 
     `started_ms`, `output`, `progress` and `warnings` are as in `Success`.
     """
@@ -165,6 +174,7 @@ class Suspension(Request, frozen=True, omit_defaults=True):
     progress: Any = None
     warnings: tuple[str, ...] | None = None
     drop: _Names | None = None
+    cleaned_up: bool = False
 
 
 class Suspensions(Request, frozen=True):

@@ -215,8 +215,9 @@ class ChildCall(DurableCall):
 
     kind = "call"
 
-    def __init__(self, name: str, job: Step[Any] | NewJob) -> None:
+    def __init__(self, name: str, job: Step[Any] | NewJob, inherit: bool = False) -> None:
         super().__init__(name)
+        self._inherit = inherit
         self._call = as_call(job)
         self._decode = job._decode if isinstance(job, Step) else None
         self._job = self._call.job
@@ -231,7 +232,7 @@ class ChildCall(DurableCall):
         return self.poll()
 
     def poll(self) -> Fields:
-        return {"job": msgspec.Raw(encode_request(self._job))}
+        return {"job": msgspec.Raw(encode_request(self._job)), "inherit": self._inherit}
 
     def result(self, stored: Checkpoint) -> Any:
         if stored.error is not None:

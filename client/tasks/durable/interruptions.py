@@ -24,6 +24,7 @@ from timeball.client.messages import MAX_DELAY_MS
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.branches import Task
 from timeball.client.tasks.durable.calls import DurableCall, digest_of
+from timeball.client.tasks.durable.cleanup import is_interrupted
 from timeball.client.tasks.durable.facts import Facts
 from timeball.client.tasks.durable.stored_errors import how_to_run_again
 from timeball.client.tasks.durable.table import Table
@@ -124,6 +125,10 @@ class Interruptions:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
         names = []
         for timer in timers:
+            if (stored := self._table.stored.get(_DEADLINE + timer.name)) and is_interrupted(
+                stored
+            ):
+                continue
             left_s = timer.when - timer.task.get_loop().time()
             left_ms = math.ceil(min(1_000 * left_s, MAX_DELAY_MS))
             names.append(_DEADLINE + timer.name)
@@ -163,7 +168,7 @@ class Interruptions:
 
     def _is_over(self, timer: Timer) -> bool:
         deadline = self._table.stored.get(_DEADLINE + timer.name)
-        has_passed = deadline is not None and not deadline.remaining_ms
+        has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
         return timer.is_live and (has_passed or timer.name in self._expired)
 
     def _ended_before(self, call: DurableCall, timer: Timer) -> bool:

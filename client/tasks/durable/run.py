@@ -21,7 +21,7 @@ from typing import Any, NoReturn, TypeVar
 from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable.enqueues import Enqueues
 from timeball.client.handlers.durable.errors import CheckpointError, CheckpointMismatch
 from timeball.client.handlers.durable.methods import COLLECTING, INSIDE, UNCHECKED
@@ -34,6 +34,7 @@ from timeball.client.tasks.durable.branches import current_branch, is_alone
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall, digest_of
 from timeball.client.tasks.durable.changes import Changes, repeats_marker
 from timeball.client.tasks.durable.checkpoint_values import is_raised
+from timeball.client.tasks.durable.cleanup import Cleanup
 from timeball.client.tasks.durable.decision import Decision
 from timeball.client.tasks.durable.facts import Facts
 from timeball.client.tasks.durable.interruptions import Interruptions
@@ -73,6 +74,7 @@ class DurableRun:
         self._facts = Facts(context, self._table)
         self._interruptions = Interruptions(context, self._table, self._facts)
         self._changes = Changes(context, self._table)
+        self._cleanup = Cleanup(context, self._table)
         self._waits = Waits(
             writer, context, decision, self._table, self._facts, self._interruptions
         )
@@ -110,6 +112,7 @@ class DurableRun:
                 self._decision.fail(error)
         self._raised.note_call(branch)
         self._reactions.note_call(call.name)
+        self._cleanup.note_call(call, blocking)
         if call.name not in self._table.stored:
             if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
                 self._decision.fail(left_out)
@@ -161,6 +164,8 @@ class DurableRun:
         """Suspend, to run again in a new generation."""
         self.refuse_in_checkpoint("restart")
         self._decision.raise_if_made()
+        if self._cleanup.is_due:
+            self._cleanup.raise_now(current_loop() is None)
         if self._waits.has_unfinished_calls or self._unawaited:
             self._decision.fail(
                 "restart would drop durable calls that have not finished; await them first"
@@ -188,6 +193,8 @@ class DurableRun:
 
     def expect(self, snooze: Snooze) -> None:
         """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
+        if self._cleanup.is_due and not self._cleanup.has_begun:
+            self._cleanup.raise_now(current_loop() is None)
         self._decision.expect(snooze)
 
     def refuse_in_checkpoint(self, what: str) -> None:
@@ -213,6 +220,7 @@ class DurableRun:
         """Raise if a handler that has returned must not succeed."""
         for name in list(self._unawaited)[:1]:
             self._forgotten(name)
+        self._end_cleanup()
         self._decision.raise_if_made()
         self._refuse_other_path()
 
@@ -230,7 +238,11 @@ class DurableRun:
         self._decision.end()
         self._interruptions.close()
         if isinstance(outcome, Snooze):
-            self.expect(outcome)
+            self._decision.expect(outcome)
+        elif not isinstance(outcome, BaseException) or isinstance(
+            original_error(outcome), ExecutionCancelled | asyncio.CancelledError
+        ):
+            self._end_cleanup()
         if self.suspension is None:
             if futile := self._raised.futile_retry(outcome):
                 return futile
@@ -238,11 +250,16 @@ class DurableRun:
             error = self._decision.error
             return outcome if is_failure or error is None else error
         execution = self._context.execution_id
-        if isinstance(outcome, Exception) and not isinstance(original_error(outcome), Suspended):
+        expected = Suspended | ExecutionCancelled
+        if isinstance(outcome, Exception) and not isinstance(original_error(outcome), expected):
             trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
             log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
         self._raised = Raised(self._context)
         return Suspended()
+
+    def _end_cleanup(self) -> None:
+        if self._cleanup.has_begun and not self._context.is_interrupted:
+            self.suspend(self._decision.report(cleaned_up=True))
 
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
@@ -250,6 +267,7 @@ class DurableRun:
         self._raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
         self._changes = Changes(self._context, self._table)
+        self._cleanup = Cleanup(self._context, self._table)
         self._interruptions.rewind()
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
@@ -315,10 +333,15 @@ class DurableRun:
             if task is not None:
                 interruptions.unfinished[call.name] = task
                 interruptions.unreached.discard(call.name)
+        is_cancelled = False
         try:
             timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
             if task is not None and interruptions.is_held(calls, timers):
                 await self._waits.hold(calls, task)
+            if is_cancelled := self._cleanup.stops(calls):
+                if task is None:
+                    self._cleanup.raise_now(True)
+                await self._waits.until_cancelled(calls, task, self._cleanup)
             if not any(table.is_settled(call.name) for call in calls):
                 await self._settle(calls, task, may_stay=then is None)
                 if task is not None and timers and interruptions.is_held(calls, timers):
@@ -326,7 +349,7 @@ class DurableRun:
             if then is not None:
                 await then(calls, blocking)
         except BaseException as error:
-            if not self._decision.is_made:
+            if not (self._decision.is_made or is_cancelled):
                 for call in calls:
                     self._note_unfinished(call, error, task)
                 if isinstance(error, Exception):
@@ -437,7 +460,8 @@ class DurableRun:
         self._warn_of_unreached()
 
     def _warn_of_unreached(self) -> None:
-        if not self._interruptions.unreached:  # a branch may be cancelled before it has caught up
+        # A branch may be cancelled before it has caught up.
+        if not (self._interruptions.unreached or self._cleanup.is_due):
             self._changes.warn_of_unreached()
 
     def _has_stored_end(self, name: str) -> bool:

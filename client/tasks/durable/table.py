@@ -17,6 +17,7 @@ from timeball.client.errors import (
     from_problem,
 )
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.outcomes import RENEWED_NOTE
 from timeball.client.messages import Checkpoint, CheckpointWrite
 from timeball.client.tasks.durable.calls import DurableCall, Fields
 from timeball.client.tasks.durable.decision import Decision
@@ -83,6 +84,8 @@ class Table:
         if (stored := result.checkpoint) is not None:
             if result.verdict == "accepted" and call.kind == "value":
                 stored = replace(stored, value=item.value)
+            if result.renewed:
+                context.notes[RENEWED_NOTE] = True
             for name in item.drop or ():
                 self.stored.pop(name, None)
             self.stored[call.name] = stored

@@ -29,6 +29,7 @@ from timeball.client.handlers.timers import Timer
 from timeball.client.messages import Checkpoint, Suspension
 from timeball.client.tasks.durable import branches
 from timeball.client.tasks.durable.calls import DurableCall
+from timeball.client.tasks.durable.cleanup import WHY, Cleanup
 from timeball.client.tasks.durable.decision import Decision
 from timeball.client.tasks.durable.facts import Facts
 from timeball.client.tasks.durable.interruptions import Interruptions
@@ -81,6 +82,8 @@ class Waits:
         """Calls that are running their function or writing."""
         self._parked: dict[asyncio.Future[None], _Parked] = {}
         self._held = 0
+        self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
+        """The branches that have come to where their job was cancelled."""
         self._staying = 0
         """Parked sleeps that keep the run from suspending."""
         self._leaving = 0
@@ -174,6 +177,25 @@ class Waits:
                 await self._park(names, _MAX_POLL_MS, is_held=True)
         finally:
             self._held -= 1
+
+    async def until_cancelled(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any], cleanup: Cleanup
+    ) -> NoReturn:
+        """Wait until all branches have replayed what they can; the handler is then cancelled."""
+        self._branches.add(task)
+        self._to_cancel[task] = cleanup
+        try:
+            while True:
+                await self._park([call.name for call in calls], _MAX_POLL_MS)
+        finally:
+            del self._to_cancel[task]
+
+    def _cancel(self, roots: set[asyncio.Task[Any]]) -> None:
+        """Cancel the handler's task, and later the branches that this has not reached."""
+        cleanup = next(iter(self._to_cancel.values()))
+        for task in list(self._to_cancel if cleanup.has_begun else roots):
+            task.cancel(WHY)
+        cleanup.has_begun = True
 
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `Table.write` does."""
@@ -283,6 +305,9 @@ class Waits:
                 timer.expire()
                 self._wake_held()
                 checks = 0
+        elif is_resting and self._to_cancel and not self._leaving:
+            self._cancel(roots)
+            checks = 0
         elif is_resting and not (self._held and not self._leaving):
             self._suspend(roots, timers)
             return

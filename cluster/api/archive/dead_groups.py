@@ -98,7 +98,7 @@ async def _count_in_memory(call: Call, wanted: DeadFilter) -> dict[_Key, DeadGro
     async for chunk in in_chunks(call, list(call.services.state.dead)):
         for execution in chunk:
             if execution.state is ExecutionState.DEAD and wanted.admits(execution):
-                group = _group_of(execution)
+                group = group_of(execution)
                 key = group.queue, group.task, group.error_type
                 if older := groups.get(key):
                     group = replace(group, count=older.count + 1, first_ms=older.first_ms)
@@ -106,7 +106,8 @@ async def _count_in_memory(call: Call, wanted: DeadFilter) -> dict[_Key, DeadGro
     return groups
 
 
-def _group_of(execution: Execution) -> DeadGroup:
+def group_of(execution: Execution) -> DeadGroup:
+    """Return the group of one dead letter."""
     job, died_ms = execution.job, execution.finished_ms
     error = execution.latest.error or AttemptError()
     return DeadGroup(

@@ -10,8 +10,10 @@ from typing import Any, Final, NamedTuple, TypeGuard, cast
 from msgspec.structs import replace
 
 from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
+from timeball.cluster.api.archive.children import handled_among
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page, some_left_memory
 from timeball.cluster.api.archive.letter_records import (
+    add_warning,
     children_of,
     exclusive_letters,
     may_replay_run,
@@ -49,6 +51,10 @@ MAX_RECORD_BYTES: Final = PART_BYTES
 """An operation ends with the letter whose record makes it this large."""
 _READS: Final = 5
 """How often a request reads again after its operation was out of date."""
+_LEFT_ALONE: Final = (
+    "children whose parents have handled their failure were left alone (handled_by_parent): to run"
+    " one all the same, replay it by its id"
+)
 
 
 class _Target(NamedTuple):
@@ -119,6 +125,7 @@ async def _move_some(
             _Target(call.accessible_id(job), at_ms, services.state.execution(job, at_ms))
             for job, at_ms in named
         ]
+        await _warn_of_handled(call, action, targets)
         targets = await _without_refused_runs(call, action, targets)
         await _warn_of_lost_children(call, action, targets)
         operation = action([(one.job_id, one.nominal_ms, 0) for one in targets])
@@ -128,6 +135,7 @@ async def _move_some(
         await services.confirm_current()
         moved = letters_moved(services.state.counters)
         read[:] = await _look_up(call, named, again)
+        await _warn_of_handled(call, action, read)
         operation, _ = await _operation(call, action, moved, read)
         return await submit(operation)
 
@@ -158,11 +166,14 @@ async def move_matching(
         page = await dead_page(call, wanted, after, limit, MAX_ARCHIVED if complete else 0)
         if after is None and page.history is None:
             services.require_known_queue(wanted.queue)
+        handled = await _handled(call, action, [one.execution for one in page.letters])
+        if handled:
+            add_warning(call, _LEFT_ALONE)
         targets = [
             _Target(NO_JOB, 0)
-            if is_deferred(one)
+            if is_deferred(one) or one in handled
             else _Target(one.job.id, one.nominal_ms, one, archived)
-            for one, _, archived in page.letters
+            for one, _, archived, _ in page.letters
         ]
         operation: AdminOperation
         if _only_memory(call):
@@ -175,7 +186,7 @@ async def move_matching(
             operation, count = await _operation(call, action, moved, targets)
             read[:] = targets[:count]
             page = page.first(max(count, 1))
-        deferred = [one for one, _, _ in page.letters if is_deferred(one)]
+        deferred = [one.execution for one in page.letters if is_deferred(one.execution)]
         ids = [encode_execution_id(str(one.job.id), one.nominal_ms) for one in deferred]
         write.context = " ".join([page.cursor or "", *ids])
         # An empty page needs a receipt too: a delayed attempt must not move anything later.
@@ -192,12 +203,29 @@ async def replay_of(
     call: ScopedCall, moved: int, letters: Sequence[Letter], *, again: bool
 ) -> Sequence[tuple[int, int, int, bytes]]:
     """Return as many leading letters as fit in one operation, as `ReplayArchived` has them."""
-    targets = [_Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived in letters]
+    targets = [
+        _Target(one.job.id, one.nominal_ms, one, archived) for one, _, archived, _ in letters
+    ]
     if again:
         targets = await _with_records(call, targets)
     operation, _ = await _operation(call, Replay, moved, targets)
     assert isinstance(operation, ReplayArchived)
     return operation.executions
+
+
+async def _handled(call: Call, action: Action, letters: list[Execution]) -> set[Execution]:
+    return await handled_among(call, letters) if action is Replay else set()
+
+
+async def _warn_of_handled(call: Call, action: Action, targets: Sequence[_Target]) -> None:
+    """A child that is named by its id is replayed all the same."""
+    visible = [one.dead for one in targets if one.dead and may_see(call, one.dead.job)]
+    letters = [one for one in visible if one.state is ExecutionState.DEAD]
+    handled = await _handled(call, action, letters)
+    for dead in filter(handled.__contains__, letters):
+        execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
+        detail = "has handled its failure, and will not get its result"
+        add_warning(call, f"the parent of {execution_id} {detail}")
 
 
 async def _warn_of_lost_children(call: Call, action: Action, targets: Sequence[_Target]) -> None:

@@ -42,6 +42,8 @@ class Letter(NamedTuple):
     execution: Execution
     position: PagePosition
     archived: Archived | None = None
+    handled: bool = False
+    """For a bulk action: its parent has handled its failure (see `children`)."""
 
 
 class DeadPage(NamedTuple):
@@ -158,6 +160,13 @@ async def _from_archive(
         for one, execution in zip(page.items, executions_in(call, page.items), strict=True)
         if (execution.finished_ms, execution.token) < (last_ms, token)
         and may_see(call, execution.job)
+        and not _is_listed_from_memory(call, execution, last_ms)
     ]
     next_after = None if page.next_after is None else (last_ms, token, page.next_after)
     return DeadPage(letters, next_after, history_status(call))
+
+
+def _is_listed_from_memory(call: ScopedCall, archived: Execution, last_ms: int) -> bool:
+    """A step that waits for the replay of its run counts as a recent dead letter there."""
+    kept = call.services.state.execution(archived.job.id, archived.nominal_ms)
+    return kept is not None and kept.token == archived.token and kept.finished_ms > last_ms

@@ -96,8 +96,8 @@ async def family_of(call: Call, workflow: Workflow) -> bytes:
 async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
     """Return False for a schedule's run whose replay could lose checkpoints. Warn through `call`.
 
-    A replayed run starts in a later entry, and until then retention may remove its dead steps. A
-    retry of its workflow has no such gap.
+    A replayed run starts in a later entry, and below feature level 10, retention may remove its
+    dead steps until then. A retry of its workflow has no such gap.
     """
     state, workflow_id = call.services.state, workflow_id_of(dead)
     if not workflow_id:
@@ -105,17 +105,19 @@ async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
     execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
     workflow = f"workflow {encode_workflow_id(workflow_id)}"
     if (run := state.workflows.get(workflow_id)) is None:
-        _warn(call, f"{workflow} of {execution_id} has left memory, so all its steps run again")
-    elif related := await _steps_of(call, run):
+        add_warning(
+            call, f"{workflow} of {execution_id} has left memory, so all its steps run again"
+        )
+    elif state.level < feature_levels.WAITING_RUNS and (related := await _steps_of(call, run)):
         if _is_near_retention(state, related):
-            _warn(
+            add_warning(
                 call,
                 f"{execution_id} was not replayed, because memory is so full that its steps could"
                 f" lose their checkpoints before it starts: retry {workflow} instead",
             )
             return False
         if _must_wait(state, dead):
-            _warn(
+            add_warning(
                 call,
                 f"{execution_id} waits for another run of its schedule: if its dead steps leave"
                 " memory meanwhile (see `keep_dead`), they run again without their checkpoints",
@@ -144,7 +146,8 @@ def _must_wait(state: StateMachine, dead: Execution) -> bool:
     return any(one.token for one in recurrence.live.values())
 
 
-def _warn(call: ScopedCall, warning: str) -> None:
+def add_warning(call: ScopedCall, warning: str) -> None:
+    """Log a warning about a replay, and add it to the response."""
     if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
         call.warnings += (warning,)
         _log.warning("replay: %s", warning)
@@ -193,7 +196,9 @@ def _failed_children(call: ScopedCall, table: Table | None) -> list[tuple[int, i
     for name in table.recent_failures:
         child, error = table.checkpoints[name].child, table.checkpoints[name].error
         if child is not None and not call.may_see_relative(table, child[0]):
-            _warn(call, f"call {name!r} stays failed: this API key may not use its child's queue")
+            add_warning(
+                call, f"call {name!r} stays failed: this API key may not use its child's queue"
+            )
         elif child is not None and not (error and error.error_type in _NOT_RESUMED):
             children.append(child)
     return children
@@ -211,7 +216,9 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
                 related.append(Related(execution.job.id, execution.nominal_ms))
             if execution.state is ExecutionState.DEAD:
                 named += _failed_children(call, execution.table)
-        async for identity, archived in _read(call, [one for one, job in jobs if job is None]):
+        async for identity, archived in read_archived(
+            call, [one for one, job in jobs if job is None]
+        ):
             _check(call, identity, archived)
             if archived is None or (table := archived.execution.table) is None:
                 continue
@@ -227,7 +234,7 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
     return related
 
 
-async def _read(
+async def read_archived(
     call: ScopedCall, named: list[tuple[int, int]]
 ) -> AsyncIterator[tuple[tuple[int, int], Archived | None]]:
     """Read executions page by page, because each read waits for the archive's next write."""
@@ -245,7 +252,7 @@ def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | Non
     execution_id = encode_execution_id(str(identity[0]), identity[1])
     if archived is None:
         gone = f"{execution_id} is no longer stored"
-        _warn(call, f"{gone}: it runs as a new job, without any checkpoints")
+        add_warning(call, f"{gone}: it runs as a new job, without any checkpoints")
     elif not (status := call.services.archive.status()).has_all_dead_letters:
         detail = f"{execution_id} cannot resume from an incomplete history: {status.detail}"
         raise Unavailable(detail)
@@ -274,7 +281,7 @@ async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRe
         for name, job_id in stored.children.items()
         if (identity := table.checkpoints[name].child) and services.state.job(job_id) is None
     }
-    async for identity, child in _read(call, list(calls)):
+    async for identity, child in read_archived(call, list(calls)):
         if child is not None:
             name = calls[identity]
             table.note_end(identity[0], child.execution.job.queue)

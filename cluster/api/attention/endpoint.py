@@ -6,11 +6,15 @@ there, and costs no more than one page of each.
 
 from __future__ import annotations
 
+from collections import Counter
+from itertools import islice, takewhile
 from typing import Any, Literal, get_args
 
 from timeball.client.errors import Unavailable
 from timeball.client.messages import Finding, FindingList, Severity
-from timeball.cluster.api.archive.dead_groups import group_dead
+from timeball.cluster.api.archive.children import handled_among
+from timeball.cluster.api.archive.dead_groups import group_dead, group_of
+from timeball.cluster.api.archive.lookups import may_see
 from timeball.cluster.api.attention import rules
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -27,6 +31,7 @@ endpoints = Endpoints("cluster")
 
 MAX_FINDINGS = 100
 CHECKED_QUEUES = 1_000
+_CHECKED_LETTERS = 10_000
 _HOUR_MS = 3_600_000
 
 
@@ -66,10 +71,20 @@ async def _check_jobs(call: Call) -> list[Finding]:
     schedules = await read(
         list_schedules, health="unhealthy", limit=MAX_FINDINGS, fires=0, outcomes=0
     )
-    dead = await read(group_dead, limit=3, died_after=now_ms - _HOUR_MS)
+    dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
+    handled = await _count_handled(call, now_ms - _HOUR_MS)
     return [
         *rules.check_queues(queues, now_ms),
         *rules.check_schedules(schedules),
-        *rules.check_dead_letters(dead),
+        *rules.check_dead_letters(dead, handled),
         *rules.check_notifications(await read(list_rules)),
     ]
+
+
+async def _count_handled(call: Call, since_ms: int) -> Counter[tuple[str, str, str]]:
+    """Count the recent dead children in memory whose parents have handled their failure."""
+    newest = islice(reversed(call.services.state.dead), _CHECKED_LETTERS)
+    recent = takewhile(lambda one: one.finished_ms >= since_ms, newest)
+    children = [one for one in recent if one.table is not None and may_see(call, one.job)]
+    groups = map(group_of, await handled_among(call, children, use_archive=False))
+    return Counter((group.queue, group.task, group.error_type) for group in groups)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 
 from timeball.client import messages
@@ -165,12 +165,22 @@ def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:
         yield Finding("info", "Not all schedules were checked", "", "schedules")
 
 
-def check_dead_letters(last_hour: messages.DeadGroups) -> Iterator[Finding]:
-    """Report recent dead letters, with their most common causes."""
-    if total := last_hour.total:
-        causes = ", ".join(
-            f"{group.task or group.queue}: {group.error_type or 'no error type'} ({group.count:,})"
+def check_dead_letters(
+    last_hour: messages.DeadGroups, handled: Mapping[tuple[str, str, str], int]
+) -> Iterator[Finding]:
+    """Report recent dead letters, with their most common causes.
+
+    `handled` counts those that need no attention, by queue, task and error type.
+    """
+    if (total := last_hour.total - sum(handled.values())) > 0:
+        counts = [
+            (group.count - handled.get((group.queue, group.task, group.error_type), 0), group)
             for group in last_hour.groups
+        ]
+        causes = ", ".join(
+            f"{group.task or group.queue}: {group.error_type or 'no error type'} ({count:,})"
+            for count, group in sorted(counts, key=lambda one: -one[0])[:3]
+            if count > 0
         )
         title = f"{total:,} dead letter{'' if total == 1 else 's'} in the last hour"
         yield Finding("warning", title, causes, "dead")

@@ -55,11 +55,13 @@ _EXPLANATIONS: Final = {
     obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
     obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
     obstacles.STATE_CHANGED: "They ended or changed before their turn.",
-    obstacles.QUEUE_KEY: "They are debounced, or hold a key that is unique within their queue.",
+    obstacles.QUEUE_KEY: "They are debounced, or hold a key that applies only within their queue.",
     obstacles.KEY_TAKEN: "Another job now holds their idempotency key.",
     obstacles.JOB_CANCELLED: "Their job has been cancelled.",
     obstacles.EXPIRED: "They have expired.",
     obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
+    obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
+    obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
     obstacles.SUSPENDED: (
         "They wait for a sleep, a message or a child. End the sleep, or send the message."
     ),
@@ -237,7 +239,8 @@ def _view(action: bulk.BulkAction) -> messages.BulkAction:
     request = action.request
     return messages.BulkAction(
         bulk_id=str(action.id),
-        action=cast("Any", request.kind),
+        action=cast("Any", bulk.CANCEL if request.kind == bulk.FORCE_CANCEL else request.kind),
+        force=request.kind == bulk.FORCE_CANCEL,
         filter=msgspec.json.decode(request.filter),
         to_queue=request.to_queue or None,
         state=cast("Any", action.state),

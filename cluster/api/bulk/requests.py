@@ -13,7 +13,7 @@ from timeball.cluster.api.archive.search import parse_filter
 from timeball.cluster.api.archive.search_text import parse_search
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
-from timeball.cluster.state.schema import bulk
+from timeball.cluster.state.schema import bulk, feature_levels
 
 _WAITING: Final = ("unfinished", "scheduled", "retry", "suspended")
 _STATES: Final = {
@@ -45,6 +45,9 @@ def parse_request(
     if not (content or names_state or parameters.keys() - {"q", "state"}):
         raise InvalidRequest.at("filter", "it is empty: name a queue, a task or another condition")
     _check_filter(kind, state, conditions)
+    if body.force and kind != bulk.CANCEL:
+        raise InvalidRequest.at("force", "only the action `cancel` accepts it")
+    is_forced = body.force and call.services.state.level >= feature_levels.CLEANUP
     call.require_access(queue)
     if (kind == bulk.MOVE) is (body.to_queue is None):
         raise InvalidRequest.at("to_queue", "the action `move` needs it, and no other accepts it")
@@ -58,7 +61,7 @@ def parse_request(
     if len(text) > bulk.MAX_FILTER_CHARS:
         raise InvalidRequest.at("filter", f"longer than {bulk.MAX_FILTER_CHARS} characters")
     return bulk.BulkRequest(
-        kind,
+        bulk.FORCE_CANCEL if is_forced else kind,
         text,
         queue or "",
         body.to_queue or "",

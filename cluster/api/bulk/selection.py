@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from timeball.client.errors import Unavailable
+from timeball.cluster.api.archive.children import handled_among
 from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED
 from timeball.cluster.api.archive.dead_pages import Letter, dead_page
 from timeball.cluster.api.archive.memory import ContentTest, matches_filter
@@ -89,7 +90,11 @@ class Selection:
                 raise Unavailable(f"older dead letters are in the archive, but {history.detail}")
             next_after = page.letters[-1].position
         found = [one for one in page.letters if one.execution.token < self._before]
-        return Matches(await self._matching(found), next_after)
+        found = await self._matching(found)
+        handled = await handled_among(call, [one.execution for one in found])
+        return Matches(
+            [one._replace(handled=one.execution in handled) for one in found], next_after
+        )
 
     async def _matching(self, candidates: list[Letter]) -> list[Letter]:
         time_slice, found = self.call.services.time_slice, []
@@ -110,6 +115,8 @@ class Selection:
         """Return why the action would leave a match alone; "" if it would not."""
         if match.archived is not None and match.archived.step is not None:
             return obstacles.WORKFLOW_STEP
+        if match.handled:
+            return obstacles.HANDLED
         machine = self._machine
         return obstacles.obstacle(
             self.request, match.execution, now_ms, machine.workflows, machine.keys

@@ -29,7 +29,9 @@ from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
 from timeball.cluster.state.model.durable import checkpoint_bytes
+from timeball.cluster.state.model.records import Execution, definition_of
 from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import (
     CheckpointKind,
     CheckpointWrite,
@@ -139,6 +141,8 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     for field in _OTHER_FIELDS[item.kind]:
         if getattr(item, field) is not None:
             raise InvalidRequest.at(field, f"not allowed for the kind {item.kind!r}")
+    if item.inherit and item.kind != "call":
+        raise InvalidRequest.at("inherit", "allowed only for the kind 'call'")
     kind = _KINDS[item.kind]
     head = (*_identity(call, item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
@@ -154,6 +158,8 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
                 raise PermissionDenied(_OTHER_QUEUE)
             return CheckpointWrite(*head), size  # a poll, whose job must not matter any more
         child = _parse_child(call, item.job)
+        if item.inherit and execution is not None:
+            child = _inheriting(child, execution)
         return CheckpointWrite(*head, child=child, call_hash=call_hash), size + weight_of(child)
     is_sleep = kind is CheckpointKind.SLEEP
     field, delay_ms = ("delay_ms", item.delay_ms) if is_sleep else ("timeout_ms", item.timeout_ms)
@@ -208,10 +214,21 @@ def _parse_child(call: Call, job: messages.NewJob | None) -> operations.NewJob:
     return parse_one_shot(call, JobParser(call.services), job, "job.").job
 
 
+def _inheriting(child: operations.NewJob, parent: Execution) -> operations.NewJob:
+    child = replace(child, priority=definition_of(parent).priority)
+    if key := parent.job.options.concurrency_key:
+        return replace(child, options=replace(child.options or NO_OPTIONS, concurrency_key=key))
+    return child
+
+
 def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension, int]:
     names = tuple(item.waiting_for or ())
-    if bool(names) + (item.delay_ms is not None) + item.restart != 1:
-        raise InvalidRequest("give exactly one of `waiting_for`, `delay_ms` and `restart`")
+    if bool(names) + (item.delay_ms is not None) + item.restart + item.cleaned_up != 1:
+        raise InvalidRequest(
+            "give exactly one of `waiting_for`, `delay_ms`, `restart` and `cleaned_up`"
+        )
+    if item.cleaned_up:
+        call.services.require_level(feature_levels.CLEANUP, "a clean-up")
     if item.value is not None and not item.restart:
         raise InvalidRequest.at("value", "allowed only with `restart`")
     value = pack_value(item.value, "value") if item.restart else None
@@ -222,7 +239,7 @@ def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension
     names_bytes = _names_bytes("waiting_for", names) + _names_bytes("drop", drop)
     job, nominal_ms = _identity(call, item.execution_id)
     head = job, nominal_ms, item.token, names, item.delay_ms or 0
-    suspension = Suspension(*head, value, item.started_ms or 0, output, drop)
+    suspension = Suspension(*head, value, item.started_ms or 0, output, drop, item.cleaned_up)
     return suspension, _OVERHEAD_BYTES + names_bytes + len(value or b"") + len(output)
 
 
@@ -259,7 +276,9 @@ def _render_write(
         stored = replace(stored, value=b"")
     form = call.request.response_format
     checkpoint = worker_checkpoint(execution, stored, form, outcome.remaining_ms)
-    return messages.CheckpointResult(shown_id, verdict, status, checkpoint, None, outcome.suspend)
+    return messages.CheckpointResult(
+        shown_id, verdict, status, checkpoint, None, outcome.suspend, outcome.renewed
+    )
 
 
 def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PreconditionFailed
+from timeball.client.errors import InvalidRequest, PreconditionFailed, Unavailable
 from timeball.client.messages.warnings import warnings_for
+from timeball.cluster.api.archive.children import unfinished_children
+from timeball.cluster.api.archive.lookups import find_job, with_archived
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
@@ -45,12 +48,14 @@ from timeball.cluster.api.spec import (
     Endpoints,
     Reply,
 )
+from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.schedules import render_fires
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
+from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.http.messages import Request
-from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
 
@@ -61,6 +66,7 @@ _CANCELLED = Reply(
     messages.JobCancelled,
     "The job was cancelled, its worker was asked to stop, or it had already finished.",
 )
+_CANCELS_PER_OPERATION = 500
 _CANCEL_STATUSES: dict[CancelStatus, messages.CancelStatusName] = {
     CancelStatus.CANCELLED: "cancelled",
     CancelStatus.REQUESTED: "requested",
@@ -214,18 +220,42 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     summary="Cancel a job",
     permission=permissions.SUBMIT,
     idempotent=True,
+    body=messages.JobCancel,
+    body_required=False,
     replies={200: _CANCELLED},
     problems=(NOT_FOUND,),
 )
 async def cancel_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
     job_id = parse_job_id(call.request)
-    (status,) = await Write(call, list[CancelStatus]).propose(
-        operations.CancelJobs([call.accessible_id(job_id)])
+    body: messages.JobCancel = (
+        call.body() if call.request.method == "POST" else messages.JobCancel()
     )
-    if status is CancelStatus.UNKNOWN:
+    force = body.force and call.services.state.level >= feature_levels.CLEANUP
+    (status,) = await Write(call, list[CancelStatus]).propose(
+        operations.CancelJobs([call.accessible_id(job_id)], force)
+    )
+    executions = await _executions_of(call, job_id)
+    cleans_up = any(map(cleanup_deadline, executions))
+    children = await unfinished_children(call, executions)
+    if status is CancelStatus.UNKNOWN and not children:
         raise no_such_job(call.request)
-    return HandlerResult(messages.JobCancelled(job_id=str(job_id), status=_CANCEL_STATUSES[status]))
+    if body.children:
+        for start in range(0, len(children), _CANCELS_PER_OPERATION):
+            part = children[start : start + _CANCELS_PER_OPERATION]
+            await call.propose(operations.CancelJobs(part, force))
+    name = _CANCEL_STATUSES.get(status, "finished")
+    return HandlerResult(messages.JobCancelled(str(job_id), name, len(children), cleans_up))
+
+
+async def _executions_of(call: Call, job_id: int) -> list[Execution]:
+    """A dead parent may have left memory while its children go on."""
+    if (job := call.job(job_id)) is not None:
+        return list(call.services.state.executions_of(job))
+    with suppress(Unavailable, ArchiveUnavailable):
+        if (job := await find_job(call, job_id)) is not None and job.recurrence is None:
+            return (await with_archived(call, job, None, 1))[0]
+    return []
 
 
 @endpoints.declare(

@@ -73,6 +73,8 @@ async def rerun_job(call: Call) -> HandlerResult:
         requires=options.requires,
         tags=tuple(tag for tag in options.tags if not tag.startswith(_OWN_TAGS)),
         expires_after_ms=options.expires_after_ms or None,
+        cleanup_timeout_ms=options.cleanup_timeout_ms or None,
+        hold_key=options.hold_key,
         task="" if called_task(payload) else options.task,
     )
     parser = JobParser(services, request_id, checksummed=True)

@@ -38,7 +38,13 @@ def parse_options(spec: messages.NewJob, plan: SchedulePlan, prefix: str) -> def
     after_ms = spec.expires_after_ms or 0
     _check_jitter(plan.timetable, after_ms, prefix)
     return definitions.Options(
-        spec.concurrency_key, as_set(spec.requires), as_set(spec.tags), expires_ms, after_ms
+        spec.concurrency_key,
+        as_set(spec.requires),
+        as_set(spec.tags),
+        expires_ms,
+        after_ms,
+        cleanup_timeout_ms=spec.cleanup_timeout_ms or 0,
+        hold_key=spec.hold_key,
     )
 
 

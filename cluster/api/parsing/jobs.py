@@ -255,6 +255,10 @@ class JobParser:
         """Convert the optional settings, except a task that the payload names too."""
         check_task(spec.task, called, prefix)
         options = parse_options(spec, plan, prefix)
+        if spec.cleanup_timeout_ms or spec.hold_key is not None:
+            self._services.require_level(
+                feature_levels.CLEANUP, "`cleanup_timeout_ms` or `hold_key`"
+            )
         if spec.debounce is not None:
             debounce = parse_debounce(spec, value, called, prefix)
             # Checked here, so that a follow-up fails only its attempt.

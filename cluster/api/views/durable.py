@@ -39,6 +39,7 @@ _STATUS_NAMES: Final[dict[CheckpointStatus, messages.CheckpointStatus]] = {
 }
 _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.CHILD_CANCELLED: "cancelled",
+    durable.INTERRUPTED: "cancelled",
     durable.CHILD_EXPIRED: "skipped",
 }
 
@@ -62,7 +63,7 @@ def delivered_table(
         for one in table.checkpoints.values()
         if caller is None or caller.may_resume(execution, one)
     ]
-    return messages.Durable(table.generation, checkpoints, table.warnings)
+    return messages.Durable(table.generation, checkpoints, table.warnings, execution.cleans_up)
 
 
 def worker_checkpoint(
@@ -130,6 +131,12 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
         )
         for one in heapq.nsmallest(MAX_WAITS_SHOWN, pending, key=_deadline_ms)
     ]
+
+
+def cleanup_deadline(execution: Execution) -> str | None:
+    """Render the deadline of a clean-up that has not ended."""
+    cleanup = None if execution.table is None or execution.finished_ms else execution.table.cleanup
+    return None if cleanup is None else render_timestamp(cleanup.deadline_ms)
 
 
 def parent_id(caller: Caller, table: Table) -> str | None:

@@ -11,7 +11,13 @@ from timeball.client import messages
 from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result, render_value
 from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
-from timeball.cluster.api.views.durable import Caller, delivered_table, parent_id, waits_of
+from timeball.cluster.api.views.durable import (
+    Caller,
+    cleanup_deadline,
+    delivered_table,
+    parent_id,
+    waits_of,
+)
 from timeball.cluster.api.views.execution_warnings import warnings_of
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
@@ -156,6 +162,7 @@ def execution_view(
         unread_messages=0 if table is None else table.unread,
         parent_id=None if table is None else parent_id(caller, table),
         warnings=() if table is None else warnings_of(execution),
+        cleanup_until_at=None if table is None else cleanup_deadline(execution),
     )
 
 

@@ -102,6 +102,8 @@ def job_view(
         task=options.task,
         expires_at=render_expiry(options.expires_ms),
         expires_after_ms=options.expires_after_ms or None,
+        cleanup_timeout_ms=options.cleanup_timeout_ms or None,
+        hold_key=options.hold_key,
         step_count=0 if options.workflow is None else options.workflow.step_count,
         debounce=None if options.debounce is None else _debounce_view(options.debounce),
         summary=summarize(job.payload) if listed else "",

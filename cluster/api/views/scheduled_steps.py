@@ -35,6 +35,8 @@ def render_steps(workflow: StoredWorkflow, form: Format) -> dict[str, messages.N
             requires=options.requires,
             tags=options.tags,
             expires_after_ms=options.expires_after_ms or None,
+            cleanup_timeout_ms=options.cleanup_timeout_ms or None,
+            hold_key=options.hold_key,
             task=options.task,
         )
     return rendered

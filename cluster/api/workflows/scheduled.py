@@ -30,6 +30,8 @@ _OF_STEPS = (
     "requires",
     "partition_key",
     "concurrency_key",
+    "cleanup_timeout_ms",
+    "hold_key",
 )
 """The settings that have no meaning for an occurrence that no worker runs."""
 _NOT_WITH_STEPS = "has no effect on a job with `steps`: set it on the steps"

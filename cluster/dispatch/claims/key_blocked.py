@@ -8,16 +8,17 @@ are logarithmic in the size of a lane.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 from typing import Final, TypeAlias
 
+from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.model.records import Execution, definition_of
 
 _Place: TypeAlias = tuple[int, int, int, Execution]
 """Due time, sequence, entry number and execution. The first three give the order."""
-_Needs: TypeAlias = tuple[str, tuple[str, ...]]
-"""A task and the required worker tags."""
+_Needs: TypeAlias = tuple[str, tuple[str, ...], KeyRight]
+"""A task, the required worker tags, and the right to the key."""
 _Kind: TypeAlias = tuple[str, str, _Needs]
 """A queue name, a concurrency key, and what a worker needs."""
 _STALE_ALLOWED: Final = 64
@@ -94,7 +95,7 @@ class KeyBlockedSet:
         """Block an execution that was taken out of the ready queue."""
         job = execution.job
         queue, key = job.queue, job.options.concurrency_key
-        needs = (job.options.task, job.options.requires)
+        needs = (job.options.task, job.options.requires, key_right(execution))
         lanes = self._lanes.setdefault(queue, {}).setdefault(key, {})
         lane = lanes.get(needs)
         if lane is None:
@@ -109,10 +110,13 @@ class KeyBlockedSet:
             self._due_times[queue] = _DueTimes()
         self._due_times[queue].add(execution.due_ms)
 
-    def take(self, queue: str, key: str, room: int, limit: int) -> list[Execution]:
-        """Unblock up to `limit` executions of a key that has capacity for `room`."""
+    def take(
+        self, queue: str, key: str, room_for: Callable[[KeyRight], int], limit: int
+    ) -> list[Execution]:
+        """Unblock up to `limit` executions of a key, as far as its capacity for each right goes."""
         taken: list[Execution] = []
-        for lane in self._lanes.get(queue, {}).get(key, {}).values():
+        for (_, _, right), lane in self._lanes.get(queue, {}).get(key, {}).items():
+            room = room_for(right)
             wanted = min(room - lane.back, limit - len(taken))
             for _ in range(min(wanted, lane.waiting)):
                 execution = self._first(lane)

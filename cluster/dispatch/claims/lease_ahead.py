@@ -371,7 +371,7 @@ class LeaseAhead:
             execution = lease.execution
             if execution.token != lease.token or execution.state not in HELD:
                 continue
-            if execution.cancel_requested:
+            if execution.cancel_requested and not execution.cleans_up:
                 self._leases.release_undelivered(execution, lease.token)
             else:
                 wanted.append(lease)

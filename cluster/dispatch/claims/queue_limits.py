@@ -14,11 +14,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
+from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.sizes import delivery_bytes
@@ -60,15 +62,16 @@ class QueueLimiter:
             room = min(room, rate_capacity(configured, now_ms) - self.bound)
         return max(room, 0)
 
-    def key_capacity(self, key: str) -> int:
-        """How many executions of a key may be bound now."""
+    def key_capacity(self, key: str, right: KeyRight) -> int:
+        """How many executions with this right to a key may be bound now."""
         configured = self._state.configured.get(self.queue)
         most = 0 if configured is None else configured.settings.max_concurrency_per_key
         if not most or not key:
             return _UNBOUNDED
         counts = self._state.queues.get(self.queue)
         leased = 0 if counts is None else counts.leased_by_key.get(key, 0)
-        return max(most - leased - self.bound_by_key.get(key, 0), 0)
+        free = self._state.durable.keys.capacity(self.queue, key, right, most, leased)
+        return max(free - self.bound_by_key.get(key, 0), 0)
 
     @property
     def limits_keys(self) -> bool:
@@ -127,6 +130,10 @@ class QueueLimiter:
     def _leased(self) -> int:
         counts = self._state.queues.get(self.queue)
         return 0 if counts is None else counts.leased_to_workers
+
+
+def _key_capacity(limiter: QueueLimiter | None, key: str, right: KeyRight) -> int:
+    return _UNBOUNDED if limiter is None else limiter.key_capacity(key, right)
 
 
 class Taken(NamedTuple):
@@ -201,7 +208,9 @@ class QueueLimits:
                 break
             looked += len(found)
             for execution in found:
-                if limiter.key_capacity(execution.job.options.concurrency_key):
+                if limiter.key_capacity(
+                    execution.job.options.concurrency_key, key_right(execution)
+                ):
                     limiter.bind((execution,))
                     taken.append(execution)
                     free_bytes -= delivery_bytes(execution)
@@ -220,7 +229,7 @@ class QueueLimits:
         for at, execution in enumerate(executions):
             key = execution.job.options.concurrency_key
             of_key[key] = of_key.get(key, 0) + 1
-            if at == room or of_key[key] > limiter.key_capacity(key):
+            if at == room or of_key[key] > limiter.key_capacity(key, key_right(execution)):
                 return [one for one in executions[:at] if one.due_ms < execution.due_ms]
         return list(executions)
 
@@ -299,8 +308,8 @@ class QueueLimits:
         while self._keys_to_check and left > 0:
             (queue, key), _ = self._keys_to_check.popitem(last=False)
             limiter = self._limiters.get(queue)
-            room = _UNBOUNDED if limiter is None else limiter.key_capacity(key)
-            back = self._ready.blocked.take(queue, key, room, left)
+            room_for = partial(_key_capacity, limiter, key)
+            back = self._ready.blocked.take(queue, key, room_for, left)
             left -= 1 + len(back)
             if left <= 0:
                 self._keys_to_check[queue, key] = None  # the key may have more executions

@@ -11,9 +11,10 @@ from typing import Final
 
 from timeball.cluster.state.apply.durable import endings, tables
 from timeball.cluster.state.apply.notifications import counting
+from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.expiry import EXPIRED, expires_by
+from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
 from timeball.cluster.state.model.overlap import first_in_line
 from timeball.cluster.state.model.records import (
     Execution,
@@ -43,6 +44,13 @@ _ACTIVE: Final = JobState.ACTIVE
 _COMPLETED: Final = JobState.COMPLETED
 _CLAIM: Final = TransitionEvent.CLAIM
 _CREATED: Final = EventKind.CREATED
+
+CLEANUP_TIMED_OUT: Final = "cleanup_timed_out"
+CLEANUP_FAILED: Final = "cleanup_failed"
+_UNFINISHED_CLEANUP: Final = {
+    CLEANUP_TIMED_OUT: "its clean-up did not finish within cleanup_timeout_ms",
+    CLEANUP_FAILED: "its clean-up failed: see the error of its last attempt",
+}
 
 
 def add_execution(
@@ -103,19 +111,22 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
         store.events.note_task(job)
     if execution.table is not None:
         tables.resume(store, execution)
+        store.durable.keys.discard(execution)
     store.touched.append(execution)
 
 
 def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_ms: int) -> None:
     """Schedule an execution again for `due_ms`, but not before its previous due time.
 
-    If it would have expired by then, it is skipped instead.
+    If it would have expired by then, it is skipped instead. A clean-up waits until its deadline.
     """
     if execution.state is not _SCHEDULED:  # a late report may shorten a backoff
         due_ms = max(due_ms, execution.due_ms)
     if expires_by(execution, due_ms):
-        skip_as_expired(store, execution, event)
-        return
+        if not execution.cancel_requested or expires_by(execution, store.log_time_ms):
+            skip_as_expired(store, execution, event)
+            return
+        due_ms = expires_ms(execution)
     counts = store.queues[execution.job.queue]
     _leave(store, execution, counts)
     move(execution, event, _SCHEDULED)
@@ -123,6 +134,8 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
     store.pending.add(due_ms, execution)
     if execution.attempts_used:
         store.retrying[execution] = None
+    if execution.table is not None and _keeps_key(store, execution.job, event):
+        store.durable.keys.add(execution)
     _charge_unfinished(store, execution, counts)
     counts.scheduled += 1
     store.touched.append(execution)
@@ -132,6 +145,12 @@ def reschedule(store: Store, execution: Execution, event: TransitionEvent, due_m
         if event is TransitionEvent.REPLAY:
             recurrence.live[execution.nominal_ms] = execution
         _touch_first_in_line(store, execution.job)
+
+
+def _keeps_key(store: Store, job: Job, event: TransitionEvent) -> bool:
+    """A dead letter has given up its key, so its replay waits like a new job."""
+    has_chosen = job.options.hold_key is True and event is not TransitionEvent.REPLAY
+    return has_chosen and has_limited_key(store, job)
 
 
 def finish(
@@ -220,6 +239,20 @@ def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
         endings.abandon(store, table.children.values(), store.scope)
 
 
+def finish_cancelled(store: Store, execution: Execution, event: TransitionEvent) -> None:
+    """End an execution as cancelled. `event` is what ends its lease, if it has one."""
+    event = TransitionEvent.CANCEL if execution.state is _SCHEDULED else event
+    finish(store, execution, event, ExecutionState.CANCELLED)
+    store.counters.cancelled += 1
+
+
+def give_up_cleanup(store: Store, execution: Execution, event: TransitionEvent, why: str) -> None:
+    """End a cancelled execution whose clean-up has not finished, with a warning."""
+    execution.reason = why
+    tables.table_of(store, execution).warn(_UNFINISHED_CLEANUP[why])
+    finish_cancelled(store, execution, event)
+
+
 def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reason: str) -> None:
     """Skip a scheduled occurrence, and record that in its reason and in the totals."""
     store.will_change(execution)
@@ -235,6 +268,9 @@ def skip_occurrence(store: Store, execution: Execution, kind: OutcomeKind, reaso
 def skip_as_expired(store: Store, execution: Execution, event: TransitionEvent) -> None:
     """Skip an execution that has expired, or will expire before its next attempt."""
     store.will_change(execution)
+    if execution.cancel_requested:
+        give_up_cleanup(store, execution, event, CLEANUP_TIMED_OUT)
+        return
     execution.reason = EXPIRED
     finish(store, execution, event, _SKIPPED)
     store.counters.skipped_expired += 1
@@ -287,6 +323,7 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         counts.scheduled -= 1
         if execution.table is not None:
             tables.end_suspension(store, execution)
+            store.durable.keys.discard(execution)
     elif state is _LEASED or state is _RUNNING:
         del store.leased[execution.token]
         counts.leased -= 1

@@ -11,12 +11,8 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
-from timeball.cluster.state.apply.executions import (
-    add_execution,
-    finish,
-    free_key_if_idle,
-    request_cancel,
-)
+from timeball.cluster.state.apply.durable import cleanup, endings
+from timeball.cluster.state.apply.executions import add_execution, free_key_if_idle
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
     UNTIL_ENDED,
@@ -37,7 +33,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES, own_bytes, settings_bytes
-from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
@@ -401,11 +397,11 @@ def _is_valid(store: Store, fields: _Fields, settings: _Settings) -> bool:
 
 def cancel_jobs(store: Store, operation: CancelJobs) -> list[CancelStatus]:
     """Cancel each job. Log order decides a race with a claim."""
-    return [cancel_job(store, job_id) for job_id in operation.jobs]
+    return [cancel_job(store, job_id, operation.force) for job_id in operation.jobs]
 
 
-def cancel_job(store: Store, job_id: int) -> CancelStatus:
-    """Cancel a job's scheduled executions, and ask the workers of the others to stop."""
+def cancel_job(store: Store, job_id: int, force: bool = False) -> CancelStatus:
+    """Cancel a job's executions. `force` skips their clean-ups, also of a cancelled job."""
     job = store.job_to_change(job_id)
     if job is None:
         return CancelStatus.UNKNOWN
@@ -415,25 +411,22 @@ def cancel_job(store: Store, job_id: int) -> CancelStatus:
         store.end_timetable(job)
         job.state = JobState.CANCELLED
         store.events.of_job(job, EventKind.JOB_CANCELLED)
-        for execution in store.executions_of(job):
-            store.will_change(execution)
-            if execution.state is ExecutionState.SCHEDULED:
-                finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
-                store.counters.cancelled += 1
-            elif _held(execution):
-                request_cancel(store, execution)
-        free_key_if_idle(store, job)
+    elif not force:
+        return _cancel_status(store, job)
+    for execution in store.executions_of(job):
+        store.will_change(execution)
+        if execution.state not in TERMINAL:
+            cleanup.cancel(store, execution, force=force)
+        elif force and execution.state is ExecutionState.CANCELLED and execution.table is not None:
+            endings.skip_cleanups_of_children(store, execution.table)
+    free_key_if_idle(store, job)
     return _cancel_status(store, job)
 
 
 def _cancel_status(store: Store, job: Job) -> CancelStatus:
     executions = store.executions_of(job)
-    if any(_held(execution) for execution in executions):
+    if any(execution.state not in TERMINAL for execution in executions):
         return CancelStatus.REQUESTED
     if job.recurrence is None and executions[0].state is not ExecutionState.CANCELLED:
         return CancelStatus.FINISHED
     return CancelStatus.CANCELLED
-
-
-def _held(execution: Execution) -> bool:
-    return execution.state in (ExecutionState.LEASED, ExecutionState.RUNNING)

@@ -23,8 +23,14 @@ from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.apply.annotations import set_progress
 from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import room
-from timeball.cluster.state.apply.executions import finish, lease_execution, reschedule
+from timeball.cluster.state.apply.durable import cleanup, room
+from timeball.cluster.state.apply.executions import (
+    CLEANUP_FAILED,
+    finish,
+    give_up_cleanup,
+    lease_execution,
+    reschedule,
+)
 from timeball.cluster.state.apply.queues import admit
 from timeball.cluster.state.apply.timetables import died
 from timeball.cluster.state.indexes.dedup import RememberedClaim
@@ -416,9 +422,8 @@ def _release_attempt(store: Store, execution: Execution) -> None:
     """End the latest attempt without counting it."""
     due_ms = execution.due_ms if is_unstarted_reservation(execution) else store.log_time_ms
     refund_attempt(store, execution, Outcome.RELEASED, 0, b"")
-    if execution.cancel_requested:
-        finish(store, execution, TransitionEvent.RELEASE, ExecutionState.CANCELLED)
-        store.counters.cancelled += 1
+    if execution.cancel_requested and not execution.cleans_up:
+        cleanup.resume_or_end(store, execution, TransitionEvent.RELEASE)
     else:
         reschedule(store, execution, TransitionEvent.RELEASE, due_ms)
         shed_details(store, execution)
@@ -503,10 +508,12 @@ def _retry_or_die(
 ) -> None:
     """Retry, dead-letter or cancel an execution after a failed or expired attempt."""
     policy = retry_of(execution)
-    if execution.cancel_requested:
-        finish(store, execution, event, ExecutionState.CANCELLED)
-        store.counters.cancelled += 1
-    elif reason := _dead_reason(policy, execution, attempt, non_retryable):
+    reason = _dead_reason(policy, execution, attempt, non_retryable)
+    if execution.cancel_requested and not execution.cleans_up:
+        cleanup.resume_or_end(store, execution, event)
+    elif reason and execution.cancel_requested:
+        give_up_cleanup(store, execution, event, CLEANUP_FAILED)
+    elif reason:
         execution.reason = reason
         finish(store, execution, event, ExecutionState.DEAD)
         store.counters.died += 1

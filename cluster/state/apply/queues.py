@@ -14,8 +14,9 @@ rounding error accumulates. A lease that is released unused stays charged.
 
 from __future__ import annotations
 
+from timeball.cluster.state.indexes.key_holders import key_right
 from timeball.cluster.state.model.counts import ConfiguredQueue
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,
@@ -99,6 +100,13 @@ def is_draining(store: Store, queue: str) -> bool:
     return configured is not None and configured.settings.state == DRAINING
 
 
+def has_limited_key(store: Store, job: Job) -> bool:
+    """Return whether a job has a concurrency key that its queue limits."""
+    configured = store.configured.get(job.queue)
+    limit = 0 if configured is None else configured.settings.max_concurrency_per_key
+    return limit > 0 and job.options.concurrency_key != ""
+
+
 def admit(store: Store, execution: Execution) -> bool:
     """Return whether the queue's settings allow this lease now. If so, charge the rate limit."""
     job = execution.job
@@ -111,8 +119,10 @@ def admit(store: Store, execution: Execution) -> bool:
     if settings.max_concurrency and counts.leased_to_workers >= settings.max_concurrency:
         return False
     per_key, key = settings.max_concurrency_per_key, job.options.concurrency_key
-    if per_key and counts.leased_by_key.get(key, 0) >= per_key:
-        return False
+    if per_key and key:
+        leased = counts.leased_by_key.get(key, 0)
+        if store.durable.keys.capacity(job.queue, key, key_right(execution), per_key, leased) <= 0:
+            return False
     rate = settings.rate_limit
     if rate is not None:
         now_ms = store.log_time_ms

@@ -24,9 +24,9 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
-from timeball.cluster.state.model.workflows import RESET
+from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
-from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS
+from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS, WAITING_RUNS
 from timeball.cluster.state.schema.limits import INSTRUCTION_KEPT_MS, TRIM_STEP
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
@@ -89,7 +89,7 @@ def _trim_to_budget(store: Store, steps: int) -> None:
     for _ in range(min(steps, len(store.dead))):
         if memory.dead <= allowed or _is_about_to_resume(store):
             break
-        delete_dead(store, next(iter(store.dead)), RETENTION)
+        _remove_oldest_dead(store)
     allowed = allowed_bytes(store, store.keys.size, _KEYS_PART)
     store.counters.keys_forgotten += store.keys.shrink(allowed, steps)
     store.count_other_bytes()
@@ -137,7 +137,30 @@ def _trim_dead(store: Store, steps: int) -> None:
             return
         if _is_about_to_resume(store):
             return
-        delete_dead(store, next(iter(dead)), RETENTION)
+        _remove_oldest_dead(store)
+
+
+def _remove_oldest_dead(store: Store) -> None:
+    """A durable step that a waiting run will resume becomes the newest dead letter instead."""
+    oldest = next(iter(store.dead))
+    step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
+    if step is None or not is_awaited_by_run(store, step[0].workflow):
+        delete_dead(store, oldest, RETENTION)
+        return
+    store.will_change(oldest)
+    oldest.finished_ms = store.log_time_ms  # dead letters are in this order
+    store.dead.move_to_end(oldest)
+
+
+def is_awaited_by_run(store: Store, workflow: Workflow) -> bool:
+    """Return whether an ended workflow's occurrence was replayed, and waits to resume it."""
+    started_by = workflow.started_by
+    if started_by is None or store.level < WAITING_RUNS:
+        return False
+    run = store.execution(started_by[0], started_by[1])
+    if run is None or run.state is not ExecutionState.SCHEDULED:
+        return False
+    return workflow_id_of(run) == workflow.id
 
 
 def _is_about_to_resume(store: Store) -> bool:

@@ -56,6 +56,8 @@ def _rewind_execution(store: Store, execution: Execution, from_ms: int) -> None:
     delay_ms = _delay_while_ahead(execution, now_ms, from_ms)
     if execution.due_ms > now_ms:
         due_ms = min(execution.due_ms, _due_ms(execution, now_ms, delay_ms))
+        if execution.table is not None and execution.table.cleanup is not None:
+            due_ms = min(due_ms, now_ms + execution.table.cleanup.timeout_ms)
         if execution.state is ExecutionState.SCHEDULED and due_ms != execution.due_ms:
             store.pending.discard(execution.due_ms, execution)
             store.pending.add(due_ms, execution)

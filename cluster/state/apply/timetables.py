@@ -7,12 +7,11 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget, catchup_budget
+from timeball.cluster.state.apply.durable import cleanup
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
     count_outcomes,
-    finish,
-    request_cancel,
     skip_as_expired,
     skip_occurrence,
     withdraw,
@@ -234,7 +233,8 @@ def skip_expired_of(store: Store, recurrence: Recurrence) -> None:
     """Skip the occurrences of a job that have expired, or will have when they are due."""
     for _, execution in sorted(recurrence.live.items()):
         at_ms = max(execution.due_ms, store.log_time_ms)
-        if execution.state is _SCHEDULED and expires_by(execution, at_ms):
+        waits = execution.state is _SCHEDULED and not execution.cancel_requested
+        if waits and expires_by(execution, at_ms):
             skip_as_expired(store, execution, TransitionEvent.SKIP)
 
 
@@ -245,12 +245,11 @@ def _supersede(store: Store, execution: Execution) -> None:
     if execution.state is not _SCHEDULED:
         if not execution.cancel_requested:
             store.will_change(execution)
-            request_cancel(store, execution, SUPERSEDED)
+            cleanup.cancel(store, execution, SUPERSEDED)
     elif execution.token:
         store.will_change(execution)
         execution.reason = SUPERSEDED
-        finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
-        store.counters.cancelled += 1
+        cleanup.cancel(store, execution, SUPERSEDED)
     else:
         skip_occurrence(store, execution, OutcomeKind.SKIPPED, SUPERSEDED)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply.durable import cleanup
 from timeball.cluster.state.apply.durable.tables import wake
-from timeball.cluster.state.apply.executions import finish, request_cancel
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job
 from timeball.cluster.state.archived_letters import letters_moved, replay_archived
@@ -15,7 +15,6 @@ from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.overlap import first_in_line
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
-from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema.operations import Change, ReplayArchived, UpdateJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
@@ -32,18 +31,14 @@ _NOT_REPLAYED: Final = {
 }
 
 
-def cancel(store: Store, execution: Execution, why: str) -> None:
+def cancel(store: Store, execution: Execution, why: str, *, force: bool) -> None:
     """Cancel a one-shot job, or one run of a schedule. The schedule goes on."""
-    waits = execution.state is ExecutionState.SCHEDULED
-    if waits:
+    if execution.state is ExecutionState.SCHEDULED:
         execution.reason = why
     if execution.job.recurrence is None:
-        cancel_job(store, execution.job.id)
-    elif waits:
-        finish(store, execution, TransitionEvent.CANCEL, ExecutionState.CANCELLED)
-        store.counters.cancelled += 1
+        cancel_job(store, execution.job.id, force)
     else:
-        request_cancel(store, execution, why)
+        cleanup.cancel(store, execution, why, force=force)
 
 
 def run_now(store: Store, execution: Execution, why: str) -> str:

@@ -12,7 +12,15 @@ from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.expiry import expires_by
 from timeball.cluster.state.model.records import Execution, ExecutionState, JobState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.bulk import MOVE, RETRY, RUN_NOW, BulkRequest
+from timeball.cluster.state.schema.bulk import (
+    CANCEL,
+    EMPTY,
+    FORCE_CANCEL,
+    MOVE,
+    RETRY,
+    RUN_NOW,
+    BulkRequest,
+)
 
 RUNNING: Final = "running"
 SCHEDULE: Final = "schedule"
@@ -25,6 +33,8 @@ JOB_CANCELLED: Final = "job_cancelled"
 EXPIRED: Final = "expired"
 NO_ROOM: Final = "no_room"
 SUSPENDED: Final = "suspended"
+CLEANING_UP: Final = "cleaning_up"
+HANDLED: Final = "handled_by_parent"
 
 
 def obstacle(
@@ -39,9 +49,14 @@ def obstacle(
         return _to_retry(execution, now_ms, workflows)
     if execution.state in TERMINAL:
         return STATE_CHANGED
+    if execution.state is not ExecutionState.SCHEDULED and not request.stops_running:
+        return RUNNING
+    if execution.table is not None and execution.table.cleanup is not None:
+        if request.kind in (CANCEL, EMPTY):
+            return CLEANING_UP
+        if request.kind == FORCE_CANCEL:
+            return ""
     if execution.state is not ExecutionState.SCHEDULED:
-        if not request.stops_running:
-            return RUNNING
         return ALREADY_DONE if execution.cancel_requested else ""
     if request.kind == MOVE:
         return _to_move(execution, request.to_queue, workflows, keys)
@@ -80,6 +95,8 @@ def _to_move(execution: Execution, queue: str, workflows: Workflows, keys: Idemp
         return SCHEDULE
     if job.id in workflows.steps_by_job:
         return WORKFLOW_STEP
+    if execution.table is not None and execution.table.holds_key:
+        return QUEUE_KEY
     held = keys.kept(job.id)
     is_unique_in_queue = held is not None and isinstance(held.name, tuple)
     return QUEUE_KEY if is_unique_in_queue or job.options.debounce is not None else ""

@@ -98,9 +98,8 @@ def _apply(store: Store, action: BulkAction, job_id: int, nominal_ms: int, why: 
         return effects.move(store, execution, request.to_queue, why)
     if request.kind == bulk.RUN_NOW:
         return effects.run_now(store, execution, why)
-    was_waiting = execution.state is ExecutionState.SCHEDULED
-    effects.cancel(store, execution, why)
-    return "" if was_waiting else _ASKED_TO_STOP
+    effects.cancel(store, execution, why, force=request.kind == bulk.FORCE_CANCEL)
+    return "" if execution.state is ExecutionState.CANCELLED else _ASKED_TO_STOP
 
 
 def _end(store: Store, action: BulkAction, state: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from heapq import heappush
 from typing import NamedTuple
 
+from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.model.records import Execution
 
@@ -31,7 +32,16 @@ class Shortage(NamedTuple):
 class DurableIndex:
     """Finds durable executions without a scan. It is rebuilt when a snapshot is loaded."""
 
-    __slots__ = ("_memory", "abandoned", "debtors", "debts", "holders", "shortages", "suspended")
+    __slots__ = (
+        "_memory",
+        "abandoned",
+        "debtors",
+        "debts",
+        "holders",
+        "keys",
+        "shortages",
+        "suspended",
+    )
 
     def __init__(self, memory: MemoryAccount) -> None:
         self._memory = memory
@@ -46,6 +56,7 @@ class DurableIndex:
         """The sum of `Table.debt`, and the executions that have one, for each queue with any."""
         self.shortages: list[Shortage] = []
         """Only within one entry."""
+        self.keys = KeyHolders()
 
     def add(self, execution: Execution) -> None:
         """Add an unfinished execution that was loaded with its table."""
@@ -57,6 +68,8 @@ class DurableIndex:
             heappush(self.abandoned, execution.job.id)
         if table.overdraws:
             self.holders[execution] = None
+        if table.holds_key:
+            self.keys.add(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
 

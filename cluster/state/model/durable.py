@@ -23,6 +23,7 @@ from timeball.cluster.state.schema.durable import (
     Checkpoint,
     CheckpointKind,
     CheckpointStatus,
+    Cleanup,
     Message,
     Parent,
     TableRecord,
@@ -50,15 +51,20 @@ class Table:
         "checkpoint_bytes",
         "checkpoints",
         "children",
+        "cleanup",
         "debt",
+        "failure_reported",
         "generation",
         "has_suspended",
+        "holds_key",
+        "key_lender",
         "mailbox_bytes",
         "overdraws",
         "parent",
         "queues",
         "recent_failures",
         "scope",
+        "skips_cleanup",
         "suspended",
         "unread",
         "waiting_for",
@@ -105,6 +111,16 @@ class Table:
         self.warnings: tuple[str, ...] = ()
         """The latest distinct ones, oldest first."""
         self.warning_bytes = 0
+        self.cleanup: Cleanup | None = None
+        """Set from a cancellation after which it may clean up, until that is skipped."""
+        self.skips_cleanup = False
+        """It was abandoned by a forced cancellation."""
+        self.holds_key = False
+        """It is scheduled, and counts against the limit of its concurrency key."""
+        self.key_lender: tuple[int, int] | None = None
+        """The nearest ancestor that holds the same key while it waits, as (job, nominal time)."""
+        self.failure_reported = False
+        """It is dead, and its parent was still there to handle that."""
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -124,6 +140,11 @@ class Table:
             dict(self.queues),
             self.scope,
             self.warnings,
+            self.cleanup,
+            self.skips_cleanup,
+            self.holds_key,
+            self.key_lender,
+            self.failure_reported,
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -153,6 +174,9 @@ class Table:
         table.queues, table.scope = dict(record.queues), record.scope
         for warning in record.warnings:
             table.warn(warning)
+        table.cleanup, table.skips_cleanup = record.cleanup, record.skips_cleanup
+        table.holds_key, table.key_lender = record.holds_key, record.key_lender
+        table.failure_reported = record.failure_reported
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -160,6 +184,8 @@ class Table:
         checkpoints = [_rewound(one, now_ms) for one in self.checkpoints.values()]
         messages = [replace(one, sent_ms=min(one.sent_ms, now_ms)) for one in self.messages]
         self._fill(checkpoints, messages, self._past_message_ids)
+        if self.cleanup is not None and self.cleanup.cancelled_ms > now_ms:
+            self.cleanup = replace(self.cleanup, cancelled_ms=now_ms)
 
     @property
     def size(self) -> int:

@@ -2,6 +2,8 @@
 
 An execution that would become due at or after its expiry is skipped at once, so every scheduled
 execution is due before it expires. If no worker claims it in time, a timer on the leader skips it.
+
+For a cancelled execution that may clean up, the expiry is the deadline of its clean-up.
 """
 
 # Compiled with mypyc.
@@ -16,14 +18,18 @@ from timeball.cluster.state.schema.defaults import NO_OPTIONS
 EXPIRED: Final = "expired"
 """The reason recorded for an execution that was skipped because it expired."""
 NEVER_MS: Final = 0
+_GRACE_MS: Final = 10_000
+"""How long a cancelled execution that will clean up may take to store its running checkpoints."""
 
 
 def expires_ms(execution: Execution) -> int:
     """Return an execution's expiry in epoch milliseconds, or `NEVER_MS`."""
-    options = execution.job.options
+    options, table = execution.job.options, execution.table
+    if table is not None and table.cleanup is not None:
+        return table.cleanup.deadline_ms
     if options is NO_OPTIONS:
         return NEVER_MS
-    if execution.table is not None and execution.table.has_suspended:
+    if table is not None and table.has_suspended:
         return NEVER_MS  # it started in time, and chose to wait
     at_ms, after_ms = options.expires_ms, options.expires_after_ms
     # A backfill is requested long after its nominal time.
@@ -36,3 +42,13 @@ def expires_ms(execution: Execution) -> int:
 def expires_by(execution: Execution, instant_ms: int) -> bool:
     """Return whether an execution has expired at `instant_ms`."""
     return NEVER_MS < expires_ms(execution) <= instant_ms
+
+
+def may_run_on(execution: Execution, now_ms: int) -> bool:
+    """Return whether the worker of a cancelled execution should not interrupt it yet."""
+    cleanup = None if execution.table is None else execution.table.cleanup
+    if cleanup is None:
+        return False
+    if execution.cleans_up:
+        return now_ms < cleanup.deadline_ms
+    return now_ms < cleanup.cancelled_ms + min(_GRACE_MS, cleanup.timeout_ms // 2)

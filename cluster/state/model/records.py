@@ -176,6 +176,12 @@ class Execution:
         return self.latest.outcome is Outcome.SUSPENDED
 
     @property
+    def cleans_up(self) -> bool:
+        """Whether it is cancelled, and its latest lease was granted for its clean-up."""
+        cleanup = None if self.table is None else self.table.cleanup
+        return cleanup is not None and self.token > cleanup.token
+
+    @property
     def token(self) -> int:
         """The latest fencing token, also after its lease has ended; 0 before the first claim."""
         tries = self.tries

@@ -8,7 +8,8 @@ import msgspec
 
 from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
 
-CANCEL, EMPTY, RUN_NOW, RETRY, MOVE = KINDS = ("cancel", "empty", "run_now", "retry", "move")
+KINDS: Final = ("cancel", "empty", "run_now", "retry", "move", "force_cancel")
+CANCEL, EMPTY, RUN_NOW, RETRY, MOVE, FORCE_CANCEL = KINDS  # the last skips clean-ups; level 10
 RUNNING, FINISHED, STOPPED, FAILED = STATES = ("running", "finished", "stopped", "failed")
 
 MAX_RUNNING: Final = 20
@@ -42,7 +43,7 @@ class BulkRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
             and len(self.filter) <= MAX_FILTER_CHARS
             and max(len(self.queue), len(self.to_queue)) <= MAX_QUEUE_CHARS
             and bool(self.to_queue) is (self.kind == MOVE)
-            and (self.kind == CANCEL or not self.stops_running)
+            and (self.kind in (CANCEL, FORCE_CANCEL) or not self.stops_running)
         )
 
 

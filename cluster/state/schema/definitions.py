@@ -137,6 +137,8 @@ OPTION_LEVELS: dict[str, int] = {
     "task": feature_levels.TASKS,
     "workflow": feature_levels.WORKFLOWS,
     "debounce": feature_levels.DEBOUNCE,
+    "cleanup_timeout_ms": feature_levels.CLEANUP,
+    "hold_key": feature_levels.HELD_KEYS,
 }
 """The feature level of each field of `Options` that was added after level 1."""
 
@@ -149,6 +151,9 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ms), or `expires_after_ms` after the nominal time; 0 means no limit. `tags` are labels for
     searching. Both tuples are sorted and have no duplicates. A claim that names tasks must name
     `task`, if it is set. A job with a `workflow` is never claimed.
+
+    With `cleanup_timeout_ms`, see `apply.durable.cleanup`. With `hold_key`, an execution counts
+    against its key's limit while it waits; None means that the user has not chosen.
     """
 
     concurrency_key: str = ""
@@ -159,6 +164,8 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     task: str = ""
     workflow: StoredWorkflow | None = None
     debounce: Debounce | None = None
+    cleanup_timeout_ms: int = 0
+    hold_key: bool | None = None
 
     def stored(self) -> tuple[object, ...]:
         """Return the fields as snapshots and request fingerprints contain them.

@@ -51,7 +51,7 @@ class CheckpointStatus(enum.IntEnum):
     TIMED_OUT = 2
     """A receive got no message before its deadline."""
     FAILED = 3
-    """The child of a call did not succeed."""
+    """The child of a call did not succeed, or any wait was `INTERRUPTED`."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -97,6 +97,10 @@ CHILD_EXPIRED: Final = "ChildExpired"
 CHILD_RESULT_TOO_LARGE: Final = "ChildResultTooLarge"
 CHILD_UNKNOWN: Final = "ChildUnknown"
 """The child ended and left memory while its parent was only in the archive."""
+INTERRUPTED: Final = "$cancelled"
+"""The error of any checkpoint that was pending when its execution began to clean up."""
+OWN_PREFIX: Final = "$"
+"""Starts the names of the checkpoints that a worker writes for its own purposes."""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -116,6 +120,19 @@ class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     checkpoint: str
 
 
+class Cleanup(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A cancellation after which the execution may clean up, in the leases after `token`."""
+
+    cancelled_ms: int
+    timeout_ms: int
+    token: int
+
+    @property
+    def deadline_ms(self) -> int:
+        """The log time at which the execution ends without finishing its clean-up."""
+        return min(self.cancelled_ms + self.timeout_ms, MAX_TIME_MS)
+
+
 class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The stored fields of a `model.durable.Table`, which explains them."""
 
@@ -133,7 +150,12 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     debt: int = 0  # feature level 9, like the next two
     queues: dict[int, tuple[str, ...]] = {}
     scope: Scope = ()
-    warnings: tuple[str, ...] = ()  # feature level 10
+    warnings: tuple[str, ...] = ()  # feature level 10, like the next five
+    cleanup: Cleanup | None = None
+    skips_cleanup: bool = False
+    holds_key: bool = False
+    key_lender: tuple[int, int] | None = None
+    failure_reported: bool = False
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -166,7 +188,8 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The execution waits until one of the checkpoints `waiting_for` is settled or, if none is named,
     for `delay_ms`. With `restart` (MessagePack), it first drops its checkpoints and stores that
     value as `RESTART_NAME`. `started_ms` and `output` are as in a success. If it names no
-    checkpoint to wait for, it first removes those in `drop`.
+    checkpoint to wait for, it first removes those in `drop`. `cleaned_up` instead ends an
+    execution that has been cleaning up.
     """
 
     job: int
@@ -177,7 +200,8 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
     restart: bytes | None = None
     started_ms: int = 0
     output: bytes = b""
-    drop: tuple[str, ...] = ()  # feature level 10
+    drop: tuple[str, ...] = ()  # feature level 10, like the next
+    cleaned_up: bool = False
 
 
 class Annotation(msgspec.Struct, frozen=True, array_like=True, gc=False):

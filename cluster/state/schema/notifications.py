@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.schema.definitions import NewJob
 
@@ -45,6 +46,9 @@ def matches(patterns: tuple[str, ...], names: Iterable[str]) -> bool:
         for name in names
         for pattern in patterns
     )
+
+
+_LEVEL_6_OPTIONS: Final = 8
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -146,3 +150,11 @@ class NotificationRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     incident: Incident | None = None
     last: Sent | None = None
     test: Sent | None = None
+
+    def stored(self) -> NotificationRule:
+        """Return the rule for a snapshot. Job options after level 6 are left out while unused."""
+        job = self.definition.job
+        if job.options is None:
+            return self
+        fields = astuple(job.options)[: max(len(job.options.stored()), _LEVEL_6_OPTIONS)]
+        return replace(self, definition=replace(self.definition, job=replace(job, options=fields)))

@@ -23,7 +23,7 @@ import msgspec
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
 from timeball.cluster.state.schema.budget import Budget
-from timeball.cluster.state.schema.bulk import BulkRequest
+from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Timetable
@@ -93,11 +93,19 @@ class CreateJobs(Operation, frozen=True, tag=1):
 
 
 class CancelJobs(AdminOperation, frozen=True, tag=2):
-    """Cancel jobs by id. Result: one `CancelStatus` per job."""
+    """Cancel jobs by id. Result: one `CancelStatus` per job.
+
+    With `force` (level 10), neither their executions nor their children clean up.
+    """
 
     ITEMS = "jobs"
 
     jobs: Sequence[int]
+    force: bool = False
+
+    def required_level(self) -> int:
+        """Return the level of clean-ups, if they are skipped."""
+        return feature_levels.CLEANUP if self.force else self.LEVEL
 
 
 class Claim(Operation, frozen=True, tag=3):
@@ -746,6 +754,10 @@ class StartBulk(AdminOperation, frozen=True, tag=46):
 
     request: BulkRequest
 
+    def required_level(self) -> int:
+        """Return the level of clean-ups, if the action skips them."""
+        return feature_levels.CLEANUP if self.request.kind == FORCE_CANCEL else self.LEVEL
+
 
 class StepBulk(Operation, frozen=True, tag=47):
     """Apply step `number` of a bulk action, unless it has been applied. Result: `ChangeStatus`.
@@ -851,6 +863,8 @@ class Suspend(Operation, frozen=True, tag=62):
 
     def required_level(self) -> int:
         """Return the level that the operation or one of its items needs."""
+        if any(item.cleaned_up for item in self.items):
+            return feature_levels.CLEANUP
         return feature_levels.REPLAY_FACTS if any(item.drop for item in self.items) else self.LEVEL
 
 

@@ -59,7 +59,7 @@ class CancelStatus(enum.IntEnum):
     CANCELLED = 0
     """No execution of the job is running, and none will start."""
     REQUESTED = 1
-    """An execution is leased. Its worker is notified at its next heartbeat."""
+    """An execution cleans up, or is leased. Its worker is notified at its next heartbeat."""
     FINISHED = 2
     """The job had already ended another way; nothing changed."""
     UNKNOWN = 3
@@ -213,6 +213,8 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     """For `NO_ROOM`: one of `NO_ROOM`, or a child's `DRAINING` or `TOO_MANY_REQUIREMENTS`."""
     suspend: bool = False
     """The next value may be refused, so the worker should suspend before it computes one."""
+    renewed: bool = False
+    """The write has started the count of attempts again."""
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):

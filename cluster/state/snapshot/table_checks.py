@@ -27,6 +27,8 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         and all(statuses.get(name) is CheckpointStatus.PENDING for name in record.waiting_for)
         and all(statuses.get(name) in _FAILURES for name in record.recent_failures)
         and not (execution.state in TERMINAL and (record.abandoned or record.overdraws))
+        and (execution.state is ExecutionState.SCHEDULED or not record.holds_key)
+        and (execution.cancel_requested or record.cleanup is None)
         and (record.debt == 0 if execution.state in TERMINAL else record.debt >= 0)
     ):
         return False
@@ -34,7 +36,9 @@ def is_valid_table(execution: Execution, record: TableRecord) -> bool:
         return not record.waiting_for
     if execution.state is not ExecutionState.SCHEDULED or not execution.resumes:
         return False
-    return not record.waiting_for or execution.due_ms >= table.due_ms_of(record.waiting_for)
+    if not record.waiting_for or record.cleanup is not None:  # which is due by its deadline
+        return True
+    return execution.due_ms >= table.due_ms_of(record.waiting_for)
 
 
 def _is_valid(checkpoint: Checkpoint) -> bool:

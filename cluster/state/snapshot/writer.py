@@ -281,7 +281,7 @@ class SnapshotWriter(ChangeListener):
         for action in self._bulk_actions:
             yield sections.BULK_ACTIONS, _encode(action)
         for rule in self._notification_rules:
-            yield sections.NOTIFICATION_RULES, _encode(rule)
+            yield sections.NOTIFICATION_RULES, _encode(rule.stored())
         for letter_part in self._staged_letter:
             yield sections.STAGED_LETTER, _encode(letter_part)
 

@@ -139,6 +139,8 @@ OPTIONS = [
     Options(expires_after_ms=2_000),
     Options(task="send"),
     Options("tenant-1", task="é"),
+    Options("tenant-1", cleanup_timeout_ms=4_000, hold_key=True),
+    Options(cleanup_timeout_ms=60_000),
 ]
 KEY_RULES = [
     None,
@@ -280,7 +282,9 @@ class Recorder:
         targets = [one for one in everything if one.table] or everything
         target = rng.choice(rng.choice([targets, targets, everything]))
         names = list(target.table.checkpoints) if target.table else []
-        match rng.randrange(13):
+        match rng.randrange(14):
+            case 13:
+                return CancelJobs([target.job.id], rng.random() < 0.2)
             case 12:
                 notes = blob(rng, 0, 9, 2_000), (f"é{rng.randrange(30)}",) * rng.randrange(3)
                 items = [durable.Annotation(*hold, *notes) for hold in self.holds()]
@@ -328,7 +332,7 @@ class Recorder:
         pending = [one.name for one in stored if not one.finished_ms or rng.random() < 0.1]
         restart = blob(rng, 1, 90) if rng.random() < 0.1 else None
         delay_ms, output = rng.choice([0, 700]), blob(rng, 0, 30)
-        rest = delay_ms, restart, self.now_ms, output, self.unwanted()
+        rest = delay_ms, restart, self.now_ms, output, self.unwanted(), rng.random() < 0.2
         return durable.Suspension(*hold, tuple(pending), *rest)
 
     def apply(self, index: int, operations: list[AnyOperation]) -> None:

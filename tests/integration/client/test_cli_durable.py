@@ -7,7 +7,7 @@ import time
 import pytest
 from click.testing import CliRunner
 
-from timeball.client import Failure, SyncClient
+from timeball.client import Failure, NewJob, SyncClient
 from timeball.client.cli import main
 from timeball.client.messages import CheckpointWrite, NewStep, Suspension
 
@@ -87,6 +87,32 @@ def test_cli_does_not_call_resumptions_attempts(urls, cli):
         assert " 1/5 " in listed
     cancel = ("job", "cancel", "--queue", "cli-resumed", "--state", "suspended", "--yes")
     assert "1 matched, 1 cancelled" in cli(*cancel)
+
+
+def test_cli_cancels_the_children_of_a_dead_parent_and_skips_their_cleanup(urls, cli):
+    with SyncClient(urls) as client:
+
+        def claim():
+            [held] = client.claim(worker="w", queue="cli-orphans", wait_ms=20_000).executions
+            return held.execution_id, held.token
+
+        parent = client.create(queue="cli-orphans")
+        hold, job = claim(), NewJob(queue="cli-orphans", cleanup_timeout_ms=3_600_000)
+        client.write_checkpoints([CheckpointWrite(*hold, "child", "call", job=job)])
+        client.fail([Failure(*hold, non_retryable=True, warnings=("look\x1b[2J",))])
+        child = claim()
+        client.write_checkpoints([CheckpointWrite(*child, "approval", "receive")])
+        client.suspend([Suspension(*child, ["approval"], progress=40)])
+    strong = ("--consistency", "strong")
+    assert "look\\x1b[2J" in cli("execution", "get", parent.execution_id, *strong)
+    assert "40%" in cli("execution", "get", child[0], *strong)
+    command = ("job", "cancel", parent.job_id)
+    assert f"timeball {' '.join(command)} --children" in cli(*command, exit_code=1)
+    assert "children cancelled: 1" in cli(*command, "--children")
+    assert "cleans up until" in cli("execution", "get", child[0], *strong)
+    child_job = child[0].partition("-")[0]
+    assert "--force skips that" in cli("job", "cancel", child_job)
+    assert "is cancelled" in cli("job", "cancel", child_job, "--force")
 
 
 def test_cli_suggests_a_search_and_calls_a_queue_without_workers_stuck(urls, cli):

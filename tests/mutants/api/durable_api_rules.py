@@ -35,7 +35,7 @@ RULES = (
         "cluster/api/archive/letter_records.py::may_replay_run",
         "_is_near_retention(state, related)",
         "False",
-        ["test_run_is_not_replayed_if_retention_could_remove_its_steps"],
+        ["test_run_is_not_replayed_below_level_10_if_retention_could_remove_its_steps"],
     ),
     Mutant(
         "message-key-reaches-a-hidden-queue",

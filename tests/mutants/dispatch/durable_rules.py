@@ -126,7 +126,7 @@ RULES = (
     Mutant(
         "durable-waits-for-the-past",
         "An execution does not wait for a checkpoint that is already settled.",
-        f"{DURABLE}/suspension.py::_suspend",
+        f"{DURABLE}/suspension.py::_wait",
         "all(one.status is CheckpointStatus.PENDING for one in settled)",
         "True",
         ["test_message_just_before_the_suspension_makes_it_due_at_once"],

@@ -183,8 +183,8 @@ DISPATCH = (
         "uncommitted-claims-not-counted-per-key",
         "Executions bound to uncommitted claims also count toward their key.",
         f"{QUEUE_LIMITS}::QueueLimiter.key_capacity",
-        "most - leased - self.bound_by_key.get(key, 0)",
-        "most - leased",
+        "free - self.bound_by_key.get(key, 0)",
+        "free",
         [RANDOM],
     ),
     Mutant(

@@ -157,8 +157,8 @@ ONE_AT_A_TIME = (
         "running-is-not-cancelled",
         "Under cancel_running, the holder is asked to stop.",
         f"{TIMETABLES}::_supersede",
-        "request_cancel(store, execution, SUPERSEDED)",
-        "pass",
+        "if not execution.cancel_requested:",
+        "if False:",
         ["test_overlap_cancel_running_requests_a_cancel_and_keeps_the_newest_waiting"],
     ),
     Mutant(

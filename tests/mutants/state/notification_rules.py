@@ -38,9 +38,9 @@ RULES = (
     Mutant(
         "notify-about-job-of-notification",
         "No rule counts the death of a job that a notification's task has enqueued.",
-        f"{STATE}/counting.py::execution_ended",
-        " and not _stems_from_notification(job.payload)",
-        "",
+        f"{STATE}/counting.py::_count_death",
+        "not _stems_from_notification(job.payload)",
+        "True",
         ["test_job_that_a_notification_enqueues_notifies_nobody"],
     ),
     Mutant(
@@ -110,7 +110,7 @@ RULES = (
     Mutant(
         "notify-mail-unverified",
         "A login is sent only to a mail server whose certificate is valid.",
-        f"{CLIENT}/mail.py::Mailer.send",
+        f"{CLIENT}/mail.py::Mailer._send_some",
         "context=self._trust",
         "",
         ["test_mail_is_not_sent_without_verified_encryption_or_with_a_wrong_login"],

@@ -13,7 +13,13 @@ from typing import Any
 from mutants.dispatch import task_rules, timetable_rules
 from mutants.mutant import Mutant
 from mutants.raft import change_rules, flow_rules
-from mutants.state import debounce_rules, idempotency_rules, outbox_rules, workflow_rules
+from mutants.state import (
+    debounce_rules,
+    idempotency_rules,
+    lifecycle_rules,
+    outbox_rules,
+    workflow_rules,
+)
 
 ROOT = Path(__file__).parents[3]
 _OTHERS = (
@@ -32,6 +38,12 @@ _OTHERS = (
     "outbox-stale-send-is-accepted",
     "truncated-change-stays",
     "removed-node-is-not-notified",
+    "cancel-skips-the-cleanup",
+    "waits-outlive-the-cancellation",
+    "waiting-holder-frees-its-key",
+    "holder-blocks-its-children",
+    "progress-renews-nothing",
+    "last-progress-is-dropped",
 )
 BY_NAME: dict[str, Mutant] = {
     mutant.name: mutant
@@ -41,6 +53,7 @@ BY_NAME: dict[str, Mutant] = {
         *change_rules.RULES,
         *flow_rules.RULES,
         *idempotency_rules.RULES,
+        *lifecycle_rules.RULES,
         *outbox_rules.RULES,
         *task_rules.RULES,
         *workflow_rules.RULES,

@@ -108,8 +108,24 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         tables.add(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
-    suspend = room.should_suspend(store, execution, size)
-    return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend)
+    suspend = room.should_suspend(store, execution, size) or _is_about_to_clean_up(execution)
+    renewed = _renew_attempts(store, execution, item.name)
+    return Written(WriteStatus.STORED, checkpoint, remaining_ms, suspend=suspend, renewed=renewed)
+
+
+def _is_about_to_clean_up(execution: Execution) -> bool:
+    table = execution.table
+    return table is not None and table.cleanup is not None and not execution.cleans_up
+
+
+def _renew_attempts(store: Store, execution: Execution, name: str) -> bool:
+    """The task has made progress, so the running attempt counts as its first."""
+    if execution.attempts_used <= 1 or store.level < feature_levels.RENEWED_ATTEMPTS:
+        return False
+    if name.startswith(durable.OWN_PREFIX):
+        return False
+    execution.attempts_used = 1
+    return True
 
 
 def drop(store: Store, execution: Execution, names: Iterable[str]) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.durable import overdraft, tables
 from timeball.cluster.state.apply.durable.endings import child_of, settle_call
-from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import NewJob
 from timeball.cluster.state.schema.durable import Checkpoint, Parent
@@ -41,11 +41,24 @@ def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> C
         return settle_call(store, parent, pending.name, child)
     tables.table_of(store, child).parent = Parent(parent.job.id, parent.nominal_ms, pending.name)
     _note_queue(store, child, parent)
+    tables.table_of(store, child).key_lender = _key_lender(store, child.job, parent)
     if store.level >= feature_levels.DRAINING_BUDGET:
         store.refund(child)
         overdraft.charge(store, child, child.size)
         store.charge(child)
     return pending
+
+
+def _key_lender(store: Store, child: Job, parent: Execution) -> tuple[int, int] | None:
+    """Return the nearest ancestor that holds the child's concurrency key while it waits."""
+    key = child.options.concurrency_key
+    ancestor = parent if key else None
+    while ancestor is not None:
+        job = ancestor.job
+        if job.options.hold_key and (job.queue, job.options.concurrency_key) == (child.queue, key):
+            return job.id, ancestor.nominal_ms
+        ancestor = overdraft.parent_of(store, ancestor)
+    return None
 
 
 def _note_queue(store: Store, execution: Execution, relative: Execution) -> None:
@@ -69,5 +82,5 @@ def cancel_abandoned(store: Store) -> None:
             child.reason = PARENT_CANCELLED
         budget -= 1 + len(child.table.children) // 10
         store.scope, child.table.scope = child.table.scope, ()
-        jobs.cancel_job(store, child.job.id)
+        jobs.cancel_job(store, child.job.id, child.table.skips_cleanup)
         store.scope = ()

@@ -17,7 +17,7 @@ from timeball.cluster.state.apply.durable.tables import settle
 from timeball.cluster.state.model.durable import Table, checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema import durable
+from timeball.cluster.state.schema import durable, feature_levels
 from timeball.cluster.state.schema.api_keys import Scope, in_scope
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointStatus
@@ -40,7 +40,7 @@ def execution_ended(store: Store, execution: Execution) -> None:
     table = execution.table
     assert table is not None
     store.durable.clear_debt(execution)
-    table.abandoned = False
+    table.abandoned = table.failure_reported = False
     if execution.cancel_requested or execution.state in _STOPPED:
         abandon(store, table.children.values(), table.scope or store.scope)
     table.scope = ()
@@ -53,6 +53,8 @@ def execution_ended(store: Store, execution: Execution) -> None:
     store.will_change(parent)
     has_ended = parent.state in TERMINAL and parent.state is not ExecutionState.DEAD
     if not has_ended and parent.table.children.get(link.checkpoint) == execution.job.id:
+        if execution.state is ExecutionState.DEAD and parent.state is not ExecutionState.DEAD:
+            table.failure_reported = store.level >= feature_levels.HANDLED_FAILURES
         settle_call(store, parent, link.checkpoint, execution)
 
 
@@ -108,6 +110,23 @@ def abandon(store: Store, job_ids: Iterable[int], scope: Scope) -> None:
             store.will_change(child)
             child.table.abandoned, child.table.scope = True, scope
             heappush(store.durable.abandoned, job_id)
+
+
+def skip_cleanups_of_children(store: Store, table: Table) -> None:
+    """Mark the unfinished descendants in the store's scope for a forced cancellation."""
+    may_cancel, parents = in_scope(store.scope), [table]
+    while parents:
+        for call in parents.pop().checkpoints.values():
+            child = None if call.child is None else child_of(store, call.child[0])
+            if child is None or child.table is None or not may_cancel(child.job.queue):
+                continue
+            if child.state is ExecutionState.CANCELLED:  # its own children may be cleaning up
+                parents.append(child.table)
+            elif child.state not in TERMINAL:
+                store.will_change(child)
+                child.table.abandoned = child.table.skips_cleanup = True
+                child.table.scope = store.scope
+                heappush(store.durable.abandoned, child.job.id)
 
 
 def child_of(store: Store, job_id: int) -> Execution | None:

@@ -9,12 +9,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply.annotations import warn
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import checkpoints, overdraft, room, tables
-from timeball.cluster.state.apply.executions import finish, reschedule
+from timeball.cluster.state.apply.durable import checkpoints, cleanup, overdraft, room, tables
+from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
+from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.expiry import expires_ms
-from timeball.cluster.state.model.records import Execution, ExecutionState, Outcome
+from timeball.cluster.state.model.records import Execution, Outcome
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.durable import (
@@ -29,6 +31,11 @@ from timeball.cluster.state.schema.operations import EndSleep, Suspend
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
 
+_KEY_LAPSES = (
+    "it gives up its concurrency key while it waits, so other jobs of that key can begin before it"
+    " ends; set hold_key=True to keep the key, or hold_key=False to accept this"
+)
+
 
 def suspend(store: Store, operation: Suspend) -> list[ItemResult]:
     """End leases without counting their attempts. The fencing rules are those of a release."""
@@ -42,23 +49,30 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
     if execution.job.options.workflow is not None:  # no worker holds it
         return ItemResult.STALE
     verdict = leases.check_report(store, execution, item.token, Outcome.SUSPENDED)
-    if verdict is ItemResult.ACCEPTED and not execution.cancel_requested:
+    is_interrupted = execution.cancel_requested and not execution.cleans_up
+    if verdict is ItemResult.ACCEPTED and not is_interrupted:
         verdict = _check(store, execution, item)
     if verdict is not ItemResult.ACCEPTED:
         return verdict
-    if item.drop and not (item.waiting_for or execution.cancel_requested):
+    if item.drop and not (item.waiting_for or is_interrupted):
         checkpoints.drop(store, execution, item.drop)
     leases.refund_attempt(store, execution, Outcome.SUSPENDED, item.started_ms, item.output)
-    if execution.cancel_requested:
-        finish(store, execution, TransitionEvent.SUSPEND, ExecutionState.CANCELLED)
-        store.counters.cancelled += 1
-        return verdict
+    if is_interrupted:
+        cleanup.resume_or_end(store, execution, TransitionEvent.SUSPEND)
+    elif item.cleaned_up and execution.cleans_up:
+        finish_cancelled(store, execution, TransitionEvent.SUSPEND)
+    else:
+        _wait(store, execution, item)
+    return verdict
+
+
+def _wait(store: Store, execution: Execution, item: Suspension) -> None:
     now_ms, delay_ms = store.log_time_ms, min(max(item.delay_ms, 0), limits.MAX_DURATION_MS)
     if item.restart is None and _does_without_table(store, execution):
         due_ms = min(now_ms + delay_ms, limits.MAX_TIME_MS)
         reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
         shed_details(store, execution)
-        return verdict
+        return
     table = tables.table_of(store, execution)
     table.has_suspended = True
     if item.restart is not None:
@@ -71,11 +85,18 @@ def _suspend(store: Store, item: Suspension) -> ItemResult:
         due_ms = table.due_ms_of(item.waiting_for) if waits else now_ms
     else:
         waits, due_ms = delay_ms > 0, min(now_ms + delay_ms, limits.MAX_TIME_MS)
+    if table.checkpoints and _loses_key_unawares(store, execution):
+        warn(store, execution, _KEY_LAPSES)
     reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
-    if waits:
+    if waits and execution.state not in TERMINAL:  # a clean-up may have reached its deadline
         tables.begin_suspension(store, execution, item.waiting_for)
     shed_details(store, execution)
-    return verdict
+
+
+def _loses_key_unawares(store: Store, execution: Execution) -> bool:
+    job = execution.job
+    is_unchosen = store.level >= feature_levels.HELD_KEYS and job.options.hold_key is None
+    return is_unchosen and has_limited_key(store, job)
 
 
 def _does_without_table(store: Store, execution: Execution) -> bool:

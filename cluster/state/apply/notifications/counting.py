@@ -66,11 +66,39 @@ def error_type_of(execution: Execution) -> str:
 
 
 def execution_ended(store: Store, execution: Execution) -> None:
-    """Record the outcome of a notification, or count the death of any other execution."""
+    """Record the outcome of a notification, or count the death of any other execution.
+
+    The death of a child counts only when its parent dies of it.
+    """
     job = execution.job
     if NOTIFICATION_TAG in job.options.tags:
         _record_outcome(store, execution)
-    elif execution.state is ExecutionState.DEAD and not _stems_from_notification(job.payload):
+    elif execution.state is ExecutionState.DEAD and not _may_be_handled(execution):
+        unhandled = [execution]
+        for dead in unhandled:
+            _count_death(store, dead)
+            unhandled += _fatal_children(store, dead)
+
+
+def _may_be_handled(dead: Execution) -> bool:
+    return dead.table is not None and dead.table.failure_reported
+
+
+def _fatal_children(store: Store, dead: Execution) -> list[Execution]:
+    """Return the children that were not counted when they died, and that it did not handle."""
+    table = dead.table
+    calls = [] if table is None else [table.checkpoints[name] for name in table.recent_failures]
+    children = [store.execution(*call.child) for call in calls if call.child is not None]
+    return [
+        child
+        for child in children
+        if child is not None and child.state is ExecutionState.DEAD and _may_be_handled(child)
+    ]
+
+
+def _count_death(store: Store, execution: Execution) -> None:
+    job = execution.job
+    if not _stems_from_notification(job.payload):
         name = schedule_name(job) or job.options.task
         example = Example(job.id, execution.nominal_ms, job.queue, name, error_type_of(execution))
         for rule in store.notification_rules.values():

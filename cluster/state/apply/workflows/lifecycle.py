@@ -11,7 +11,7 @@ from typing import Final
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.notifications import counting
-from timeball.cluster.state.apply.retention import allowed_bytes
+from timeball.cluster.state.apply.retention import allowed_bytes, is_awaited_by_run
 from timeball.cluster.state.apply.workflows.graphs import (
     refusal_of_budget,
     refusal_of_graph,
@@ -229,6 +229,9 @@ def _trim(store: Store, ended: EndedWorkflows, most: int, most_bytes: int, gone_
 
 
 def _begin_drop(store: Store, ended: EndedWorkflows, oldest: Workflow) -> None:
+    if is_awaited_by_run(store, oldest):
+        ended.by_id.move_to_end(oldest.id)
+        return
     store.workflows.will_change(oldest)
     ended.remove(oldest)
     oldest.dropping = True

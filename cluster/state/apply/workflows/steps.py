@@ -27,7 +27,7 @@ from timeball.cluster.state.model.workflows import (
     WORKFLOW_CANCELLED,
     Subgraph,
 )
-from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema import feature_levels, workflows
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.schema.workflows import StepEnd
 from timeball.cluster.state.store import Store
@@ -126,7 +126,8 @@ def _unlink(store: Store, subgraph: Subgraph, place: int, reason: str) -> None:
 def cancel_step(store: Store, subgraph: Subgraph, place: int) -> None:
     """Cancel the job of an active step, unless it handles failures or cleans up."""
     if _is_cancelled(subgraph, subgraph.graph.steps[place].when):
-        cancel_job(store, subgraph.jobs[place])
+        force = subgraph.workflow.cancel == CANCEL_FORCED and store.level >= feature_levels.CLEANUP
+        cancel_job(store, subgraph.jobs[place], force)
 
 
 def open_parents(subgraph: Subgraph, place: int) -> int:

@@ -18,6 +18,10 @@ from support.sim.clients.base import Environment
 from timeball.client import messages
 
 ACKNOWLEDGED = ("accepted", "duplicate")
+CLEANUP = "cleanup."
+"""Starts the names of the checkpoints of a clean-up."""
+DONE = "done"
+"""The warning of every success. Its progress is its token."""
 Stored = messages.Checkpoint | messages.CheckpointView
 
 
@@ -146,6 +150,19 @@ class DurableChecker:
         if names := sorted({wait.name for wait in view.waiting_for or ()} & {*settled}):
             self.around.violated(f"suspended: {view.execution_id} waits for the settled {names}")
 
+    def check_renewal(self, item: messages.CheckpointWrite, result: Any) -> None:
+        """Check the first write of a retry, which has created a checkpoint."""
+        self.counts["renewals"] += 1
+        if not result.renewed:
+            self.around.violated(f"renewal: {item} has not renewed the attempts")
+
+    def check_annotations(self, view: messages.ExecutionView) -> None:
+        """Check what a success has carried, unless there may have been no room for it."""
+        if view.state == "succeeded" and not self.around.limits.refuses:
+            self.counts["annotations"] += 1
+            if view.progress != view.attempts[-1].token or DONE not in view.warnings:
+                self.around.violated(f"annotation: {view} lacks its last progress or warning")
+
     def judge(self, executions: list[messages.ExecutionView] | None) -> None:
         """Check all observations. `executions` are those of a cluster at rest."""
         for history in self._histories.values():
@@ -218,7 +235,9 @@ class _History:
 
     def delivered(self, table: messages.Durable, when: Interval) -> None:
         suspension = self._suspension
-        if suspension is not None and suspension.acknowledged:
+        if table.cancelled:
+            self._check_cleanup(suspension, table)
+        elif suspension is not None and suspension.acknowledged:
             self._check_resumption(suspension, table, when)
         self.read(table, when)
 
@@ -300,7 +319,7 @@ class _History:
 
     def _check_receive(self, receive: Stored, when: Interval) -> None:
         """A receive has no message only if earlier ones can have taken all that came in time."""
-        if receive.status == "done":
+        if receive.status in ("done", "failed"):  # a cancellation fails it
             return
         acknowledged = [ack for _, ack in self._run.sent[receive.message]]
         deadline = self._deadlines[receive.name]
@@ -319,6 +338,14 @@ class _History:
             taken += one.message == receive.message and one.status != "timed_out"
         if self._id == self._run.execution_id and arrived > taken:
             self._violated("message_missed", f"{arrived} had arrived, {taken} taken, but {receive}")
+
+    def _check_cleanup(self, sent: Suspending | None, table: messages.Durable) -> None:
+        self._counts["clean-ups"] += 1
+        if sent is not None and sent.acknowledged and sent.item.cleaned_up:
+            self._violated("cleanup", "it resumes after its clean-up")
+        for one in table.checkpoints:
+            if one.status == "pending" and not one.name.startswith(CLEANUP):
+                self._violated("cleanup", f"the cancellation has not interrupted {one}")
 
     def _check_resumption(self, sent: Suspending, table: messages.Durable, when: Interval) -> None:
         item = sent.item

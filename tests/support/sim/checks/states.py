@@ -1,4 +1,4 @@
-"""Checks the timetables and debounced jobs in every node's state after each entry."""
+"""Checks timetables, debounced jobs, held keys and clean-ups after each entry, on every node."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from support.sim.clients.base import DURABLE
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Origin, origin_of
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
@@ -17,6 +18,11 @@ MAY_WAIT = {"skip": 0, "buffer_one": 1, "cancel_running": 1}
 def find_violations(state: StateMachine, index: int, touched: list[Any]) -> Iterator[str]:
     """Return the violations. `touched` are the records changed by the entry at `index`."""
     yield from _leased_at_a_time(state, index, touched)
+    for execution in (one for one in touched if isinstance(one, Execution)):
+        if _has_missed_its_cleanup(execution):
+            yield f"cleanup: {execution.job.id} was cancelled without one, and without a warning"
+        if execution.token // NUMBERED_PER_ENTRY == index and _takes_a_held_key(state, execution):
+            yield f"held_key: {execution.job.id} is leased while another execution holds its key"
     settings = [one.job.options.debounce for one in state.leased.values()]
     keys = [debounce.key for debounce in settings if debounce is not None]
     if len(keys) > len(set(keys)):
@@ -50,6 +56,29 @@ def _leased_at_a_time(state: StateMachine, index: int, touched: list[Any]) -> It
         if len(leased) > 1 and newest // NUMBERED_PER_ENTRY == index and not edited:
             nominals = sorted(execution.nominal_ms for execution in leased)
             yield f"overlap: {job_id}: {nominals} are leased under {job.timetable.overlap}"
+
+
+def _has_missed_its_cleanup(execution: Execution) -> bool:
+    table = execution.table
+    if execution.state is not ExecutionState.CANCELLED or table is None or not table.checkpoints:
+        return False
+    is_warned_of = any("clean-up" in text for text in table.warnings)
+    return execution.job.options.cleanup_timeout_ms > 0 and not (
+        execution.cleans_up or is_warned_of
+    )
+
+
+def _takes_a_held_key(state: StateMachine, leased: Execution) -> bool:
+    """The limit is 1, and only a run at the top holds the key, which its descendants inherit."""
+    job, table = leased.job, leased.table
+    if not job.options.concurrency_key or job.queue != DURABLE or (table and table.overdraws):
+        return False
+    waiting = state.list_executions(
+        queue=DURABLE, state=ExecutionState.SCHEDULED, limit=1_000
+    ).items
+    holders = [one for one in waiting if one.job.options.hold_key and one.suspended]
+    lender = table and table.key_lender
+    return any((one.job.id, one.nominal_ms) != lender for one in holders)
 
 
 def _made_in_a_pause(state: StateMachine, execution: Execution) -> bool:

@@ -21,6 +21,9 @@ from support.sim.clients.durable_worker import (
 from timeball.client import messages
 
 CANCELLED_SHARE = 0.15
+KEYED_SHARE = 0.3
+"""Of the runs hold one concurrency key, whose limit is 1."""
+FORCED_SHARE = 0.1
 MAX_STALL_MS = 30_000
 """How long a run may go without a delivery once the faults have ended."""
 
@@ -117,7 +120,8 @@ class Director(DurableClient):
             endless = Program(label, [[Step("receive", message="never")]], may_die=False)
             program.stages[rng.randrange(2)].append(Step("call", child=endless))
             cancel_ms = self.around.true_ms() + rng.randint(0, 4_000)
-        job = job_of(program, idempotency_key=label)
+        key = {"concurrency_key": "k", "hold_key": True} if await self._may_hold_key() else {}
+        job = job_of(program, idempotency_key=label, **key)
         created = await self.send("POST", "/v1/jobs", messages.JobCreated, job)
         if isinstance(created, messages.Problem):
             self.expect_full(created, label)
@@ -125,6 +129,14 @@ class Director(DurableClient):
         else:
             self._run.execution_id = created.execution_id
         return cancel_ms
+
+    async def _may_hold_key(self) -> bool:
+        if self.rng.random() >= KEYED_SHARE:
+            return False
+        limit = messages.QueueUpdate(max_concurrency_per_key=1)
+        answer = await self.send("PATCH", f"/v1/queues/{DURABLE}", messages.QueueDetails, limit)
+        self.checker.counts["held keys"] += isinstance(answer, messages.QueueDetails)
+        return isinstance(answer, messages.QueueDetails)
 
     async def _cancel_orphans(self) -> None:
         """The children of a dead execution go on, and one of them may be endless."""
@@ -226,7 +238,8 @@ class Director(DurableClient):
         self.checker.counts["ended sleeps"] += isinstance(answer, messages.SleepEnded)
 
     async def _cancel(self, job_id: str) -> None:
-        await self.send("POST", f"/v1/jobs/{job_id}/cancel", messages.JobCancelled)
+        body = messages.JobCancel(force=self.rng.random() < FORCED_SHARE)
+        await self.send("POST", f"/v1/jobs/{job_id}/cancel", messages.JobCancelled, body)
 
     async def _replay(self, dead: messages.ExecutionView) -> None:
         names = await self.read_checkpoints(self._run, dead)
@@ -245,6 +258,7 @@ class Director(DurableClient):
 
     async def _close(self, view: messages.ExecutionView) -> None:
         self.checker.counts[view.state] += 1
+        self.checker.check_annotations(view)
         if self._refused is not None:
             await self._send_message(self._refused.name)
         if self._stored and self.rng.random() < 0.3:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from support.sim.checks.durable import ACKNOWLEDGED, DurableChecker
+from support.sim.checks.durable import ACKNOWLEDGED, CLEANUP, DONE, DurableChecker
 from support.sim.clients.base import DURABLE, FULL, Client
 from timeball.client import messages
 
@@ -16,6 +16,7 @@ LONG_MS = 3_600_000
 """A sleep or snooze that only an operator ends within a run."""
 MESSAGE_NAMES = ("a", "b")
 _DELAYS_MS = (0, 30, 300, 1_200)
+_CLEANUP_MS = 3_000
 _RETRY = messages.Retry(max_attempts=200, initial_ms=50, max_ms=300)
 
 
@@ -26,6 +27,7 @@ class Step(msgspec.Struct, omit_defaults=True):
     delay_ms: int | None = None
     message: str | None = None
     child: Program | None = None
+    inherit: bool = False
 
 
 class Program(msgspec.Struct, omit_defaults=True):
@@ -35,6 +37,8 @@ class Program(msgspec.Struct, omit_defaults=True):
     stages: list[list[Step]]
     restarts: int = 0
     may_die: bool = True
+    cleanup: list[Step] = []
+    """What it does after a cancellation. Without steps, it has no clean-up."""
 
 
 def random_program(rng: random.Random, run: str, depth: int = 0) -> Program:
@@ -44,7 +48,7 @@ def random_program(rng: random.Random, run: str, depth: int = 0) -> Program:
         kinds = ["value", "value", "sleep", "snooze", "receive"]
         kind = rng.choice(kinds + (["receive"] * 3 + ["call"] * 2, ["call"], [])[depth])
         if kind == "call":
-            return Step(kind, child=random_program(rng, run, depth + 1))
+            return Step(kind, child=random_program(rng, run, depth + 1), inherit=rng.random() < 0.5)
         if kind == "value":
             return Step(kind)
         delay_ms = rng.choice(_DELAYS_MS)
@@ -55,11 +59,13 @@ def random_program(rng: random.Random, run: str, depth: int = 0) -> Program:
 
     count = rng.randint(2, 4) if depth == 0 else rng.randint(1, 3 - depth)
     stages = [[step() for _ in range(rng.choice([1, 1, 2, 3 - depth]))] for _ in range(count)]
-    return Program(run, stages, restarts=int(depth == 0 and rng.random() < 0.3))
+    cleanup = rng.choice([[], [], [Step("value")], [Step("sleep", rng.choice([300, LONG_MS]))]])
+    return Program(run, stages, restarts=int(depth == 0 and rng.random() < 0.3), cleanup=cleanup)
 
 
 def job_of(program: Program, **fields: Any) -> messages.NewJob:
     payload = msgspec.to_builtins(program)
+    fields["cleanup_timeout_ms"] = _CLEANUP_MS if program.cleanup else None
     return messages.NewJob(queue=DURABLE, payload=payload, retry=_RETRY, **fields)
 
 
@@ -115,17 +121,26 @@ class _Attempt:
         stored = delivery.durable.checkpoints if delivery.durable else []
         self._stored = {one.name: one for one in stored}
         self._writes = 0
+        self._cleans_up = delivery.durable is not None and delivery.durable.cancelled
+        self._is_retry = delivery.attempt > 1
 
     async def work(self) -> None:
         restart = self._stored.get(messages.RESTART_CHECKPOINT)
         lap = 0 if restart is None else restart.value
         try:
+            if self._cleans_up:
+                await self._stage(
+                    {f"{CLEANUP}{at}": one for at, one in enumerate(self._program.cleanup)}
+                )
+                await self._suspend(cleaned_up=True)
             for number, stage in enumerate(self._program.stages):
                 await self._stage({f"{lap}.{number}.{at}": one for at, one in enumerate(stage)})
             await self._misbehave()
             if lap < self._program.restarts:
                 await self._suspend(restart=True, value=lap + 1)
-            success = messages.Success(*self._hold, self._hold[0])
+            success = messages.Success(
+                *self._hold, self._hold[0], progress=self._hold[1], warnings=(DONE,)
+            )
             await self._report("complete", messages.Successes([success]))
         except _Over:
             pass
@@ -183,7 +198,9 @@ class _Attempt:
         if step.kind in ("value", "snooze"):
             return messages.CheckpointWrite(*head, value=f"{self._hold[1]}/{self._writes}")
         if step.kind == "call":
-            return messages.CheckpointWrite(*head, "call", job=job_of(step.child))
+            return messages.CheckpointWrite(
+                *head, "call", job=job_of(step.child), inherit=step.inherit
+            )
         times = {"delay_ms" if step.kind == "sleep" else "timeout_ms": step.delay_ms}
         if step.delay_ms and self._worker.absolute_times and self._rng.random() < 0.4:
             times = {"until_ms": self._worker.around.true_ms() + step.delay_ms}
@@ -201,6 +218,9 @@ class _Attempt:
             checker.writing(self.run, item)
         body = messages.CheckpointWrites(items)
         results = await self._post("checkpoint", body, messages.CheckpointResults)
+        if self._is_retry and results and results[0].verdict == "accepted":
+            checker.check_renewal(items[0], results[0])
+        self._is_retry = False
         for item, result in zip(items, results, strict=bool(results)):
             if is_stale:
                 checker.stale_answered(item, result.verdict)

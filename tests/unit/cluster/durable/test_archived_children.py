@@ -12,7 +12,7 @@ from timeball.client import Cron, NewJob, Retry
 from timeball.client.messages import NewStep
 from timeball.cluster.archive.storage import reader
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.schema import workflows
+from timeball.cluster.state.schema import feature_levels, workflows
 
 STEPS = {"order": NewStep(queue="mail", retry=Retry(1))}
 
@@ -176,7 +176,10 @@ async def test_workflow_resumes_an_archived_step_and_its_child(history_nodes, sc
 
 @pytest.mark.parametrize("way", ["id", "filter", "bulk"])
 @virtual
-async def test_run_is_not_replayed_if_retention_could_remove_its_steps(history_nodes, caplog, way):
+async def test_run_is_not_replayed_below_level_10_if_retention_could_remove_its_steps(
+    history_nodes, caplog, way, monkeypatch
+):
+    monkeypatch.setattr(feature_levels, "WAITING_RUNS", feature_levels.SUPPORTED_LEVEL + 1)
     nodes = history_nodes(keep=1)
     client = await nodes.ready()
     await start_run(nodes, client, dict.fromkeys("ab", STEPS["order"]))
@@ -209,8 +212,8 @@ async def test_run_without_checkpoints_is_replayed_however_many_letters_there_ar
 
 
 @virtual
-async def test_replay_warns_of_a_run_that_waits_for_its_turn(history_nodes, caplog):
-    nodes = history_nodes(keep=100)
+async def test_steps_of_a_replayed_run_keep_their_checkpoints_while_it_waits(history_nodes):
+    nodes = history_nodes(keep=8)
     client = await nodes.ready()
     await start_run(nodes, client)
     step = await Run.claim(client)
@@ -219,7 +222,11 @@ async def test_replay_warns_of_a_run_that_waits_for_its_turn(history_nodes, capl
     await start_run(nodes, client)
     later = await Run.claim(client)
     assert await client.replay_matching(queue="runs") == 1
-    assert "waits for another run" in warnings_in(caplog)[0]
+    for _ in range(12):  # more dead letters and failed workflows than memory keeps
+        await client.create_workflow({"other": NewStep(queue="other", retry=Retry(1))})
+        await (await Run.claim(client, "other")).fail()
+    assert await nodes.listed(client.dead(queue="mail")) == [step.id]
+    assert len(nodes.nodes["a"].group.state.dead) <= 8
     await later.complete()
     await assert_resumes(nodes, step)
 

@@ -13,7 +13,7 @@ import { exceptions, filterTags, KINDS } from "./reports.js";
 
 /** @import {Kind} from "./reports.js" */
 /** @typedef {Record<string, string>} Filter */
-/** @typedef {{action: Kind, filter: Filter, to_queue?: string}} Selection */
+/** @typedef {{action: Kind, filter: Filter, to_queue?: string, force?: boolean}} Selection */
 
 const TYPING_PAUSE_MS = 400;
 /** @type {Api.SearchState[]} */
@@ -139,10 +139,12 @@ function previewText(action, counts) {
 /** @param {Selection} props */
 function BulkDialog({ action, filter }) {
   const [target, setTarget] = useState("");
+  const [force, setForce] = useState(false);
   const [attempt, setAttempt] = useState(0);
   const [sendOnce] = useState(sendingOnce);
   const moves = action === "move";
-  const selection = { action, filter, ...(moves && { to_queue: target.trim() }) };
+  const options = moves ? { to_queue: target.trim() } : force && { force };
+  const selection = { action, filter, ...options };
   const { counts, problem } = usePreview(selection, attempt);
   async function submit() {
     /** @type {Api.BulkAction} */
@@ -165,6 +167,12 @@ function BulkDialog({ action, filter }) {
     html`<p>${EFFECTS[action]}</p>
       ${action !== "empty" && html`<p>${filterTags(filter)}</p>`}
       ${moves && nameField("To queue", "to_queue", "", "queues", { onText: setTarget })}
+      ${
+        action === "cancel" &&
+        html`<label class="checkbox">
+          <input type="checkbox" checked=${force} onChange=${() => setForce(!force)} />Skip the clean-up of durable tasks
+        </label>`
+      }
       <div class="preview stack" aria-live="polite">
         ${
           selection.to_queue === ""

@@ -36,6 +36,10 @@ export function executionControls(execution, job) {
       waits.some(({ kind }) => kind === "sleep" || kind === "snooze") && endSleepButton(id),
       possible &&
         dialogButton(job.timetable ? "Cancel schedule" : "Cancel", "", () => cancelDialog(job)),
+      can("submit") &&
+        job?.state === "cancelled" &&
+        execution.cleanup_until_at &&
+        dialogButton("Skip clean-up", "", () => skipCleanupDialog(job.job_id)),
     ];
   }
   /** @type {(() => Promise<string>) | undefined} */
@@ -47,6 +51,11 @@ export function executionControls(execution, job) {
   return [
     repeat && actionButton(resumes ? "Resume" : "Run again", "", repeat),
     copyable && dialogButton(repeat ? "Edit and run" : "Run again", "", () => rerunDialog(job)),
+    can("submit") &&
+      state === "dead" &&
+      checkpoints > 0 &&
+      !job?.timetable &&
+      dialogButton("Cancel children", "", () => cancelChildrenDialog(execution.job_id)),
   ];
 }
 
@@ -122,12 +131,42 @@ function sendDialog(id, waits) {
   ]);
 }
 
+/** @param {string} id */
+function skipCleanupDialog(id) {
+  async function submit() {
+    await send("POST", path`v1/jobs/${id}/cancel`, { force: true });
+    return "Skipped the clean-up.";
+  }
+  return formDialog(
+    { title: `Skip the clean-up of job ${id}?`, confirm: "Skip", danger: true, submit },
+    html`<p>What it and its children have not undone yet will stay. This cannot be undone.</p>`,
+  );
+}
+
+/** @param {string} id */
+function cancelChildrenDialog(id) {
+  async function submit() {
+    /** @type {Api.JobCancelled} */
+    const { children = 0 } = await send("POST", path`v1/jobs/${id}/cancel`, { children: true });
+    return children ? `Children cancelled: ${children}.` : "It has no unfinished children.";
+  }
+  return formDialog(
+    {
+      title: `Cancel the children of job ${id}?`,
+      confirm: "Cancel children",
+      danger: true,
+      submit,
+    },
+    html`<p>Its unfinished children go on although it is dead. This cannot be undone.</p>`,
+  );
+}
+
 /** @param {Api.JobView} job */
 export function cancelDialog({ job_id: id, timetable }) {
   async function submit() {
     /** @type {Api.JobCancelled} */
-    const { status } = await send("POST", path`v1/jobs/${id}/cancel`);
-    const requested = "Its worker was asked to stop.";
+    const { status, cleans_up } = await send("POST", path`v1/jobs/${id}/cancel`);
+    const requested = cleans_up ? "It cleans up first." : "Its worker was asked to stop.";
     return { cancelled: "Cancelled.", requested, finished: "It had already finished." }[status];
   }
   const what = timetable ? `schedule ${timetable.name ?? id}` : `job ${id}`;

@@ -55,7 +55,7 @@ function details(execution, job) {
   const payloadTitle =
     job.data?.timetable && job.data.version > 1 ? "Arguments of the schedule now" : "Arguments";
   return html`
-    ${execution.cancel_requested && !finished_at && notice("warning", "Its worker was asked to stop.")}
+    ${execution.cancel_requested && !finished_at && notice("warning", cancelling(execution))}
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${waits && html`<${Waiting} execution=${execution} />`}
     <div class="card body">${summary(execution, job.data)}</div>
@@ -110,6 +110,12 @@ function summary(execution, job) {
     ["Requires", tags(job?.requires)],
     ["Tags", tags(job?.tags)],
   ]);
+}
+
+/** @param {Api.ExecutionView} execution */
+function cancelling({ cleanup_until_at }) {
+  if (!cleanup_until_at) return "Its worker was asked to stop.";
+  return `It was cancelled, and may clean up until ${dateTime(cleanup_until_at)}.`;
 }
 
 /** @param {{execution: Api.ExecutionView}} props */

@@ -1,0 +1,92 @@
+"""Cancels an execution, after letting it clean up if its job has `cleanup_timeout_ms`.
+
+    cancel ──▶ its lease ends ──▶ its waits fail, its children are cancelled ──▶ it resumes
+                                                                                    │
+        cancelled ◀── it has cleaned up, has no attempts left, or reaches the deadline
+
+A clean-up is scheduled, leased, retried and suspended like any other work. Its deadline is its
+expiry (see `model.expiry`), so it ends without a worker too. An execution without checkpoints has
+nothing to resume, and ends at once.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.budget import shed_details
+from timeball.cluster.state.apply.durable import endings, tables
+from timeball.cluster.state.apply.executions import finish_cancelled, request_cancel, reschedule
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.events import EventKind
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.durable import INTERRUPTED, CheckpointStatus, Cleanup
+from timeball.cluster.state.store import Store
+
+_INTERRUPTION: Final = AttemptError(INTERRUPTED)
+_SKIPPED: Final = "a forced cancellation skipped its clean-up, or the rest of it"
+
+
+def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = False) -> None:
+    """Cancel an unfinished execution that was looked up for a change. `why` is for its event."""
+    table, waits = execution.table, execution.state is ExecutionState.SCHEDULED
+    timeout_ms = execution.job.options.cleanup_timeout_ms
+    has_begun = not waits or (table is not None and bool(table.checkpoints))
+    if force:
+        _skip_cleanups(store, execution)
+    elif execution.cancel_requested and table is not None and table.cleanup is not None:
+        return
+    elif timeout_ms and has_begun and not execution.cancel_requested:
+        _allow_cleanup(store, execution, timeout_ms, why)
+        return
+    if waits:
+        finish_cancelled(store, execution, TransitionEvent.CANCEL)
+    else:
+        request_cancel(store, execution, why)
+
+
+def _skip_cleanups(store: Store, execution: Execution) -> None:
+    table = execution.table
+    if table is None:
+        return
+    if table.checkpoints and (table.cleanup or execution.job.options.cleanup_timeout_ms):
+        table.warn(_SKIPPED)
+        store.recharge(execution)
+    table.cleanup = None
+    endings.skip_cleanups_of_children(store, table)
+
+
+def _allow_cleanup(store: Store, execution: Execution, timeout_ms: int, why: str) -> None:
+    table = tables.table_of(store, execution)
+    table.cleanup = Cleanup(store.log_time_ms, timeout_ms, execution.token)
+    table.scope = store.scope
+    execution.cancel_requested = True
+    store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+    if execution.state is ExecutionState.SCHEDULED:
+        _interrupt(store, execution, table)
+        tables.wake(store, execution)
+
+
+def _interrupt(store: Store, execution: Execution, table: Table) -> None:
+    """Fix the point at which every replay is cancelled: no later message or result moves it."""
+    endings.abandon(store, table.children.values(), table.scope)
+    for one in list(table.checkpoints.values()):
+        if one.status is CheckpointStatus.PENDING:
+            failed = replace(one, status=CheckpointStatus.FAILED, error=_INTERRUPTION)
+            tables.settle(store, execution, failed)
+    execution.attempts_used = 0
+    store.retrying.pop(execution, None)
+
+
+def resume_or_end(store: Store, execution: Execution, event: TransitionEvent) -> None:
+    """Go on after the lease that a cancellation has interrupted."""
+    table = execution.table
+    if table is None or table.cleanup is None or not table.checkpoints:
+        finish_cancelled(store, execution, event)
+        return
+    _interrupt(store, execution, table)
+    reschedule(store, execution, event, store.log_time_ms)
+    shed_details(store, execution)

@@ -1,0 +1,187 @@
+"""A cancelled durable task resumes to clean up."""
+
+import asyncio
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+
+import pytest
+
+from timeball.client import Retry, Snooze, Worker, current_execution, task
+from timeball.client.testing import ImmediateCluster, VirtualCluster
+
+HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+MINUTES = timedelta(minutes=10)
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster(patience_s=60) as cluster:
+        yield cluster
+
+
+async def cancelled_after(cluster, seconds, parent, *others, **cancel):
+    """Cancel a task at a time, and return its execution a day later."""
+    client = cluster.client()
+    async with Worker(client, tasks=[parent, *others]):
+        job = await parent.submit(client)
+        await cluster.advance(seconds=seconds)
+        await client.cancel(job.job_id, **cancel)
+        await cluster.advance(minutes=15)
+    return await client.execution(job.execution_id)
+
+
+def recorder(effects):
+    async def effect(what: str, seconds: int = 0) -> None:
+        await asyncio.sleep(seconds)
+        effects.append(what)
+
+    return effect
+
+
+@pytest.mark.parametrize("cancel_s", [1, 3, 5, 9, 11, 13])
+async def test_the_machine_is_destroyed_whenever_its_task_is_cancelled(cluster, cancel_s):
+    effect = recorder(effects := [])
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def render() -> None:
+        run = current_execution()
+        await run.checkpoint("create", effect, "create", 2)
+        try:
+            await run.checkpoint("load", effect, "load", 2)
+            await run.sleep("wait", timedelta(seconds=6))
+            await run.checkpoint("render", effect, "render", 2)
+        finally:
+            await run.checkpoint("destroy", effect, "destroy", 2)
+        await run.checkpoint("bill", effect, "bill")
+
+    view = await cancelled_after(cluster, cancel_s, render)
+    begun = ["create", "load", "render"][: 1 + (cancel_s > 2) + (cancel_s > 10)]
+    assert effects == [*begun, "destroy"]
+    assert (view.state, view.warnings) == ("cancelled", ())
+
+
+@pytest.mark.parametrize("way", ["no option", "force"])
+async def test_nothing_runs_without_the_option_or_with_force(cluster, way):
+    effect = recorder(effects := [])
+
+    @task(cleanup_timeout_ms=MINUTES if way == "force" else None)
+    async def render() -> None:
+        try:
+            await current_execution().sleep("wait", DAY)
+        finally:
+            await current_execution().checkpoint("destroy", effect, "destroy")
+
+    view = await cancelled_after(cluster, 5, render, force=way == "force")
+    assert (view.state, effects, len(view.warnings)) == ("cancelled", [], way == "force")
+
+
+@pytest.mark.parametrize("form", ["group", "gather", "manager"])
+async def test_every_branch_and_child_cleans_up_and_a_cleanup_can_wait(cluster, form):
+    effect = recorder(effects := [])
+
+    @task
+    async def release(what: str) -> None:
+        effects.append(what)
+
+    @asynccontextmanager
+    async def machine(name):
+        try:
+            yield
+        finally:
+            await current_execution().sleep(f"drain {name}", timedelta(minutes=1))
+            await current_execution().call(f"release {name}", release.step(name))
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def child() -> None:
+        async with machine("child"):
+            await current_execution().receive("never")
+
+    async def branch(name):
+        async with machine(name):
+            await current_execution().sleep(name, DAY)
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def parent() -> None:
+        run = current_execution()
+        async with machine("parent"):
+            if form == "manager":
+                async with machine("a"), machine("b"):
+                    await run.call("child", child.step())
+            elif form == "gather":
+                calls = [branch("a"), branch("b"), run.call("child", child.step())]
+                await asyncio.gather(*calls, return_exceptions=True)
+            else:
+                async with asyncio.TaskGroup() as group:
+                    for each in (branch("a"), branch("b"), run.call("child", child.step())):
+                        group.create_task(each)
+            await run.checkpoint("ship", effect, "ship")
+
+    view = await cancelled_after(cluster, 5, parent, child, release)
+    assert sorted(effects) == ["a", "b", "child", "parent"]
+    assert (view.state, view.warnings) == ("cancelled", ())
+
+
+async def test_a_long_checkpoint_is_interrupted_and_not_repeated(cluster):
+    effect, starts = recorder(effects := []), []
+
+    async def work() -> None:
+        starts.append(1)
+        await asyncio.sleep(3_600)
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def render() -> None:
+        run = current_execution()
+        await run.checkpoint("create", effect, "create")
+        try:
+            await run.checkpoint("work", work)
+        finally:
+            await run.checkpoint("destroy", effect, "destroy")
+
+    view = await cancelled_after(cluster, 5, render)
+    assert (view.state, effects, starts) == ("cancelled", ["create", "destroy"], [1])
+
+
+@pytest.mark.parametrize("way", ["waits", "runs", "fails"])
+async def test_a_cleanup_that_does_not_finish_ends_with_a_warning(cluster, way):
+    async def destroy() -> None:
+        if way == "fails":
+            raise ConnectionError
+        await asyncio.sleep(3_600)
+
+    @task(cleanup_timeout_ms=timedelta(minutes=1), retry=Retry(3))
+    async def render() -> None:
+        run = current_execution()
+        try:
+            await run.sleep("wait", DAY)
+        finally:
+            await (run.receive("never") if way == "waits" else run.checkpoint("destroy", destroy))
+
+    view = await cancelled_after(cluster, 5, render)
+    reason = "cleanup_failed" if way == "fails" else "cleanup_timed_out"
+    assert (view.state, view.reason, len(view.warnings)) == ("cancelled", reason, 1)
+
+
+@pytest.mark.parametrize("waits_by", ["sleep", "snooze"])
+def test_a_plain_task_cleans_up_and_cannot_swallow_the_cancellation(waits_by):
+    effects, failures = [], []
+
+    @task(cleanup_timeout_ms=MINUTES)
+    def render() -> None:
+        run = current_execution().sync
+        run.checkpoint("create", effects.append, "create")
+        try:
+            with suppress(Exception):
+                if waits_by == "snooze":
+                    raise Snooze(HOUR)
+                run.sleep("wait", DAY)
+            run.checkpoint("ship", effects.append, "ship")
+        finally:
+            run.checkpoint("destroy", effects.append, "destroy")
+
+    render.on_failure(failures.append)
+    render.on_retry(failures.append)
+    with ImmediateCluster() as cluster:
+        job = render.enqueue()
+        assert cluster.client().cancel(job.job_id).cleans_up
+        view = cluster.client().execution(job.execution_id)
+    assert (view.state, effects, failures) == ("cancelled", ["create", "destroy"], [])
