@@ -69,7 +69,9 @@ class LargeBodyDecoder:
 
     def _subclass(self, kind: Any) -> Any:
         parameters = inspect.signature(kind).parameters
-        for field in msgspec.structs.fields(kind):
+        fields = msgspec.structs.fields(kind)
+        values = [field.name for field in fields if field.type is Any]
+        for field in fields:
             new_type = self._skipping_values(field.type)
             if new_type is not field.type:
                 kind = msgspec.defstruct(
@@ -78,20 +80,21 @@ class LargeBodyDecoder:
                     bases=(kind,),
                     # A field keeps its position only if this is unchanged.
                     kw_only=parameters[field.name].kind is inspect.Parameter.KEYWORD_ONLY,
-                    namespace=self._wrapping(field.name) if field.type is Any else None,
+                    namespace=self._wrapping(values) if field.type is Any else None,
                 )
         return kind
 
-    def _wrapping(self, name: str) -> dict[str, Any]:
-        """Return the methods of a struct whose value is in the field `name`."""
+    def _wrapping(self, names: list[str]) -> dict[str, Any]:
+        """Return the methods of a struct whose values are in the fields `names`."""
 
-        def wrap_value(message: msgspec.Struct) -> None:
+        def wrap_values(message: msgspec.Struct) -> None:
             self._items_left -= 1
             if self._items_left < 0:
                 raise _TooManyItems
-            raw = getattr(message, name)
-            if type(raw) is msgspec.Raw:
-                value = None if raw in _NULLS else UndecodedValue(raw, self._form)
-                force_setattr(message, name, value)
+            for name in names:
+                raw = getattr(message, name)
+                if type(raw) is msgspec.Raw:
+                    value = None if raw in _NULLS else UndecodedValue(raw, self._form)
+                    force_setattr(message, name, value)
 
-        return {"__post_init__": wrap_value}
+        return {"__post_init__": wrap_values}
