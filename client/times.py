@@ -6,11 +6,14 @@ conversion, so it works with nodes of any release.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import msgspec
@@ -104,11 +107,8 @@ def normalized(message: T, prefix: str = "") -> T:
     Payloads and results are not touched. Raises `InvalidRequest`, naming the field, and issues a
     `ScheduleWarning` for a cron expression that looks like another dialect.
     """
-    kind = type(message)
-    fields = _time_fields.get(kind)
-    if fields is None:
-        fields = _time_fields[kind] = _find_time_fields(kind)
-    for name, convert, default in fields:
+    kind: type = type(message)
+    for name, convert, default in _time_fields(kind):
         value = getattr(message, name)
         if value is default or value is None or _is_wire_form(value, convert) or value == default:
             continue
@@ -119,6 +119,18 @@ def normalized(message: T, prefix: str = "") -> T:
         if converted is not value:
             message = msgspec.structs.replace(message, **{name: converted})  # type: ignore[type-var]
     return message
+
+
+def all_normalized(messages: Sequence[T]) -> Sequence[T]:
+    """Apply `normalized` to each. Most batches need no change, which is checked field by field."""
+    if len(kinds := set(map(type, messages))) == 1:
+        for name, convert, default in _time_fields(kinds.pop()):
+            others = [x for x in map(attrgetter(name), messages) if x is not default]
+            if not all(map(_is_wire_form, others, repeat(convert))):
+                break
+        else:
+            return messages
+    return list(map(normalized, messages))
 
 
 def _is_wire_form(value: Any, convert: _Convert) -> bool:
@@ -222,10 +234,10 @@ _CONVERTERS: dict[str, _Convert] = {
     "time_zone": zone_name,
 }
 """By field name. In addition, every field named `..._ms` is a duration, except `started_ms`."""
-_time_fields: dict[type, list[tuple[str, _Convert, Any]]] = {}
 
 
-def _find_time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
+@functools.cache
+def _time_fields(kind: type) -> list[tuple[str, _Convert, Any]]:
     """List the fields of a request type that can hold a time: name, converter and default."""
     found = []
     for field in msgspec.structs.fields(kind) if issubclass(kind, Request) else ():

@@ -12,7 +12,7 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.base import Transport, loop_ms
-from timeball.client.api.batching import CreateBatcher
+from timeball.client.api.batching import LoopBatcher, ThreadBatcher
 from timeball.client.api.bulk.calls import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
@@ -34,7 +34,8 @@ from timeball.client.messages import NewJob
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
-from timeball.client.transport.scopes import PerLoop
+from timeball.client.transport.scopes import PerLoop, PerProcess
+from timeball.client.transport.sync_http import SyncTransport
 
 
 class Client(
@@ -79,8 +80,8 @@ class Client(
             limit of the same size. Long polls count against neither.
         read_your_writes: Make every read include all that this client has written or read before
             (`seen_index`); a node that is behind catches up first. False accepts older state.
-        gather_creates_ms: Combine concurrent `create` calls within this time (0 to 1000) into one
-            request. Each call gets its own result. A call with a `request_id` is sent alone.
+        gather_creates_ms: Let every `create` wait this long (0 to 1000) for others to share its
+            request. By default, calls share one only while others are in flight.
         middleware: Functions that wrap each `create`; the first is the outermost.
         backoff: Bounds of the pauses between retries.
         rng: For tests: the source of request ids and jitter.
@@ -127,17 +128,22 @@ class Client(
             surroundings=surroundings,
         )
         self._middleware = tuple(middleware)
-        self._batchers: PerLoop[CreateBatcher] | None = None
+        gather_ms = None
         if gather_creates_ms is not None:
             gather_ms = duration_ms(gather_creates_ms, "gather_creates_ms")
             if not 0 <= gather_ms <= 1_000:
                 raise ValueError(f"gather_creates_ms must be 0 to 1000, got {gather_ms}")
-            self._batchers = PerLoop(lambda: CreateBatcher(self._create_batch, gather_ms))
+        self._gathers = gather_ms is not None
+        self._batchers: PerLoop[LoopBatcher] | PerProcess[ThreadBatcher] | None = None
+        if isinstance(transport, SyncTransport):
+            self._batchers = PerProcess(ThreadBatcher)
+        elif transport is None or self._gathers:  # a custom transport may be unable to suspend
+            self._batchers = PerLoop(partial(LoopBatcher, gather_ms))
 
     async def close(self) -> None:
-        """Send this event loop's pending batched creates, then close all connections."""
-        if self._batchers is not None:
-            await self._batchers.get().close()
+        """Send the creates that this event loop is gathering, then close all connections."""
+        if self._gathers and isinstance(self._batchers, PerLoop):
+            await self._batchers.get().flush()
         await super().close()
 
     @shows_keywords(CreateKeywords)
@@ -149,7 +155,7 @@ class Client(
         request_id: str | None = None,
         **options: Unpack[CreateKeywords],
     ) -> messages.JobCreated:
-        """Create one job.
+        """Create one job. Concurrent calls without a `request_id` may share a request.
 
         Args:
             payload: JSON-compatible data for the handler, at most 64 KiB.
@@ -186,7 +192,7 @@ class Client(
         if job.idempotency_key is not None:
             job = ignoring_headers(job)
         if self._batchers is not None and request_id is None and self._route is self._own:
-            return await self._batchers.get().create(job)
+            return await self._batchers.get().create(self, encode_request(job))
         return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
 
     @replayable
@@ -212,9 +218,7 @@ class Client(
                 raise
         return results
 
-    async def _create_batch(
-        self, jobs: Sequence[msgspec.Raw] | msgspec.Raw
-    ) -> list[messages.JobCreated]:
+    async def _create_batch(self, jobs: msgspec.Raw) -> list[messages.JobCreated]:
         body = encode_request({"jobs": jobs, "request_id": self.new_request_id()})
         call = Call("POST", "/v1/jobs/batch", messages.JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
         return (await self._call(call)).results

@@ -142,6 +142,8 @@ class WorkerAccess(NamedTuple):
     """Whether the worker releases an attempt that ends with this error, because it is stopping."""
     durable: Callable[[ExecutionContext], Durable] | None = None
     """Creates the durable state of a lease."""
+    on_progress: Callable[[int], None] = lambda _: None
+    """Gets the token of a lease whose progress has changed, in any thread."""
 
 
 class ExecutionContext(DurableMethods):
@@ -185,7 +187,7 @@ class ExecutionContext(DurableMethods):
         self.packed_progress: bytes | None = None
         """The latest progress, in MessagePack (for the worker)."""
         self.tell_progress: Callable[[], None] = _ignore
-        """Called in any thread after each change of the progress. The worker sets this."""
+        """Called in any thread after each change of the progress (for a handler's process)."""
         self.follow_ups: FollowUps | None = None
         """What the completion will carry (for the worker)."""
         self.worker_access: WorkerAccess | None = None
@@ -368,6 +370,8 @@ class ExecutionContext(DurableMethods):
         """Record progress that is already encoded (the worker does this)."""
         self.packed_progress = packed
         self.tell_progress()
+        if self.worker_access is not None:
+            self.worker_access.on_progress(self.token)
 
     @property
     def execution_id(self) -> str:

@@ -20,7 +20,7 @@ import msgspec
 from timeball.client import errors, pydantic_models
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
 from timeball.client.messages.validation import explain_encoding
-from timeball.client.times import encode_time, normalized
+from timeball.client.times import all_normalized, encode_time, normalized
 from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
 from timeball.client.transport.seen_index import SeenIndex
 
@@ -95,6 +95,8 @@ class Call(NamedTuple, Generic[T]):
     repeat: Repeat = Repeat.SAME_EFFECT
     strong_path: str = ""
     """The same read as a strong one, for a node that does not reach the client's seen index."""
+    on_lost: Callable[[], None] | None = None
+    """Called once an attempt has failed that may have been applied."""
 
 
 class Send(NamedTuple):
@@ -240,6 +242,8 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         following = attempts.after(
             failure, now_ms, retry_after_ms=error.retry_after_ms, leader=error.leader
         )
+        if attempts.maybe_applied and call.on_lost is not None:
+            call.on_lost()
         if following is None:
             raise _exhausted_error(with_last_response(error, responded), attempts, call)
         if following.pause_ms:
@@ -448,7 +452,7 @@ def encode_batches(items: Sequence[object]) -> Iterator[tuple[msgspec.Raw, int]]
     This is faster than `in_batches`, because it encodes many items in one call if they fit.
     """
     for start in range(0, len(items), MAX_BATCH):
-        part = list(map(normalized, items[start : start + MAX_BATCH]))
+        part = all_normalized(items[start : start + MAX_BATCH])
         try:
             encoded = encode(part)
         except _ENCODING_ERRORS:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
-from types import MethodType
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
@@ -68,11 +67,9 @@ class LeaseKeeper:
 
     def keep(self, leases: list[Lease]) -> None:
         """Keep these leases alive from now on."""
-        kept, on_progress, first_ms = self.leases, self._on_progress, NEVER_MS
+        kept, first_ms = self.leases, NEVER_MS
         for lease in leases:
-            token = lease.delivery.token
-            kept[token] = lease
-            lease.context.tell_progress = MethodType(on_progress, token)  # small, and no cycle
+            kept[lease.delivery.token] = lease
             if lease.beat_due_ms < first_ms:
                 first_ms = lease.beat_due_ms
         self._wake_by(first_ms)
@@ -96,6 +93,13 @@ class LeaseKeeper:
         """Send the next heartbeat of a lease no later than `at_ms`, and recheck its deadline."""
         lease.beat_due_ms = min(lease.beat_due_ms, at_ms)
         self._wake_by(min(at_ms, lease.deadline_ms))
+
+    def on_progress(self, token: int) -> None:
+        """Send the new progress of a lease soon."""
+        lease = self.leases.get(token)
+        if lease is not None and lease.progress_due_ms == NEVER_MS:
+            lease.progress_due_ms = due_ms = max(self.now_ms(), lease.beat_sent_ms + PROGRESS_MS)
+            self._wake_by(due_ms)
 
     async def run(self) -> None:
         """Send heartbeats and watch deadlines until cancelled."""
@@ -208,12 +212,6 @@ class LeaseKeeper:
             self._interrupt(lease)
         elif response.wanted:
             post(self._loop, self._wanted, lease)
-
-    def _on_progress(self, token: int) -> None:
-        lease = self.leases.get(token)
-        if lease is not None and lease.progress_due_ms == NEVER_MS:
-            lease.progress_due_ms = due_ms = max(self.now_ms(), lease.beat_sent_ms + PROGRESS_MS)
-            self._wake_by(due_ms)
 
     def _wake_by(self, at_ms: int) -> None:
         if at_ms < self._wake_ms:

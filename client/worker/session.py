@@ -116,7 +116,12 @@ class Session:
         writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
-            options.name, ClientProxy(target.perform), target, is_caused_by_signal, durable
+            options.name,
+            ClientProxy(target.perform),
+            target,
+            is_caused_by_signal,
+            durable,
+            keeper.on_progress,
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)

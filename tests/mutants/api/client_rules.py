@@ -5,8 +5,41 @@ from mutants.mutant import Mutant
 FLOW = "client/transport/flow.py"
 SQLITE = "client/fencing/sqlite.py"
 POSTGRES = "client/fencing/postgres.py"
+BATCH = "client/api/batching.py::_Batch"
 
 RULES = (
+    Mutant(
+        "lost-batch-is-split",
+        "The jobs of a batch that may have been applied are not sent under another request id.",
+        f"{BATCH}._note_lost",
+        "self._maybe_applied = True",
+        "pass",
+        ["test_jobs_of_a_lost_request_are_never_sent_under_another_id"],
+    ),
+    Mutant(
+        "interrupted-batch-gets-a-new-id",
+        "A thread that takes over a batch repeats the same request.",
+        f"{BATCH}.send",
+        "self._request or self._new_request(client)",
+        "self._new_request(client)",
+        ["test_another_thread_repeats_the_request_of_one_that_is_interrupted"],
+    ),
+    Mutant(
+        "handler-inherits-a-used-task",
+        "A task to which a handler has left a reference runs no other handler.",
+        "client/worker/shared_task.py::SharedTask.is_reusable",
+        " or self._count_references() != self._references",
+        "",
+        ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],
+    ),
+    Mutant(
+        "handler-inherits-variables",
+        "A handler never sees the context variables that an earlier one has set.",
+        "client/worker/shared_task.py::SharedTask.is_reusable",
+        "copy_context() == self._variables",
+        "True",
+        ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],
+    ),
     Mutant(
         "soft-timeout-in-protected-code",
         "A soft timeout is not raised in the worker's own code, or while logging holds a lock.",

@@ -71,15 +71,13 @@ def test_api_key_is_not_sent_to_redirect_targets_or_unconfigured_leaders(kit):
 
 
 def test_a_forbidden_job_does_not_fail_the_others_of_its_batch(kit):
-    async def batch(seen):
-        jobs = seen.body["jobs"]
-        if any(job.get("queue") == "foreign" for job in jobs):
-            return forbidden(kit)
-        return kit.Answer(200, {"results": [CREATED] * len(jobs), "applied_index": 1})
+    async def one(seen):
+        return forbidden(kit) if seen.body.get("queue") == "foreign" else kit.Answer(201, CREATED)
 
     async def scenario():
         async with kit.peers(1) as (a,), Client(a.url, gather_creates_ms=2) as client:
-            a.usual["/v1/jobs/batch"] = batch
+            a.then("/v1/jobs/batch", forbidden(kit))
+            a.usual["/v1/jobs"] = one
             own, foreign = await asyncio.gather(
                 client.create(), client.create(queue="foreign"), return_exceptions=True
             )

@@ -84,7 +84,7 @@ def test_calls_queue_for_connections_and_heartbeats_bypass_the_queue(kit) -> Non
 
         async with kit.peers(1) as [peer], Client(peer.url, connections=2) as client:
             peer.usual["/v1/jobs"] = slowly
-            creating = asyncio.gather(*(client.create() for _ in range(8)))
+            creating = asyncio.gather(*(client.create(request_id=str(n)) for n in range(8)))
             await asyncio.sleep(1)
             assert len(peer.seen) == 2
             await client.heartbeat([Hold("7-1", 1)], timeout_ms=1_000)

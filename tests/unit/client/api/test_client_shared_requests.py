@@ -1,0 +1,315 @@
+"""Concurrent creates share requests by default, and each call still behaves as if it were alone."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+
+import pytest
+
+from timeball.client import (
+    Client,
+    Cron,
+    Idempotency,
+    OutcomeUnknown,
+    Overloaded,
+    SyncClient,
+    Unavailable,
+)
+from timeball.client.api import batching
+from timeball.client.api.batching import MAX_HOLD_MS, MAX_IN_FLIGHT
+from timeball.client.testing import VirtualCluster
+
+ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
+
+
+def created(job):
+    return {"status": "created", "job_id": str(job["payload"])}
+
+
+def serve(kit, peer, stalled: asyncio.Event):
+    """Create every job, with its payload as its id. One named "stalled" waits for the event."""
+
+    async def one(seen):
+        if seen.body["payload"] == "stalled":
+            await stalled.wait()
+        return kit.Answer(201, created(seen.body))
+
+    async def batch(seen):
+        return kit.Answer(200, {"results": [*map(created, seen.body["jobs"])], "applied_index": 1})
+
+    peer.usual |= {ONE: one, BATCH: batch}
+
+
+@asynccontextmanager
+async def busy_client(kit, **options):
+    """Yield a client with as many stalled requests as it sends alone, and its peer."""
+    async with kit.peers(1) as [peer], Client(peer.url, **options) as client:
+        serve(kit, peer, asyncio.Event())
+        calls = [
+            asyncio.create_task(client.create(payload="stalled")) for _ in range(MAX_IN_FLIGHT)
+        ]
+        await asyncio.sleep(0)
+        yield client, peer
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+
+
+def create_all(client, *payloads):
+    return asyncio.gather(*[client.create(payload=p) for p in payloads], return_exceptions=True)
+
+
+def payloads_in(request):
+    return [job["payload"] for job in request.body["jobs"]]
+
+
+def test_calls_that_arrive_while_requests_are_in_flight_share_the_next(kit):
+    async def scenario():
+        async with kit.peers(1) as [peer], Client(peer.url) as client:
+            serve(kit, peer, asyncio.Event())
+            began_s = asyncio.get_running_loop().time()
+            jobs = await create_all(client, *range(50))
+            await client.create(payload="alone")
+            assert asyncio.get_running_loop().time() == began_s, "no call waits for a timer"
+        assert [job.job_id for job in jobs] == [str(number) for number in range(50)]
+        assert [payloads_in(seen) for seen in peer.to(BATCH)] == [list(range(MAX_IN_FLIGHT, 50))]
+        assert len(peer.to(ONE)) == MAX_IN_FLIGHT + 1
+
+    kit.run(scenario())
+
+
+def test_stalled_requests_delay_other_calls_once_and_briefly(kit):
+    async def scenario():
+        clock = asyncio.get_running_loop().time
+        async with busy_client(kit) as (client, _):
+            began_s = clock()
+            await create_all(client, 1, 2)
+            assert (waited_s := clock() - began_s) <= (MAX_HOLD_MS + 1) / 1_000
+            await client.create(payload=3)
+            assert clock() - began_s == waited_s
+
+    kit.run(scenario())
+
+
+def test_a_cancelled_call_is_left_out_and_does_not_cancel_the_others(kit):
+    async def scenario():
+        async with busy_client(kit) as (client, peer):
+            peer.then(BATCH, None)
+            calls = [asyncio.create_task(client.create(payload=n)) for n in range(3)]
+            await asyncio.sleep(0)
+            calls[0].cancel()
+            await peer.until(lambda: peer.to(BATCH))
+            calls[1].cancel()
+            assert (await calls[2]).job_id == "2"
+        lost, repeated = peer.to(BATCH)
+        assert payloads_in(lost) == [1, 2]
+        assert repeated.body == lost.body
+
+    kit.run(scenario())
+
+
+def test_a_batch_is_not_retried_when_all_its_callers_have_left(kit):
+    async def scenario():
+        async with busy_client(kit) as (client, peer):
+            peer.then(BATCH, kit.Answer(503, kit.problem("overloaded", 503, retry_after_ms=500)))
+            calls = create_all(client, 1, 2)
+            await peer.until(lambda: peer.to(BATCH))
+            calls.cancel()
+            await asyncio.wait([calls])
+            assert isinstance(calls.exception(), asyncio.CancelledError)
+            await asyncio.sleep(2)
+        assert len(peer.to(BATCH)) == 1
+
+    kit.run(scenario())
+
+
+def test_the_wait_for_a_batch_counts_against_the_time_limit(kit):
+    async def scenario():
+        async def hang(_):
+            await asyncio.sleep(60)
+
+        clock = asyncio.get_running_loop().time
+        async with busy_client(kit, timeout_ms=1_000) as (client, peer):
+            peer.then(BATCH, kit.Answer(503, kit.problem("no-leader", 503)), *[hang] * 9)
+            began_s = clock()
+            answers = await create_all(client, 1, 2)
+            assert 0.95 <= clock() - began_s <= 1.002
+        assert [type(answer) for answer in answers] == [OutcomeUnknown] * 2
+
+    kit.run(scenario())
+
+
+def test_a_batch_that_never_reaches_a_leader_is_certainly_not_applied(kit):
+    async def scenario():
+        async with busy_client(kit, timeout_ms=500) as (client, peer):
+            peer.then(BATCH, *[kit.Answer(503, kit.problem("no-leader", 503))] * 100)
+            assert [type(one) for one in await create_all(client, 1, 2)] == [Unavailable] * 2
+
+    kit.run(scenario())
+
+
+@pytest.mark.parametrize("refusal", ["rejected", "full"])
+def test_jobs_of_a_lost_request_are_never_sent_under_another_id(kit, refusal):
+    async def scenario():
+        full = {"status": "refused", "problem": kit.problem("overloaded", 429)}
+        answers = {
+            "rejected": kit.Answer(400, kit.problem("invalid-request", 400)),
+            "full": kit.Answer(200, {"results": [full, full], "applied_index": 1}),
+        }
+        async with busy_client(kit) as (client, peer):
+            peer.then(BATCH, None, answers[refusal])
+            assert [type(one) for one in await create_all(client, 1, 2)] == [OutcomeUnknown] * 2
+        assert {seen.body["payload"] for seen in peer.to(ONE)} == {"stalled"}
+
+    kit.run(scenario())
+
+
+def test_jobs_of_a_batch_that_a_proxy_rejects_are_sent_alone(kit):
+    async def scenario():
+        async with busy_client(kit) as (client, peer):
+            peer.then(BATCH, kit.Answer(413, b"too large", content_type="text/plain"))
+            assert [job.job_id for job in await create_all(client, 1, 2)] == ["1", "2"]
+
+    kit.run(scenario())
+
+
+# --- against a real node, whose client shares every request --------------------------------------
+
+REJECT = Idempotency(on_duplicate="reject")
+ODD_JOBS = [
+    {"priority": 99},
+    {"payload": "x" * 70_000},
+    {"queue": "no spaces"},
+    {"queue": "draining"},
+    {"idempotency_key": "key", "idempotency": REJECT},
+    {"idempotency_key": "key", "payload": "another"},
+]
+
+
+@pytest.mark.parametrize("odd", [*([job] for job in ODD_JOBS), ODD_JOBS * 3])
+async def test_a_bad_job_gets_the_error_that_it_gets_alone_and_fails_no_other(odd):
+    async with VirtualCluster() as cluster:
+        alone, sharing = cluster.client(), cluster.client(gather_creates_ms=0)
+        await alone.drain_queue("draining")
+        await alone.create(idempotency_key="key", idempotency=REJECT)
+        jobs = [{"queue": "good"}, *odd, {"queue": "good"}]
+        first, *errors, last = await asyncio.gather(
+            *[sharing.create(**job) for job in jobs], return_exceptions=True
+        )
+        stored = {job.job_id async for job in alone.jobs(queue="good")}
+        assert stored == {first.job_id, last.job_id}
+        for job, error in zip(odd, errors, strict=True):
+            with pytest.raises(type(error)) as expected:
+                await alone.create(**job)
+            assert error.problem() == expected.value.problem()
+
+
+@pytest.mark.filterwarnings("ignore:.*Quartz")
+async def test_a_warning_names_its_field_as_for_a_single_create():
+    async with VirtualCluster() as cluster:
+        job = {"schedule": Cron("0 12 ? * 2")}
+        expected = (await cluster.client().create(**job)).warnings
+        assert (await cluster.client(gather_creates_ms=0).create(**job)).warnings == expected != []
+
+
+async def test_a_job_for_a_full_queue_waits_for_room_and_delays_no_other():
+    async with VirtualCluster() as cluster:
+        client = cluster.client(gather_creates_ms=0, timeout_ms=5_000)
+        await client.update_queue("full", max_pending=1)
+        blocker = await client.create(queue="full")
+        waiting = [asyncio.create_task(client.create(queue="full")) for _ in range(2)]
+        await client.create(queue="other")
+        assert not any(call.done() for call in waiting)
+        await client.cancel(blocker.job_id)
+        await cluster.advance(seconds=6)
+        assert {type(call.exception()) for call in waiting} == {type(None), Overloaded}
+
+
+# --- threads -------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def busy_threads(kit, monkeypatch):
+    """A blocking client whose requests stall, its peer, threads, and what ends the stall."""
+    monkeypatch.setattr(batching, "MAX_HOLD_MS", 60_000)
+    limits = {"timeout_ms": 2_000_000, "attempt_timeout_ms": 100_000}
+    with (
+        kit.serving() as peer,
+        SyncClient(peer.url, **limits) as client,
+        ThreadPoolExecutor(20) as threads,
+    ):
+        serve(kit, peer, asyncio.Event())
+        respond, go = peer.usual[ONE], threading.Event()
+
+        async def stall(seen):
+            await asyncio.to_thread(go.wait)
+            return await respond(seen)
+
+        peer.then(ONE, *[stall] * MAX_IN_FLIGHT)
+        for _ in range(MAX_IN_FLIGHT):
+            threads.submit(client.create, payload="first")
+        until(lambda: len(peer.seen) == MAX_IN_FLIGHT)
+
+        def join(count):
+            calls = [threads.submit(client.create, payload=number) for number in range(count)]
+            batcher = client.stepped._batchers.get()
+            until(lambda: batcher._open is not None and batcher._open.joined == count)
+            return calls
+
+        try:
+            yield client, peer, join, go
+        finally:
+            go.set()
+
+
+def until(condition):
+    while not condition():
+        time.sleep(0.001)
+
+
+def test_threads_share_a_request(busy_threads):
+    _, peer, join, go = busy_threads
+    calls = join(10)
+    go.set()
+    assert [call.result().job_id for call in calls] == [str(number) for number in range(10)]
+    assert len(peer.to(BATCH)) == 1
+
+
+def test_another_thread_repeats_the_request_of_one_that_is_interrupted(busy_threads, monkeypatch):
+    client, peer, join, go = busy_threads
+    transport = client.stepped._transport
+    send = transport.send
+
+    def interrupted_once(request):
+        reply = send(request)
+        if request.path == BATCH and len(peer.to(BATCH)) == 1:
+            raise KeyboardInterrupt
+        return reply
+
+    monkeypatch.setattr(transport, "send", interrupted_once)
+    calls = join(3)
+    go.set()
+    assert sum(call.exception() is None for call in calls) == 2
+    first, repeated = peer.to(BATCH)
+    assert repeated.body == first.body
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
+def test_a_forked_child_neither_waits_for_nor_sends_the_jobs_of_its_parent(busy_threads):
+    client, peer, join, go = busy_threads
+    calls = join(2)
+    if not (pid := os.fork()):
+        try:
+            client.create(payload="child")
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    assert peer.to(ONE)[-1].body["payload"] == "child"
+    go.set()
+    assert [call.result().job_id for call in calls] == ["0", "1"]
+    assert len(peer.to(BATCH)) == 1
