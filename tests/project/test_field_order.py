@@ -33,9 +33,10 @@ def test_newer_job_option_is_stored_only_when_it_is_set():
         owner: str = ""
 
     released = ("", (), ("a",), 0, 0)
+    newer = definitions.Options.__struct_defaults__[len(released) :]
     assert definitions.Options(tags=("a",)).stored() == released
     assert Later(tags=("a",)).stored() == released
-    assert Later(tags=("a",), owner="me").stored() == (*released, "", None, None, "me")
+    assert Later(tags=("a",), owner="me").stored() == (*released, *newer, "me")
 
 
 def test_every_newer_job_option_has_a_feature_level():

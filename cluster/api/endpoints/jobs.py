@@ -61,7 +61,7 @@ from timeball.cluster.api.views.scheduled_steps import render_steps
 from timeball.cluster.api.views.schedules import render_first_fires
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution, Job, JobState
-from timeball.cluster.state.schema import operations
+from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.results import JobsCreated
 
@@ -206,7 +206,7 @@ async def _propose_batch(call: Call) -> _PendingBatch:
     for number, part in enumerate(_split(jobs)):
         part_id, first_part = _part_id(request_id, number), request_id if number else ""
         operation = operations.CreateJobs(part_id, part, parser.checksum, first_part)
-        batch.proposed.append(services.propose(operation))
+        batch.proposed.append(services.propose(sharing_settings(operation, services.state.level)))
         batch.sizes.append(len(part))
     return batch
 
@@ -270,6 +270,22 @@ def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:
     if len(jobs) != expected or jobs[0].status is _REQUEST_REUSED:
         raise request_id_reused(jobs[0].holder if jobs else 0)
     return jobs
+
+
+def sharing_settings(operation: operations.CreateJobs, level: int) -> operations.CreateJobs:
+    """Return an equivalent operation. If all its jobs have the same settings, it has them once."""
+    jobs = operation.jobs
+    if len(jobs) < 2 or level < feature_levels.SHARED_SETTINGS:
+        return operation
+    retry, options = jobs[0].retry, jobs[0].options
+    if retry is None and options is None:
+        return operation
+    bare = []
+    for job in jobs:
+        if job.options != options or job.retry != retry:
+            return operation
+        bare.append(replace(job, retry=None, options=None))
+    return replace(operation, jobs=bare, shared=(retry, options))
 
 
 def _part_id(request_id: str, number: int) -> str:

@@ -123,10 +123,11 @@ def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
 
 
 def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
-    settings: _Settings | None = None
+    shared = operation.shared
+    settings = None if shared is None else _Settings(store, shared[0], shared[1])
     answer = []
     for new in operation.jobs:
-        if settings is None or settings.given != (new.retry, new.options):
+        if settings is None or (shared is None and settings.given != (new.retry, new.options)):
             settings = _Settings(store, new.retry, new.options)
         answer.append(create(store, new, "", settings))
     return answer

@@ -66,3 +66,4 @@ HELD_KEYS: Final = 10  # an execution may hold its concurrency key while it wait
 RENEWED_ATTEMPTS: Final = 10  # a new checkpoint starts the count of attempts again
 HANDLED_FAILURES: Final = 10  # the death of a child counts only if its parent dies of it
 WAITING_RUNS: Final = 10  # retention spares what a replayed run of a schedule needs
+SHARED_SETTINGS: Final = 10  # the jobs of a batch have their retry policy and options logged once

@@ -85,10 +85,15 @@ class CreateJobs(Operation, frozen=True, tag=1):
     jobs: Sequence[NewJob]
     checksum: int = 0
     first_part: str = ""  # with `checksum`: the batch's request id, if this is a later part of it
+    shared: tuple[RetryPolicy | None, Options | None] | None = None
+    """The retry policy and the options of every job, in place of its own (level 10)."""
 
     def required_level(self) -> int:
-        """Return the highest level that the checksum or one of the jobs needs."""
+        """Return the highest level that the checksum, `shared` or one of the jobs needs."""
         level = feature_levels.REQUEST_CHECKSUMS if self.checksum else self.LEVEL
+        if self.shared is not None:
+            options = self.shared[1] or Options()
+            level = max(feature_levels.SHARED_SETTINGS, options.required_level())
         return max(level, max((job.required_level() for job in self.jobs), default=level))
 
 

@@ -250,6 +250,15 @@ class Recorder:
         for _ in range(count):
             self.apply(self.entries[-1][0] + 1, [self.with_id(self.bulk_operation())])
 
+    def record_shared_settings(self, count: int) -> None:
+        """Append batches whose jobs all get the retry policy and the options of another job."""
+        opened = QueueChange("active", max_bytes=0)
+        self.apply(self.entries[-1][0] + 1, [ConfigureQueue(q, -1, opened) for q in ("mail", "é")])
+        for _ in range(count):
+            model, *jobs = [self.job() for _ in range(4)]
+            batch = CreateJobs("", jobs, shared=(model.retry, model.options))
+            self.apply(self.entries[-1][0] + 1, [batch])
+
     def record_durable_tasks(self, count: int) -> None:
         """Append entries in which the executions write checkpoints, wait and call children."""
         rng, active = self.rng, QueueChange("active", 0, 0, RateLimit(0, 0, 0))
@@ -762,6 +771,7 @@ def main() -> None:
     recorder.record(ENTRIES)
     recorder.record_bulk_actions(BULK_ENTRIES)
     recorder.record_durable_tasks(DURABLE_ENTRIES)
+    recorder.record_shared_settings(20)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -162,6 +162,14 @@ RULES = (
         ["test_invalid_queue_name_at_any_position_rejects_the_whole_batch"],
     ),
     Mutant(
+        "batch-job-gets-its-neighbours-settings",
+        "Parsed settings are reused only for a job that has the same.",
+        "cluster/api/parsing/jobs.py::_Settings.come_from",
+        " and self._source == source",
+        "",
+        ["test_each_job_of_a_batch_is_parsed_as_if_it_were_alone"],
+    ),
+    Mutant(
         "non-text-header-is-forwarded",
         "A header that is not valid text is rejected or dropped, never forwarded.",
         "cluster/api/forwarding/forwarder.py::_forwarded_headers",

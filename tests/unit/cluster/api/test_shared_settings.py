@@ -7,11 +7,12 @@ from support.archive.history_nodes import HistoryNodes
 from support.fixtures import Log
 from support.raft_harness import virtual
 from timeball.client import Debounce, Every, InvalidRequest, NewJob, Retry
+from timeball.cluster.api.endpoints.jobs import sharing_settings
 from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Options, RetryPolicy
 
-LEVEL = feature_levels.SUPPORTED_LEVEL
+LEVEL = feature_levels.SHARED_SETTINGS
 TASK = Options(task="send", tags=("a",), requires=("gpu",))
 DEBOUNCED = Options(debounce=definitions.Debounce(b"digest", 500))
 
@@ -27,6 +28,33 @@ def applied(operation):
     (result,) = log.apply(operation)
     statuses = [one.status for one in result.jobs]
     return statuses, list(log.machine.dump()), log.machine.memory.used
+
+
+@pytest.mark.parametrize(
+    ("settings", "last_status"),
+    [
+        ((RetryPolicy(2), TASK), CreateStatus.CREATED),
+        ((RetryPolicy(2), None), CreateStatus.CREATED),
+        ((None, DEBOUNCED), CreateStatus.MERGED),
+        ((RetryPolicy(0), TASK), CreateStatus.INVALID),
+        ((None, Options(tags=("b", "a"))), CreateStatus.INVALID),
+    ],
+)
+def test_settings_that_are_logged_once_give_the_same_state(settings, last_status):
+    each = batch(*[settings] * 50)
+    once = sharing_settings(each, LEVEL)
+    assert len(operations.encode_operation(once)) < len(operations.encode_operation(each)) * 0.7
+    assert once.required_level() == LEVEL
+    assert applied(once) == applied(each)
+    assert applied(once)[0][-1] is last_status
+
+
+def test_settings_stay_with_each_job_if_one_differs_or_a_node_is_older():
+    same = batch(*[(None, TASK)] * 3)
+    assert sharing_settings(same, LEVEL - 1) == same
+    for last in [(None, None), (RetryPolicy(2), TASK), (None, replace(TASK, task="other"))]:
+        mixed = batch((None, TASK), (None, TASK), last)
+        assert sharing_settings(mixed, LEVEL) == mixed
 
 
 def test_invalid_settings_refuse_only_their_own_jobs():
