@@ -10,6 +10,7 @@ from pathlib import Path
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
+from timeball.cluster.raft.core.context import STOPPED
 from timeball.cluster.raft.core.engine import Engine
 from timeball.cluster.raft.errors import ChangeRefused, Corrupted, Halted, NotLeader
 from timeball.cluster.raft.interface import (
@@ -211,9 +212,7 @@ class Consensus:
             with engine.guard():  # separate, so that it also runs after DiskFull
                 engine.step_down(engine.term)
                 self._storage.mark()
-        engine.changes.end()
-        engine.read_waiters.end()
-        await engine.end_tasks()
+        await engine.stop()
         await self._network.stop()
         engine.close()
 
@@ -369,7 +368,8 @@ class Consensus:
     @property
     def halted(self) -> str | None:
         """The reason why the node has halted, or None."""
-        return self._running.halted
+        reason = self._running.halted
+        return None if reason == STOPPED else reason
 
     @property
     def room(self) -> DiskState:

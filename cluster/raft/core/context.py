@@ -18,6 +18,9 @@ from timeball.cluster.raft.storage.memory_log import MemoryLog
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import Message
 
+STOPPED = "the node has stopped"
+"""The value of `halted` after an orderly stop, which is no failure."""
+
 
 class Local(Protocol):
     """A node without its peers: settings, time, storage, and the guard around state changes."""

@@ -19,6 +19,7 @@ from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.candidate import Candidacy
 from timeball.cluster.raft.core.changes import Changes
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor, Clocks
+from timeball.cluster.raft.core.context import STOPPED
 from timeball.cluster.raft.core.disk_monitor import DiskMonitor
 from timeball.cluster.raft.core.election import ElectionTimer
 from timeball.cluster.raft.core.follower import Follower
@@ -472,8 +473,11 @@ class Engine(PySyncObjAdapter):
 
     # Shutdown and failures.
 
-    async def end_tasks(self) -> None:
-        """Cancel background work: taking or installing a snapshot."""
+    async def stop(self) -> None:
+        """End all work, so that no callback or late message uses the storage once it is closed."""
+        self.halted = self.halted or STOPPED
+        self.changes.end()
+        self.read_waiters.end()
         self._follower.abandon()
         self.snapshotter.abandon()
         await self.snapshotter.ended()

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
-from timeball.cluster.raft.core.context import Leading, Local
+from timeball.cluster.raft.core.context import STOPPED, Leading, Local
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
 from timeball.cluster.raft.interface import Dump, StateMachine, Stats
@@ -194,7 +194,7 @@ class Snapshotter:
             self._raise_if_halted()
             return writing.size
         except BaseException:
-            if engine.halted is None:
+            if engine.halted in (None, STOPPED):
                 snapshots.abandon(writing)
             raise
         finally:

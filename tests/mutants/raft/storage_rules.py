@@ -178,4 +178,12 @@ RULES = (
         "pass",
         ["test_valid_snapshot_is_acknowledged_with_its_index_once_durable"],
     ),
+    Mutant(
+        "stopped-node-goes-on-working",
+        "A node that has stopped, and released its data directory, writes nothing to it.",
+        "cluster/raft/core/engine.py::Engine.stop",
+        "self.halted = self.halted or STOPPED",
+        "pass",
+        ["test_stopped_node_applies_no_backlog_and_starts_no_snapshot"],
+    ),
 )

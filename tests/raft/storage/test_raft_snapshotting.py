@@ -405,6 +405,36 @@ async def test_stopping_a_node_cancels_the_snapshot_in_progress():
 
 
 @virtual
+async def test_stopped_node_applies_no_backlog_and_starts_no_snapshot():
+    puppet = await Puppet.start(snapshot_entries=20, max_apply_per_turn=1)
+    puppet.follow(*[(1, b"%d" % n) for n in range(30)])
+    await puppet.settle()
+    puppet.follow(prev=(30, 1), commit=30)
+    await puppet.consensus.stop()
+    applied, names = puppet.consensus.applied_index, puppet.node.disk.names(Path("/data"))
+    assert applied < 10
+    await asyncio.sleep(1)
+    assert puppet.node.recorder.halts == []
+    assert puppet.consensus.halted is None
+    assert puppet.consensus.applied_index == applied
+    assert puppet.node.disk.names(Path("/data")) == names
+
+
+@virtual
+async def test_node_takes_no_message_while_its_stop_waits_for_a_snapshot():
+    puppet = await Puppet.start(snapshot_entries=NEVER)
+    puppet.follow((1, b"one"), commit=1)
+    await puppet.settle()
+    puppet.consensus.take_snapshot()
+    stopping = asyncio.ensure_future(puppet.consensus.stop())
+    await asyncio.sleep(0)
+    assert not stopping.done()
+    puppet.follow((1, b"two"), prev=(1, 1))
+    await stopping
+    assert puppet.consensus.last_index == 1
+
+
+@virtual
 async def test_halted_node_stops_writing_its_snapshot():
     cluster = Cluster("a", snapshot_entries=NEVER)
     member = await filled(cluster)
