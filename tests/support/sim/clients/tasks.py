@@ -19,7 +19,14 @@ from support.sim.clients.real_client import deterministic_workers, real_client
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
 from timeball.client import Worker
-from timeball.client.errors import Conflict, NotFound, OutcomeUnknown, Overloaded, Unavailable
+from timeball.client.errors import (
+    Conflict,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    StorageFull,
+    Unavailable,
+)
 from timeball.cluster.state.apply.durable import overdraft
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.notifications import RULE_BYTES
@@ -36,7 +43,7 @@ LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
 SMALL_BYTES = 20_000
 """More than a program stores beside its large values."""
 _PLAIN_PROGRAM = [("nothing", 0)]
-_TEMPORARY = (Overloaded, OutcomeUnknown, Unavailable)
+_TEMPORARY = (Overloaded, OutcomeUnknown, StorageFull, Unavailable)
 
 
 class TaskWorkload:
