@@ -43,6 +43,8 @@ class Administrator(Client):
         self.repeated = 0
         """Writes that were sent again after an attempt with an unknown outcome."""
         self._queue_version = 0
+        self._saw_gap = False
+        """Whether a response in this scenario said that it lacks part of the archive."""
         self.process.start(self._administer())
 
     def _scenarios(self) -> list[Any]:
@@ -51,11 +53,12 @@ class Administrator(Client):
     async def _administer(self) -> None:
         try:
             while self.around.true_ms() < self.around.ends_ms:
+                self._saw_gap = False
                 await self.rng.choice(self._scenarios())()
         except Abandoned:
             await self._cancel_all()
         except Contradiction as contradiction:
-            if not self._may_have_lost_dead_letters():
+            if not (self._saw_gap or self._may_have_lost_dead_letters()):
                 self.around.violated(f"idempotency: {contradiction}")
             await self._cancel_all()
         self.ended.set()
@@ -103,6 +106,8 @@ class Administrator(Client):
                 raise Contradiction(f"{method} {path} ({request_id}) was refused: {answer.detail}")
             if answer is not None:
                 self.repeated += in_doubt and method != "GET"
+                if path.startswith("/v1/dead") and (history := getattr(answer, "history", None)):
+                    self._saw_gap |= history.state in ("incomplete", "degraded")
                 return answer
             await asyncio.sleep(self.rng.uniform(0.02, 0.3))
 
