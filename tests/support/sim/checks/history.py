@@ -224,6 +224,10 @@ class History:
             or (admitted and not self._is_owed(record.index))
         )
 
+    def may_forget_cancelled(self, job_id: str) -> bool:
+        """Whether a job was cancelled, and retention may have removed it from memory."""
+        return self._limits.forgets and self._jobs[int(job_id)].state is JobState.CANCELLED
+
     def judge_missing(self, execution_id: str, answer: messages.Problem) -> Iterator[str]:
         """Check a refusal to return an execution."""
         admitted = "not archived" in answer.detail or "this node's archive" in answer.detail

@@ -318,8 +318,12 @@ class Submitter(Client):
         sent_us = around.judge_us()
         # Never give up: a cancel without a response may have ended a recurring job, and the
         # checkers would then report its later occurrences as missed.
-        path = f"/v1/jobs/{job_id}/cancel"
+        path, doubts = f"/v1/jobs/{job_id}/cancel", self.doubts
         answer = await self.ask("POST", path, kind=messages.JobCancelled, patience_s=math.inf)
+        is_unknown = isinstance(answer, messages.Problem) and answer.status == 404
+        if is_unknown and self.doubts > doubts and around.history.may_forget_cancelled(job_id):
+            # An earlier attempt took effect. Without a request id, no receipt outlives the job.
+            answer = messages.JobCancelled(job_id=job_id, status="cancelled")
         if isinstance(answer, messages.JobCancelled):
             around.record(
                 CancelAcknowledged(
