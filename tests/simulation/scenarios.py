@@ -89,6 +89,7 @@ def durable_runs(
     restarts: int = 0,
     cancelled: float = 0.0,
     keyed: float = 0.0,
+    races: tuple[int, ...] = (),
 ) -> Scenario:
     """Durable executions with these stages, whose workers misbehave at this rate."""
 
@@ -97,9 +98,8 @@ def durable_runs(
             return replace(step, child=step.child and replace(step.child, run=label))
 
         steps = [[labelled(step) for step in stage] for stage in stages]
-        return Program(
-            label, steps, restarts, may_die=False, cleanup=[Step("value")] if cancelled else []
-        )
+        cleanup = [Step("value")] if cancelled else []
+        return Program(label, steps, restarts, may_die=False, cleanup=cleanup, races=list(races))
 
     def misbehaves(self: DurableWorker, _rate: float) -> bool:
         return not self.around.honest and self.rng.random() < rate
@@ -168,6 +168,7 @@ DEBOUNCE = Scenario(30, *repeated("kill", 8_000, 30, 600), debouncer=True)
 OUTBOX = Scenario(30, *repeated("kill", 8_000, 30, 600), outbox=True)
 STEPS = durable_runs([Step("value")], [Step("sleep", 150)], [Step("value")], rate=0.3)
 MESSAGES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, "a")], restarts=1)
+RACES = durable_runs([Step("sleep", 1_200)], [Step("receive", None, x) for x in "aab"], races=(1,))
 CALLS = durable_runs([Step("call", child=Program("", [[Step("sleep", 400)]]))])
 CLEANUPS = durable_runs([Step("value")], [Step("value")], cancelled=1.0)
 HELD_KEYS = durable_runs(
@@ -235,6 +236,8 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "any-token-writes-checkpoints": (STEPS, {"stale_write"}),
     "restart-drops-the-mailbox": (MESSAGES, {"message_lost"}),
     "message-ids-are-ignored": (MESSAGES, {"message_twice"}),
+    "drop-loses-messages": (RACES, {"message_lost"}),
+    "dropped-waits-stay": (RACES, {"checkpoint_changed"}),
     "newest-message-first": (MESSAGES, {"message_order"}),
     "deadlines-are-rounded": (STEPS, {"sleep_early"}),
     "nothing-wakes-a-suspension": (CALLS, {"suspended"}),

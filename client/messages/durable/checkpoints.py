@@ -105,7 +105,7 @@ class Checkpoint(Answer, frozen=True, omit_defaults=True):
     error: ChildError | None = None
     call_hash: int = 0
     end_ms: int = 0
-    """The cluster's time at which a wait has ended, or its deadline while it is pending."""
+    """The cluster's time at which it has ended, or its deadline while it is pending."""
 
 
 class Durable(Answer, frozen=True):

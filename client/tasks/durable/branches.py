@@ -115,7 +115,7 @@ def race_around(task: Task) -> str:
 
 def is_working(tasks: Collection[Task], parked: Collection[Future]) -> bool:
     """Whether any of these tasks, or a task that they wait for, needs more than `parked`."""
-    joined = _joins(tasks)
+    joined = functools.cache(lambda: _joins(tasks))
     pending: list[Future] = list(tasks)
     seen: set[Future] = set()
     resting: list[Task] = []
@@ -126,7 +126,7 @@ def is_working(tasks: Collection[Task], parked: Collection[Future]) -> bool:
             continue
         seen.add(future)
         if not isinstance(future, asyncio.Task):
-            members = getattr(future, "_children", None) or joined.get(future)
+            members = getattr(future, "_children", None) or joined().get(future)
             if not members or all(each.done() for each in members) or _has_others(members, future):
                 return True
             pending += members

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from timeball.client.handlers.context import ExecutionContext
@@ -174,17 +174,21 @@ class Interruptions:
     def _ended_before(self, call: DurableCall, timer: Timer) -> bool:
         """A message may have come after the deadline, while no worker had the execution."""
         stored, deadline = map(self._table.stored.get, (call.name, _DEADLINE + timer.name))
-        if stored is not None and deadline is not None and stored.end_ms and deadline.end_ms:
+        if stored is not None and stored.kind != "value" and deadline and deadline.end_ms:
             return stored.end_ms <= deadline.end_ms
         return stored is not None and stored.status != "pending"
 
     def next_to_fire(self, timers: Collection[Timer]) -> Timer | None:
         """Return the one of these timers that is over and was the first to be, if any."""
-        order = {name: place for place, name in enumerate(self._expired)}
-        over = filter(self._is_over, timers)
-        return min(over, key=lambda timer: order.get(timer.name, len(order)), default=None)
+        return min(filter(self._is_over, timers), key=self.end_of, default=None)
 
-    def give_up(self, held: Mapping[str, Task]) -> CheckpointError | None:
+    def end_of(self, timer: Timer) -> tuple[int, int]:
+        """Return when a timer that is over has ended, and its place among those that have fired."""
+        facts = [self._table.stored.get(prefix + timer.name) for prefix in (_DEADLINE, _EXPIRED)]
+        end_ms = min(fact.end_ms for fact in facts if fact is not None)
+        return end_ms, [*self._expired, timer.name].index(timer.name)
+
+    def give_up(self, held: Sequence[str]) -> CheckpointError | None:
         """Nothing is going to interrupt these calls. Return the error, if they cannot go on."""
         for name in held:
             if self._overtaken[name] > 0:  # by a timer that only the first run had

@@ -54,8 +54,6 @@ log = logging.getLogger("timeball.worker")
 
 T = TypeVar("T")
 
-_CATCH_UP_ITERATIONS = 32
-
 
 def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
     """Return the run of a handler in a process, which writes over the pipe to its worker."""
@@ -269,6 +267,7 @@ class DurableRun:
         self._changes = Changes(self._context, self._table)
         self._cleanup = Cleanup(self._context, self._table)
         self._interruptions.rewind()
+        self._waits.replayed_ms = 0
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
     # --- one call ----------------------------------------------------------------------------
@@ -280,8 +279,6 @@ class DurableRun:
     async def _perform(self, call: DurableCall, blocking: bool) -> Any:
         await self._finish([call], blocking)
         stored = self._table.stored[call.name]
-        if not blocking and (stored.status != "done" or _is_error(stored)):
-            await self._let_branches_catch_up()
         if _is_error(stored):
             self._raise_stored(call, stored)
         self._reactions.note_success(call.name)
@@ -346,6 +343,8 @@ class DurableRun:
                 await self._settle(calls, task, may_stay=then is None)
                 if task is not None and timers and interruptions.is_held(calls, timers):
                     await self._waits.hold(calls, task)
+            elif task is not None:
+                await self._waits.take_turn(calls, task)
             if then is not None:
                 await then(calls, blocking)
         except BaseException as error:
@@ -384,12 +383,6 @@ class DurableRun:
             if is_other and (marker := repeats_marker(call.given_name)) not in self._table.stored:
                 with suppress(Exception):  # the call's own error matters more
                     await self._table.write_value(marker, call.given_name, blocking)
-
-    async def _let_branches_catch_up(self) -> None:
-        """A stored failure comes at once, and would cancel other branches sooner than it did."""
-        for _ in range(_CATCH_UP_ITERATIONS):
-            if self._interruptions.unreached:
-                await asyncio.sleep(0)
 
     async def _raise_unless_skipped(
         self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool

@@ -4,6 +4,8 @@ A blocking call that must wait suspends at once. An async one parks, and the run
 branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
 A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
 interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
+In concurrent branches a stored outcome also waits for its *turn*, because it may cancel the others,
+which must first get as far as they had.
 
 In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
 starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
@@ -17,6 +19,7 @@ import math
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -45,6 +48,12 @@ _FULL_QUEUE_MS = 1_000
 """How long a run suspends if there is no room for a write, so that its slot can make room."""
 _PROMPT_CHECKS = 8
 """Loop iterations in which branches may come to rest before they are checked by a timer."""
+_QUIET_CHECKS = 3
+"""Loop iterations for which several branches must rest: done callbacks may still be queued."""
+_TURN_CHECKS = 32
+"""Loop iterations after which a stored outcome no longer waits for branches that are working."""
+_SAME_TIME_MS = 250
+"""Stored outcomes that are this close take their turn together."""
 _MAX_CHECK_S = 0.25
 _WARN_S = 60.0
 
@@ -52,7 +61,9 @@ _WARN_S = 60.0
 class _Parked(NamedTuple):
     names: Sequence[str]
     task: asyncio.Task[Any]
-    is_held: bool
+    is_held: bool = False
+    turn_ms: int = 0
+    """When the stored outcome that waits for its turn has ended."""
 
 
 class Waits:
@@ -81,7 +92,9 @@ class Waits:
         self._in_flight = 0
         """Calls that are running their function or writing."""
         self._parked: dict[asyncio.Future[None], _Parked] = {}
-        self._held = 0
+        self._held = self._quiet = 0
+        self.replayed_ms = 0
+        """The cluster's time up to which stored outcomes have had their turn."""
         self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
         """The branches that have come to where their job was cancelled."""
         self._staying = 0
@@ -197,6 +210,23 @@ class Waits:
             task.cancel(WHY)
         cleanup.has_begun = True
 
+    async def take_turn(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+        """Wait until the outcomes that came before the first of these have been replayed."""
+        names = [call.name for call in calls if self._table.is_settled(call.name)]
+        end_ms = min(self._table.stored[name].end_ms for name in names)
+        if end_ms <= self.replayed_ms:
+            return
+        if branches.is_alone(task):
+            self.replayed_ms = end_ms + _SAME_TIME_MS
+            return
+        self._branches.add(task)
+        self._held += 1
+        try:
+            while end_ms > self.replayed_ms:
+                await self._park(names, _MAX_POLL_MS, is_held=True, turn_ms=end_ms)
+        finally:
+            self._held -= 1
+
     async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
         """Return the current state of a wait, as `Table.write` does."""
         self.add_in_flight(1)
@@ -205,14 +235,14 @@ class Waits:
         finally:
             self.add_in_flight(-1)
 
-    async def _park(self, names: Sequence[str], wait_ms: float, is_held: bool = False) -> None:
+    async def _park(self, names: Sequence[str], wait_ms: float, **how: Any) -> None:
         self._decision.raise_if_stopped(False)
         task = asyncio.current_task()
         assert task is not None
         loop = asyncio.get_running_loop()
         woken: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
-        self._parked[woken] = _Parked(names, task, is_held)
+        self._parked[woken] = _Parked(names, task, **how)
         self._watch_soon(loop)
         try:
             await woken
@@ -284,6 +314,7 @@ class Waits:
     def _watch_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._watcher is not None:
             self._watcher.cancel()
+        self._quiet = 0
         self._watcher = loop.call_soon(self._watch, loop, 0)
 
     def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
@@ -297,32 +328,59 @@ class Waits:
         self._branches = {task for task in self._branches if not task.done()}
         roots = set(map(branches.root_of, self._branches))
         is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
-        is_overdue = self._leaving and checks >= _PROMPT_CHECKS and not is_enqueuing
+        is_overdue = self._leaving > 0 and checks >= _PROMPT_CHECKS and not is_enqueuing
         is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
-        timers = self._timers() if is_resting or self._held else []
-        if (timer := self._interruptions.next_to_fire(timers)) is not None and not is_overdue:
-            if is_resting or not self._is_working_within(timer):
-                timer.expire()
-                self._wake_held()
-                checks = 0
-        elif is_resting and self._to_cancel and not self._leaving:
-            self._cancel(roots)
-            checks = 0
-        elif is_resting and not (self._held and not self._leaving):
-            self._suspend(roots, timers)
-            return
-        elif is_resting and not timers and self._time_left_ms(self._waits()) > MAX_STAY_MS:
-            held = {name: x.task for x in self._parked.values() if x.is_held for name in x.names}
-            if (error := self._interruptions.give_up(held)) is not None:
-                decision.record(error)
-            self._wake_held()
-        if not self._held:
+        action = self._next_action(roots, is_resting, is_overdue, checks)
+        self._quiet = 0 if action is None else self._quiet + 1
+        if action is not None and (
+            self._quiet > _QUIET_CHECKS or all(map(branches.is_alone, roots))
+        ):
+            self._quiet = checks = 0
+            action()
+        elif action is None and not self._held:
             self._warn_if_held(loop.time())
-        if checks < _PROMPT_CHECKS:
+        if checks < (_TURN_CHECKS if self._held else _PROMPT_CHECKS) or self._quiet:
             self._watcher = loop.call_soon(self._watch, loop, checks + 1)
         else:
             delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
             self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
+
+    def _next_action(
+        self, roots: set[asyncio.Task[Any]], is_resting: bool, is_overdue: bool, checks: int
+    ) -> Callable[[], None] | None:
+        """Choose the earliest of the stored events that are left, and else the suspension."""
+        timers = self._timers() if is_resting or self._held else []
+        if is_resting and is_overdue:
+            return partial(self._suspend, roots, timers)
+        turns = [each for each in self._parked.values() if each.turn_ms]
+        turns_ms = sorted(each.turn_ms for each in turns)
+        free = [x for x in timers if not any(branches.encloses(x, each.task) for each in turns)]
+        timer = self._interruptions.next_to_fire(free)
+        if turns and (timer is None or turns_ms[0] <= self._interruptions.end_of(timer)[0]):
+            # A wide fan-out takes its turns in groups, so that a replay stays linear.
+            give = partial(self._give_turn, turns_ms[len(turns) // 8] + _SAME_TIME_MS)
+            return give if is_resting or checks >= _TURN_CHECKS else None
+        if timer is not None:
+            is_ready = is_resting or not self._is_working_within(timer)
+            return partial(self._expire, timer) if is_ready else None
+        if not is_resting:
+            return None
+        if self._to_cancel and not self._leaving:
+            return partial(self._cancel, roots)
+        if not self._held:
+            return partial(self._suspend, roots, timers)
+        may_end_soon = timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
+        return None if may_end_soon else self._give_up
+
+    def _expire(self, timer: Timer) -> None:
+        timer.expire()
+        self._wake_held()
+
+    def _give_up(self) -> None:
+        held = [name for each in self._parked.values() if each.is_held for name in each.names]
+        if (error := self._interruptions.give_up(held)) is not None:
+            self._decision.record(error)
+        self._wake_held()
 
     def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
         if any(future.done() for future in self._parked):
@@ -348,7 +406,13 @@ class Waits:
 
     def _wake_held(self) -> None:
         for future, parked in self._parked.items():
-            if parked.is_held:
+            if parked.is_held and not parked.turn_ms:
+                _resolve(future)
+
+    def _give_turn(self, until_ms: int) -> None:
+        self.replayed_ms = max(self.replayed_ms, until_ms)
+        for future, parked in sorted(self._parked.items(), key=lambda pair: pair[1].turn_ms):
+            if 0 < parked.turn_ms <= until_ms:
                 _resolve(future)
 
     def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:

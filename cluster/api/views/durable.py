@@ -80,7 +80,7 @@ def worker_checkpoint(
         _child_id(checkpoint),
         _child_error(checkpoint, _is_in_another_queue(execution, checkpoint)),
         checkpoint.call_hash,
-        0 if checkpoint.kind is CheckpointKind.VALUE else checkpoint.end_ms,
+        checkpoint.end_ms,
     )
 
 

@@ -196,3 +196,15 @@ async def test_a_script_with_its_own_path_finds_the_command(shared_cluster, monk
     async with Client(shared_cluster.urls) as client, Worker(client, queue, runner):
         job = await client.create(queue=queue, retry=Retry(max_attempts=1))
         assert (await Script(client, job.execution_id).stops()).state == "succeeded"
+
+
+@pytest.mark.parametrize(("flag", "state"), [("", "dead"), ("--unchecked", "succeeded")])
+async def test_a_repeated_name_with_another_command_fails_unless_unchecked(running, flag, state):
+    source = f"""
+        for n in 1 2; do timeball durable checkpoint {flag} step -- echo $n $(ls); done
+        [ -e second ] || {{ touch second; timeball durable sleep pause 1d; }}
+    """
+    async with running(source) as script:
+        await script.stops()
+        await script.client.end_sleep(script.id)
+        assert (await script.stops()).state == state

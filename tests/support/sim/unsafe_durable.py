@@ -72,6 +72,19 @@ def _restart_drops_the_mailbox() -> list[Patch]:
     return [(Table, "clear", clear_all)]
 
 
+def _drop_loses_messages() -> list[Patch]:
+    """The message of a dropped receive does not return to the mailbox."""
+    drop = checkpoints.drop
+
+    def losing(store: Any, execution: Any, names: Any) -> None:
+        table = execution.table
+        for stored in filter(None, map(table.checkpoints.get, names)):
+            table.put(replace(stored, message_id=""))
+        drop(store, execution, names)
+
+    return [(checkpoints, "drop", losing)]
+
+
 def _newest_message_first() -> list[Patch]:
     add = Table.add_message
 
@@ -128,6 +141,8 @@ DURABLE_BUGS: dict[str, Callable[[], list[Patch]]] = {
     "any-token-writes-checkpoints": _any_token_writes,
     "restart-drops-the-mailbox": _restart_drops_the_mailbox,
     "message-ids-are-ignored": lambda: [(Table, "has_message", lambda *_: False)],
+    "drop-loses-messages": _drop_loses_messages,
+    "dropped-waits-stay": lambda: [(checkpoints, "drop", lambda *_: None)],
     "newest-message-first": _newest_message_first,
     "deadlines-are-rounded": _deadlines_are_rounded,
     "nothing-wakes-a-suspension": lambda: [(tables, "wake", lambda *_: None)],

@@ -6,6 +6,7 @@ late a response arrives. `_History` goes through them in that order and knows wh
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -23,6 +24,11 @@ CLEANUP = "cleanup."
 DONE = "done"
 """The warning of every success. Its progress is its token."""
 Stored = messages.Checkpoint | messages.CheckpointView
+
+
+def hash_of(value: str) -> int:
+    """Return the `call_hash` with which a worker writes a value."""
+    return zlib.crc32(value.encode()) + 1
 
 
 class Interval(NamedTuple):
@@ -196,6 +202,8 @@ class _History:
         """By message name: what was received before the latest restart."""
         self._retried_calls: dict[str, str] = {}
         """The child of each call that a replay may have dropped."""
+        self._drops: dict[str, list[list[str]]] = defaultdict(list)
+        """By name: what each write that may have been stored drops. Those are in `_values`."""
         self._suspension: Suspending | None = None
         self._table_asked_ms = 0
 
@@ -215,6 +223,7 @@ class _History:
 
     def writing(self, item: messages.CheckpointWrite, deadline: Deadline) -> None:
         self._values[item.name].append(item.value)
+        self._drops[item.name].append(item.drop or [])
         first = self._deadlines.get(item.name, deadline)
         self._deadlines[item.name] = Deadline(*map(min, first, deadline))
 
@@ -229,6 +238,12 @@ class _History:
         else:
             self._counts["repeated writes"] += 1
         self._see(stored, when)
+        for name in self._dropped_by(stored):
+            self._known.pop(name, None)
+
+    def _dropped_by(self, stored: Stored) -> list[str]:
+        writes = zip(self._values.get(stored.name, ()), self._drops[stored.name], strict=False)
+        return next((drop for value, drop in writes if value == stored.value), [])
 
     def suspending(self, suspension: Suspending) -> None:
         self._suspension = suspension
@@ -256,6 +271,11 @@ class _History:
             self._forget_possible_failures()
         self._table_asked_ms = when.sent_ms
         names = [one.name for one in table.checkpoints]
+        for name in (name for one in table.checkpoints for name in self._dropped_by(one)):
+            self._counts["dropped waits"] += 1
+            self._known.pop(name, None)
+            if name in names:
+                self._violated("checkpoint_changed", f"{name} was dropped, but is stored")
         if lost := [name for name in self._known if name not in names]:
             self._violated("checkpoint_lost", f"{lost} would run again")
         previous, self._known = self._known, {}
@@ -266,7 +286,13 @@ class _History:
 
     def replayed_from(self, kept: list[str]) -> None:
         self._generation += 1
-        for by_name in (self._known, self._values, self._deadlines, self._retried_calls):
+        for by_name in (
+            self._known,
+            self._values,
+            self._drops,
+            self._deadlines,
+            self._retried_calls,
+        ):
             for name in by_name.keys() - kept:
                 del by_name[name]
 
@@ -296,6 +322,8 @@ class _History:
             if not values or (new.kind == "value" and new.value not in values):
                 self._violated("stale_write", f"no valid lease wrote {new}")
                 return
+            if getattr(new, "call_hash", 0) and new.call_hash != hash_of(new.value):
+                self._violated("checkpoint_changed", f"{new} has the hash of another write")
         elif _fixed_part(old, old) != _fixed_part(new, old):
             self._violated("checkpoint_changed", f"{old} became {new}")
         if old is not None and old.status != "pending":

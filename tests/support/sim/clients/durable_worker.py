@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from support.sim.checks.durable import ACKNOWLEDGED, CLEANUP, DONE, DurableChecker
+from support.sim.checks.durable import ACKNOWLEDGED, CLEANUP, DONE, DurableChecker, hash_of
 from support.sim.clients.base import DURABLE, FULL, Client
 from timeball.client import messages
 
@@ -28,6 +28,7 @@ class Step(msgspec.Struct, omit_defaults=True):
     message: str | None = None
     child: Program | None = None
     inherit: bool = False
+    drop: list[str] | None = None
 
 
 class Program(msgspec.Struct, omit_defaults=True):
@@ -39,6 +40,8 @@ class Program(msgspec.Struct, omit_defaults=True):
     may_die: bool = True
     cleanup: list[Step] = []
     """What it does after a cancellation. Without steps, it has no clean-up."""
+    races: list[int] = []
+    """The stages that end with their first wait, and drop the others."""
 
 
 def random_program(rng: random.Random, run: str, depth: int = 0) -> Program:
@@ -60,7 +63,13 @@ def random_program(rng: random.Random, run: str, depth: int = 0) -> Program:
     count = rng.randint(2, 4) if depth == 0 else rng.randint(1, 3 - depth)
     stages = [[step() for _ in range(rng.choice([1, 1, 2, 3 - depth]))] for _ in range(count)]
     cleanup = rng.choice([[], [], [Step("value")], [Step("sleep", rng.choice([300, LONG_MS]))]])
-    return Program(run, stages, restarts=int(depth == 0 and rng.random() < 0.3), cleanup=cleanup)
+    restarts = int(depth == 0 and rng.random() < 0.3)
+    races = [number for number, stage in enumerate(stages) if _can_race(stage)]
+    return Program(run, stages, restarts, cleanup=cleanup, races=races)
+
+
+def _can_race(stage: list[Step]) -> bool:
+    return len(stage) > 1 and all(step.kind in ("sleep", "receive") for step in stage)
 
 
 def job_of(program: Program, **fields: Any) -> messages.NewJob:
@@ -134,7 +143,11 @@ class _Attempt:
                 )
                 await self._suspend(cleaned_up=True)
             for number, stage in enumerate(self._program.stages):
-                await self._stage({f"{lap}.{number}.{at}": one for at, one in enumerate(stage)})
+                steps = {f"{lap}.{number}.{at}": one for at, one in enumerate(stage)}
+                if number not in self._program.races:
+                    await self._stage(steps)
+                elif (winner := f"{lap}.{number}.first") not in self._stored:
+                    await self._race(winner, steps)
             await self._misbehave()
             if lap < self._program.restarts:
                 await self._suspend(restart=True, value=lap + 1)
@@ -170,6 +183,16 @@ class _Attempt:
         if any(self._stored[name].status != "done" for name in steps):
             await self._may_die(0.25)
 
+    async def _race(self, winner: str, steps: dict[str, Step]) -> None:
+        """Keep one wait that has ended. Another may get a message before it is dropped."""
+        await self._write(steps)
+        if len(pending := self._pending(steps)) == len(steps):
+            await self._suspend(waiting_for=pending)
+        ended = [name for name in steps if name not in pending]
+        await asyncio.sleep(self._rng.choice([0, 0.3]))
+        await self._misbehave()
+        await self._write({winner: Step("value", drop=[x for x in steps if x != ended[0]])})
+
     def _pending(self, steps: dict[str, Step]) -> list[str]:
         return [name for name in steps if self._stored[name].status == "pending"]
 
@@ -196,7 +219,10 @@ class _Attempt:
         self._writes += 1
         head = *self._hold, name
         if step.kind in ("value", "snooze"):
-            return messages.CheckpointWrite(*head, value=f"{self._hold[1]}/{self._writes}")
+            value = f"{self._hold[1]}/{self._writes}"
+            return messages.CheckpointWrite(
+                *head, value=value, call_hash=hash_of(value), drop=step.drop
+            )
         if step.kind == "call":
             return messages.CheckpointWrite(
                 *head, "call", job=job_of(step.child), inherit=step.inherit
@@ -227,6 +253,8 @@ class _Attempt:
             elif result.verdict in ACKNOWLEDGED:
                 checker.wrote(item, result, checker.since(sent_ms))
                 self._stored[item.name] = result.checkpoint
+            elif is_below_level(result.problem):
+                checker.counts["drops before the upgrade"] += 1
             elif result.verdict == "refused":
                 self._worker.expect_full(result.problem, str(item))
             elif result.verdict == "unknown" and not self._may_be_gone():

@@ -1,0 +1,23 @@
+"""Time limits around durable waits, in real time and in the event loop that workers use."""
+
+import uuid
+
+import pytest
+import uvloop
+
+from support.tasks.time_limits import LIMITS, expires
+from timeball.client import Client, Worker, current_execution, task
+
+
+@pytest.mark.slow
+def test_a_limit_around_a_wait_expires_under_uvloop(shared_cluster):
+    @task(queue=f"deadlines-{uuid.uuid4().hex}")
+    async def impatient() -> list[bool]:
+        run = current_execution()
+        return [await expires(limit, 0.25, lambda: run.receive("never")) for limit in LIMITS]
+
+    async def main():
+        async with Client(shared_cluster.urls) as client, Worker(client, tasks=[impatient]):
+            return await (await impatient.submit(client)).result(wait_ms=60_000)
+
+    assert uvloop.run(main()) == [True] * len(LIMITS)

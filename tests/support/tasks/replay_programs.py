@@ -1,0 +1,285 @@
+"""Random durable programs, and an interpreter that runs them in a worker or as plain asyncio.
+
+A program has one outcome however it is interrupted, because its times are far apart: a step takes
+seconds or never ends, and each limit is ten times as long as the next shorter one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from datetime import timedelta
+from functools import partial
+from itertools import count, dropwhile
+from typing import NamedTuple
+
+import anyio
+
+from support.tasks.time_limits import LIMITS, expires
+from timeball.client import ChildFailed, NonRetryable, ReceiveTimeout, current_execution, task
+
+MAX_LEAVES = 7
+LIMITS_S = (60, 600)
+NEVER = timedelta(days=30)
+ITEMS = ("ann", "bob", "eve")
+
+_QUICK = ["checkpoint"] * 3 + ["enqueue"] * 2
+_QUICK += ["stay", "sleep", "receive", "timed receive", "call", "failing call", "first", "error"]
+_ENDLESS = ["endless sleep", "endless receive", "endless call", "endless first"]
+_JOINS = ["sequence", "gather", "group", "anyio group", "finally"]
+_LIMITS = {each.__name__: each for each in LIMITS}
+_ANYIO = ["anyio group", "cancelling sibling", "move_on_after", "wrapped_fail_after"]
+_RIVALS = ["failing sibling", "cancelling sibling"]
+
+
+class Node(NamedTuple):
+    """A step or a construct. `name` is unique in its program."""
+
+    kind: str
+    name: str
+    parts: tuple[Node, ...] = ()
+    seconds: int = 0
+
+    def __repr__(self):
+        parts = list(self.parts) or ""
+        return f"<{self.kind} {self.name}{f' {self.seconds} s' if self.seconds else ''}{parts}>"
+
+    def walk(self):
+        yield self
+        for part in self.parts:
+            yield from part.walk()
+
+
+def random_program(seed: int) -> Node:
+    rng, numbers = random.Random(seed), count()
+
+    def node(kind, *parts, seconds=0):
+        return Node(kind, f"n{next(numbers)}", parts, seconds)
+
+    def leaf(limits):
+        if not limits and rng.random() < 0.08:
+            return node(rng.choice(["changing loop", "named loop", "fixed loop"]))
+        if not limits or rng.random() < 0.5:
+            chosen = node(rng.choice(_QUICK))
+        elif min(limits) == LIMITS_S[0] and rng.random() < 0.3:
+            return node("endless checkpoint")
+        else:
+            chosen = node(rng.choice(_ENDLESS))
+        is_wait = chosen.kind.endswith(("sleep", "receive"))
+        return node("shield", chosen) if is_wait and rng.random() < 0.25 else chosen
+
+    def build(size, around):
+        limits = [seconds for _, seconds in around if seconds]
+        if (free := [each for each in LIMITS_S if each not in limits]) and rng.random() < 0.35:
+            kind, seconds = rng.choice([*_LIMITS, *_RIVALS]), rng.choice(free)
+            return node(kind, build(size, [*around, (kind, seconds)]), seconds=seconds)
+        if size == 1:
+            return leaf(limits)
+        kind, left = rng.choice(_JOINS), rng.randint(1, size - 1)
+        inner = [*around, (kind, 0)]
+        if kind == "finally" and not _is_cancelled_repeatedly([each for each, _ in around]):
+            return node(kind, build(size - 1, inner), node("checkpoint"))
+        kind = "sequence" if kind == "finally" else kind
+        return node(kind, build(left, inner), build(size - left, inner))
+
+    body = build(rng.randint(1, MAX_LEAVES - 1), [])
+    return node("sequence", body, node("sleep"), node("checkpoint"))  # so all of it is replayed
+
+
+def _is_cancelled_repeatedly(around: list[str]) -> bool:
+    """anyio spins while an asyncio task within its scope cleans up, so virtual time would stand."""
+    inside = dropwhile(lambda kind: kind not in _ANYIO, around)
+    return any(kind in ("gather", "group", "wait_for", "failing sibling") for kind in inside)
+
+
+class Declined(Exception):
+    """The error of a checkpoint."""
+
+
+@task
+async def child(outcome: str) -> str:
+    if outcome == "failing call":
+        raise NonRetryable("declined")
+    if outcome != "call":
+        await current_execution().sleep("nap", NEVER)
+    return outcome
+
+
+class World:
+    """What one execution of a program does to the outside. It outlives the runs."""
+
+    def __init__(self) -> None:
+        self.effects: Counter[str] = Counter()
+        self.wrong_values: list[str] = []
+        self.hanging = 0
+        """The functions of endless checkpoints that are running."""
+
+    def point(self) -> None:
+        """A place at which the run can be interrupted."""
+
+    def began(self, effect: str) -> None:
+        """The task makes the call that has this effect."""
+
+    def ended(self, effect: str, is_durable: bool) -> None:
+        """That call has returned."""
+
+    async def enqueue(self, effect: str) -> None:
+        self.effects[effect] += 1
+
+
+class PlainRun:
+    """What the durable calls mean, for a run that nothing interrupts."""
+
+    async def checkpoint(self, _name, function, *args):
+        await asyncio.sleep(0)
+        return await function(*args)
+
+    async def sleep(self, _name, duration):
+        await asyncio.sleep(duration.total_seconds())
+
+    async def receive(self, name, timeout_ms=NEVER):
+        if name.startswith("sent"):
+            await asyncio.sleep(0)
+            return name
+        await self.sleep(name, timeout_ms)
+        raise ReceiveTimeout
+
+    async def call(self, name, step):
+        outcome = step._call.arguments["outcome"]
+        await self.sleep(name, NEVER if "endless" in outcome else timedelta())
+        if outcome == "failing call":
+            raise Declined
+        return outcome
+
+    async def first(self, *waits):
+        tasks = [asyncio.create_task(each) for each in waits]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return "", done.pop().result()
+        finally:
+            for each in tasks:
+                each.cancel()
+
+
+class Interpreter:
+    """One run of a program. `seen` has the outcome of each step, and is the task's result."""
+
+    def __init__(self, run, world: World) -> None:
+        self._run, self._world = run, world
+        self.seen: dict[str, object] = {}
+
+    async def perform(self, node: Node) -> None:
+        if node.kind in _LIMITS or node.kind in _RIVALS:
+            self.seen[node.name] = is_over = await self._limited(node)
+            await self._checkpoint(f"{node.name} {'undo' if is_over else 'confirm'}")
+        elif node.parts:
+            await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
+        else:
+            self._world.point()
+            self.seen[node.name] = await self._step(node.kind, node.name)
+
+    async def _join(self, kind, parts) -> None:
+        if kind == "sequence":
+            for part in parts:
+                await part()
+        elif kind == "gather":
+            await asyncio.gather(*(part() for part in parts), return_exceptions=True)
+        elif kind == "shield":
+            await asyncio.shield(parts[0]())
+        elif kind == "group":
+            async with asyncio.TaskGroup() as group:
+                for part in parts:
+                    group.create_task(part())
+        elif kind == "anyio group":
+            async with anyio.create_task_group() as group:
+                for part in parts:
+                    group.start_soon(part)
+        else:
+            try:
+                await parts[0]()
+            finally:
+                await parts[1]()
+
+    async def _limited(self, node: Node) -> bool:
+        body, has_ended = partial(self.perform, node.parts[0]), False
+        if node.kind in _LIMITS:
+            return await expires(_LIMITS[node.kind], node.seconds, body)
+
+        async def watched():
+            nonlocal has_ended
+            await body()
+            has_ended = True
+
+        async def rival(scope=None):
+            await self._run.sleep(f"{node.name} limit", timedelta(seconds=node.seconds))
+            if scope is None:
+                await self._run.checkpoint(f"{node.name} error", _decline)
+            scope.cancel()
+
+        if node.kind == "cancelling sibling":
+            async with anyio.create_task_group() as group:
+                group.start_soon(rival, group.cancel_scope)
+                group.start_soon(watched)
+        else:
+            try:
+                await self._join("group", [rival, watched])
+            except* Declined:
+                pass
+        return not has_ended
+
+    async def _step(self, kind: str, name: str) -> object:
+        run, second = self._run, timedelta(seconds=1)
+        match kind:
+            case "checkpoint" | "endless checkpoint":
+                return await self._checkpoint(name, is_endless=kind != "checkpoint")
+            case "enqueue":
+                self._world.began(name)
+                await self._world.enqueue(name)
+                return self._world.ended(name, is_durable=False)
+            case "stay" | "sleep" | "endless sleep":
+                return await run.sleep(name, {"stay": second, "sleep": 4 * second}.get(kind, NEVER))
+            case "receive" | "endless receive":
+                return await run.receive(f"sent {name}" if kind == "receive" else name)
+            case "first" | "endless first":
+                last = run.sleep(f"{name} limit", 2 * second if kind == "first" else NEVER)
+                slow = run.call(f"{name} child", child.step("endless"))
+                return (await run.first(run.receive(name), slow, last))[1]
+            case "changing loop" | "named loop" | "fixed loop":
+                return await self._loop(kind, name)
+        try:
+            if kind == "timed receive":
+                return await run.receive(name, timeout_ms=2 * second)
+            if kind == "error":
+                return await run.checkpoint(name, _decline)
+            return await run.call(name, child.step(kind))
+        except (ReceiveTimeout, ChildFailed, Declined):
+            return "failed"
+
+    async def _loop(self, kind: str, name: str) -> None:
+        """Pay those who are unpaid at the time of this run."""
+        for effect in [f"{name} {item}" for item in ITEMS]:
+            if kind == "fixed loop" or not self._world.effects[effect]:
+                receipt = await self._checkpoint(effect, effect if kind == "named loop" else name)
+                if receipt != effect:
+                    self._world.wrong_values.append(name)
+
+    async def _checkpoint(self, effect: str, name: str = "", is_endless: bool = False) -> str:
+        self._world.began(effect)
+        value = await self._run.checkpoint(name or effect, self._act, effect, is_endless)
+        self._world.ended(effect, is_durable=True)
+        return value
+
+    async def _act(self, effect: str, is_endless: bool) -> str:
+        self._world.effects[effect] += 1
+        self._world.hanging += is_endless
+        try:
+            self._world.point()
+            await asyncio.sleep(NEVER.total_seconds() * is_endless)
+        finally:
+            self._world.hanging -= is_endless
+        return effect
+
+
+async def _decline() -> None:
+    raise Declined
