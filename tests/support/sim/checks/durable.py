@@ -339,7 +339,10 @@ class _History:
     def _check_call(self, call: Stored) -> None:
         self._checker.parents[call.child_id] = self._id
         earlier = self._retried_calls.pop(call.name, call.child_id)
-        if earlier != call.child_id and earlier not in self._run.cancelled_children:
+        may_be_gone = self._checker.around.history.may_lose_dead_letters
+        if earlier != call.child_id and not (
+            may_be_gone or earlier in self._run.cancelled_children
+        ):
             self._violated("child_once", f"{call.name} created {earlier} and {call.child_id}")
         if call.status == "done" and call.value != call.child_id:
             self._violated("child_once", f"{call} does not have its child's result")
