@@ -121,6 +121,29 @@ async def test_every_branch_and_child_cleans_up_and_a_cleanup_can_wait(cluster, 
     assert (view.state, view.warnings) == ("cancelled", ())
 
 
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_a_cancellation_is_not_taken_for_a_time_limit(cluster, has_expired):
+    effect, runs = recorder(effects := []), []
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def render() -> None:
+        run = current_execution()
+        runs.append(run.cleaning_up)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10 if has_expired else 3_600):
+                await run.receive("early")
+        async with asyncio.timeout(3_600):
+            try:
+                await run.first(run.receive("done"), run.sleep("limit", DAY))
+            finally:
+                await run.sleep("drain", timedelta(minutes=1))
+                await run.checkpoint("destroy", effect, "destroy")
+
+    view = await cancelled_after(cluster, 30, render)
+    assert (view.state, view.warnings, effects) == ("cancelled", (), ["destroy"] * has_expired)
+    assert runs.count(True) == 1 + has_expired
+
+
 async def test_a_long_checkpoint_is_interrupted_and_not_repeated(cluster):
     effect, starts = recorder(effects := []), []
 
