@@ -27,14 +27,16 @@ class Facts:
     def __init__(self, context: ExecutionContext, table: Table) -> None:
         self._context = context
         self._table = table
-        self._due: dict[str, tuple[CheckpointKind, Fields]] = {}
+        self._due: dict[str, tuple[DurableCall, Fields]] = {}
         self._numbers = count(1)
         self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    def add(self, name: str, kind: CheckpointKind, **fields: object) -> None:
+    def add(self, name: str, kind: CheckpointKind, call_hash: int = 0, **fields: object) -> None:
         """Queue a checkpoint, unless it exists."""
         if name not in self._table.stored:
-            self._due.setdefault(name, (kind, fields))
+            fact = DurableCall(name)
+            fact.name, fact.kind, fact.call_hash = name, kind, call_hash
+            self._due.setdefault(name, (fact, fields))
 
     def add_value(self, name: str, value: object, drop: Sequence[str] = ()) -> None:
         """Queue a value, whose write removes the checkpoints in `drop`."""
@@ -64,9 +66,7 @@ class Facts:
     async def store(self, blocking: bool) -> bool:
         """Write all that is queued, in order. Return False if the cluster has no room."""
         async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
-            for name, (kind, fields) in list(self._due.items()):
-                fact = DurableCall(name)
-                fact.name, fact.kind = name, kind
+            for name, (fact, fields) in list(self._due.items()):
                 if await self._table.write(fact, fields, blocking) is None:
                     return False
                 self._due.pop(name, None)

@@ -62,6 +62,12 @@ class Raised:
                 self._due[name] = failure.error
                 self._open.pop(name, None)
 
+    def caught(self) -> dict[str, Exception]:
+        """Return the errors that are due, and the open ones that have not ended their branches."""
+        failures = list(self._open.items())
+        caught = {name: each.error for name, each in failures if not _has_failed(each.branch)}
+        return self._due | caught
+
     def note_effect(self) -> None:
         """Record that the call of the last `note_call` is new, and has an effect."""
         self._to_mark.update((name, None) for name in list(self._open) if name not in self._marked)
@@ -107,11 +113,15 @@ def _may_know(branch: object, failure: _Failure) -> bool:
     failed = failure.branch
     if not (isinstance(failed, asyncio.Task) and isinstance(branch, asyncio.Task)):
         return True
-    # `exception()` would silence asyncio's report of an error that nobody retrieves.
-    if getattr(failed, "_exception", None) is None:
+    if not _has_failed(failed):
         return True
     is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
     return is_unwinding or is_ordered(failed, failure.tick, branch)
+
+
+def _has_failed(branch: object) -> bool:
+    # `exception()` would silence asyncio's report of an error that nobody retrieves.
+    return getattr(branch, "_exception", None) is not None
 
 
 def _members(error: BaseException) -> Iterator[BaseException]:

@@ -76,7 +76,7 @@ class DurableRun:
         self._waits = Waits(
             writer, context, decision, self._table, self._facts, self._interruptions
         )
-        self._waits.before_suspending = partial(self._queue_interruptions, None)
+        self._waits.before_suspending = self._queue_last_facts
         self._waits.on_suspending = self._warn_of_unreached
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
         self._lock = threading.Lock()
@@ -460,6 +460,13 @@ class DurableRun:
     def _has_stored_end(self, name: str) -> bool:
         """Whether a replay would end this call without a value too."""
         return name in self._raised.stored or name in self._interruptions.cancelled
+
+    def _queue_last_facts(self) -> None:
+        """A branch may have caught an error and ended, so that no further call stores it."""
+        for name, error in self._raised.caught().items():
+            if "state" in (record := encode_error(error, self._context)):
+                self._facts.add(name, "value", self._hashes.get(name, 0), value=record)
+        self._queue_interruptions(None)
 
     def _queue_interruptions(self, branch: object) -> None:
         if (error := self._interruptions.missed_deadline()) is not None:

@@ -222,8 +222,8 @@ class Interpreter:
                 group.start_soon(rival, group.cancel_scope)
                 group.start_soon(watched)
         else:
-            try:
-                await self._join("group", [rival, watched])
+            try:  # in a task, because Python 3.11 leaves the task of a failed group cancelling
+                await asyncio.create_task(self._join("group", [rival, watched]))
             except* Declined:
                 pass
         return not has_ended

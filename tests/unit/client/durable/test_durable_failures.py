@@ -201,6 +201,26 @@ async def test_a_call_of_another_branch_does_not_prevent_a_retry():
     assert await run_to_end(book) == "booked"
 
 
+async def test_an_error_that_a_branch_has_caught_is_stored_before_a_suspension():
+    pay = failing_once(ConnectionError())
+
+    @task
+    async def book() -> str:
+        run = current_execution()
+
+        async def paying() -> str:
+            await asyncio.sleep(1)
+            try:
+                await run.checkpoint("pay", pay)
+            except ConnectionError:
+                return "declined"
+            return "paid"
+
+        return (await asyncio.gather(paying(), run.sleep("pause", 60_000)))[0]
+
+    assert await run_to_end(book) == "declined"
+
+
 def trip(reacts, ending="return"):
     """Return a task in which one branch goes on after the other's failure, and its effects."""
     pay, effects = failing_once(ConnectionError()), []
