@@ -7,7 +7,6 @@ does that and keeps the method's signature and docstring. A test checks that no 
 
 from __future__ import annotations
 
-import functools
 import inspect
 import time
 from collections.abc import (
@@ -20,7 +19,7 @@ from collections.abc import (
     Sequence,
 )
 from random import Random
-from types import TracebackType
+from types import MethodType, TracebackType
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
 
 from timeball.client.api.base import Transport
@@ -35,34 +34,42 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+def _described(call: Callable[P, T], method: Callable[..., object]) -> Callable[P, T]:
+    """Give a wrapper the name, docstring and signature of a `Client` method, for `help()`."""
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    vars(call)["__signature__"] = inspect.signature(method)
+    return call
+
+
 class blocking(Generic[P, T]):  # noqa: N801 - named like a decorator
     """Wraps a coroutine method of `Client` as a blocking method of `SyncClient`."""
 
     def __init__(self, method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]) -> None:
+        def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
+            return client._invoke(method, args, kwargs)
+
         self.method = method
         self.__doc__ = method.__doc__
+        self._call = _described(call, method)
 
     @overload
     def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
     @overload
     def __get__(self, client: SyncClient, owner: type[SyncClient]) -> Callable[P, T]: ...
     def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Self | Callable[P, T]:
-        if client is None:
-            return self
-
-        def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            value: T = client._invoke(self.method, args, kwargs)
-            return value
-
-        return _described(call, self.method)
+        return self if client is None else MethodType(self._call, client)
 
 
 class iterating(Generic[P, T]):  # noqa: N801 - named like a decorator
     """Wraps an async iterator method of `Client` as an iterator method of `SyncClient`."""
 
     def __init__(self, method: Callable[Concatenate[Client, P], AsyncIterator[T]]) -> None:
+        def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+            return client._iterate(method, args, kwargs)
+
         self.method = method
         self.__doc__ = method.__doc__
+        self._call = _described(call, method)
 
     @overload
     def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
@@ -71,13 +78,7 @@ class iterating(Generic[P, T]):  # noqa: N801 - named like a decorator
     def __get__(
         self, client: SyncClient | None, owner: type[SyncClient]
     ) -> Self | Callable[P, Iterator[T]]:
-        if client is None:
-            return self
-
-        def call(*args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-            return client._iterate(self.method, args, kwargs)
-
-        return _described(call, self.method)
+        return self if client is None else MethodType(self._call, client)
 
 
 class SyncClient:
@@ -281,19 +282,6 @@ class SyncClient:
     repair_time = blocking(Client.repair_time)
     backup = blocking(Client.backup)
     take_snapshot = blocking(Client.take_snapshot)
-
-
-def _described(call: Callable[P, T], method: Callable[..., object]) -> Callable[P, T]:
-    """Give a wrapper the name, docstring and signature of a `Client` method, for `help()`."""
-    call.__name__, call.__doc__ = method.__name__, method.__doc__
-    vars(call)["__signature__"] = _bound_signature(method)
-    return call
-
-
-@functools.cache
-def _bound_signature(method: Callable[..., object]) -> inspect.Signature:
-    signature = inspect.signature(method)
-    return signature.replace(parameters=list(signature.parameters.values())[1:])
 
 
 async def _close(items: AsyncIterator[Any]) -> None:
