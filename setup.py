@@ -96,6 +96,7 @@ def generate_c() -> list[Extension]:
     for extension in extensions:  # `partition_of_numbers` relies on products that wrap around
         extension.extra_compile_args = [*extension.extra_compile_args, "-fwrapv"]
     number_literals_per_module()
+    throw_with_one_argument()
     return extensions
 
 
@@ -116,6 +117,17 @@ def number_literals_per_module() -> None:
         arrays.append(f"const long {name}[] = {{{', '.join(local) or 0}}};\n")
     with MAIN_SOURCE.open("a", encoding="utf-8") as main:
         main.writelines(arrays)
+
+
+def throw_with_one_argument() -> None:
+    """Make a compiled `await` pass on an exception in the form that Python 3.12 does not deprecate.
+
+    Otherwise a cancellation raises `DeprecationWarning` wherever warnings are errors.
+    """
+    path = GENERATED / "misc_ops.c"
+    text = path.read_text("utf-8")
+    text = text.replace("(_m, type, value, traceback, NULL)", "(_m, value, NULL)")
+    path.write_text(text, "utf-8")
 
 
 def declarations_by_name(header: str) -> dict[str, str]:
