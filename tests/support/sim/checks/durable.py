@@ -62,7 +62,8 @@ class Run:
     replays: list[Interval] = field(default_factory=list)
     ended_sleeps: dict[str | None, int] = field(default_factory=dict)
     """When the client first tried to end each sleep. None stands for all of them."""
-    cancelled_children: set[str] = field(default_factory=set)
+    lost_children: set[str] = field(default_factory=set)
+    """Those that a replay may create again: they were cancelled, or are no longer stored."""
 
 
 @dataclass
@@ -339,10 +340,7 @@ class _History:
     def _check_call(self, call: Stored) -> None:
         self._checker.parents[call.child_id] = self._id
         earlier = self._retried_calls.pop(call.name, call.child_id)
-        may_be_gone = self._checker.around.history.may_lose_dead_letters
-        if earlier != call.child_id and not (
-            may_be_gone or earlier in self._run.cancelled_children
-        ):
+        if earlier != call.child_id and earlier not in self._run.lost_children:
             self._violated("child_once", f"{call.name} created {earlier} and {call.child_id}")
         if call.status == "done" and call.value != call.child_id:
             self._violated("child_once", f"{call} does not have its child's result")

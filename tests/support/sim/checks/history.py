@@ -210,13 +210,6 @@ class History:
             or record.finished_ms + limits.keep_finished_ms <= self._latest_ms()
         )
 
-    @property
-    def may_lose_dead_letters(self) -> bool:
-        """Whether retention may remove one for good, so that a replay creates its child again."""
-        limits = self._limits
-        is_small = limits.keep_dead_bytes < DEFAULTS.keep_dead_bytes
-        return (is_small or limits.keep_dead < DEFAULTS.keep_dead) and not self.archives
-
     def _has_expired(self, record: Record) -> bool:
         return record.finished_ms + self._limits.archive_keep_ms <= self._latest_ms()
 

@@ -183,7 +183,7 @@ class Director(DurableClient):
             left_ms = _left_ms(wait, self.around.true_ms())
             if wait.kind == "call":
                 if rng.random() < 0.04:
-                    self._run.cancelled_children.add(wait.child_id)
+                    self._run.lost_children.add(wait.child_id)
                     await self._cancel(wait.child_id.partition("-")[0])
             elif wait.kind != "receive":
                 if left_ms > 600_000:
@@ -252,6 +252,8 @@ class Director(DurableClient):
             self.around.broken(f"{body} got {answer}")
             return
         self._run.replays.append(self.checker.since(sent_ms))
+        history = self.around.history
+        self._run.lost_children.update(filter(history.may_be_gone, history.records))
         self.checker.counts["replays" if start is None else "replays from a checkpoint"] += 1
         if start is not None:
             self.checker.replayed_from(dead, names[: names.index(start)])
