@@ -48,7 +48,8 @@ class SimArchive:
         self._is_down = False
 
     def applied(self, index: int) -> None:
-        if not self._is_down:
+        """An archive ignores the entries that a restart repeats, also those in a gap."""
+        if not self._is_down and index > self._stored_index:
             self.owed.add(index)
 
     def drop_buffer(self) -> None:
