@@ -10,13 +10,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Hashable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.messages import Idempotency
 from timeball.client.outbox.adapters.base import Database, in_transaction
+from timeball.client.outbox.relay import name_suffix
 from timeball.client.outbox.sender import REQUEST_TIMEOUT_MS, Sender, describe, log
 from timeball.client.outbox.table import BATCH, NewRow, Table
 from timeball.client.transport.scopes import PerProcess
@@ -28,11 +32,20 @@ _WATCH_S = 1.0
 _BUSY_S = 0.5
 _FAILED_S = 60.0
 _IDLE_S = 30.0
+_LOOK_S = 2.0
+"""How often an idle thread looks for the relay. `DROP DATABASE` waits 5 s for a connection."""
 _MAX_THREADS = 4
 
 
+class _Keyed(msgspec.Struct):
+    """The fields of a job or workflow that make it idempotent."""
+
+    idempotency_key: str | None = None
+    idempotency: Idempotency | None = None
+
+
 class _OwnRows:
-    """A thread with a connection to one outbox. It ends when it is idle, or at the first error."""
+    """A thread with a connection to one outbox. It ends when it is not needed, or at an error."""
 
     def __init__(self, database: Database, cluster: ConnectionSettings) -> None:
         self._database = database
@@ -42,17 +55,23 @@ class _OwnRows:
         """By driver connection: the keys in its transaction, and until when it is watched."""
         self._wake = threading.Event()
         self._paused_until_s = 0.0
-        self._has_ended = False
+        self.has_ended = False
 
     def is_replaceable(self) -> bool:
-        return self._has_ended and time.monotonic() >= self._paused_until_s
+        return self.has_ended and time.monotonic() >= self._paused_until_s
 
     def watch(self, driver: Any, keys: Sequence[str]) -> None:
         if time.monotonic() >= self._paused_until_s:
             self._written.append((driver, keys))
             self._wake.set()
 
-    def run(self) -> None:
+    def start(self) -> None:
+        try:
+            threading.Thread(target=self._run, name="timeball-own-rows", daemon=True).start()
+        except RuntimeError:  # the process is exiting, or may have no more threads
+            self._paused_until_s, self.has_ended = time.monotonic() + _FAILED_S, True
+
+    def _run(self) -> None:
         try:
             with (
                 SyncClient(self._cluster, timeout_ms=REQUEST_TIMEOUT_MS) as client,
@@ -66,19 +85,28 @@ class _OwnRows:
                 *(self._database.name, _FAILED_S, describe(error)),
             )
         finally:
-            self._has_ended = True
+            self.has_ended = True
             self._written.clear()
             self._open.clear()
 
     def _serve(self, table: Table, client: SyncClient) -> None:
         sender = Sender(table, client)
         sender.refresh()
-        while self._open or self._wake.wait(_IDLE_S):
+        while self._open or self._wait_for_write(table):
             self._wake.clear()
             if keys := self._take_ended():
                 sender.send(partial(self._first_if_own, keys))
             elif self._open:
                 time.sleep(_CHECK_S)
+
+    def _wait_for_write(self, table: Table) -> bool:
+        """Return False after `_IDLE_S`, or once the relay has stopped, as at the end of a test."""
+        until_s = time.monotonic() + _IDLE_S
+        while not self._wake.wait(_LOOK_S):
+            holder, _ = table.relay() or ("", 0)
+            if time.monotonic() >= until_s or not holder.endswith(name_suffix(self._cluster)):
+                return False
+        return True
 
     def _take_ended(self) -> set[str]:
         """Return the keys of transactions that have ended, whether or not they have committed."""
@@ -96,10 +124,22 @@ class _OwnRows:
 
     def _first_if_own(self, keys: set[str], pending: list[NewRow]) -> list[NewRow]:
         """Overtake no other row. If there is one, the relay is busy and polls often enough."""
-        own = list(itertools.takewhile(lambda row: row.key in keys, pending))
+        own = list(itertools.takewhile(lambda row: row.key in keys and _any_may_send(row), pending))
         if len(own) < len(pending):
             self._paused_until_s = time.monotonic() + _BUSY_S
         return own
+
+
+def _any_may_send(row: NewRow) -> bool:
+    """Whether a row has the same effect with this process's API key as with the relay's.
+
+    An API key that is limited to queues makes an idempotency key local to its queue. Two rows with
+    one idempotency key would then be two jobs, if this process sent one and the relay the other.
+    """
+    if not row.body:  # the relay has just sent it
+        return False
+    keyed = msgspec.msgpack.decode(row.body, type=_Keyed)
+    return not keyed.idempotency_key or (keyed.idempotency or Idempotency()).scope == "queue"
 
 
 _threads: PerProcess[dict[Hashable, _OwnRows]] = PerProcess(dict)
@@ -113,14 +153,14 @@ def send_at_commit(
     keys: Sequence[str],
 ) -> None:
     """Send these rows of an `outbox` when the transaction of the connection `driver` has ended."""
-    threads = _threads.get()
-    for name, each in threads.copy().items():
-        if each.is_replaceable():
-            threads.pop(name, None)
-    if outbox not in threads and len(threads) < _MAX_THREADS:
+    threads, route = _threads.get(), (outbox, cluster.urls)
+    if (found := threads.get(route)) is None or found.is_replaceable():
+        for name, each in threads.copy().items():
+            if each.is_replaceable():
+                threads.pop(name, None)
+        if sum(not each.has_ended for each in threads.copy().values()) >= _MAX_THREADS:
+            return
         new = _OwnRows(database, cluster)
-        if threads.setdefault(outbox, new) is new:
-            with suppress(RuntimeError):  # the process is exiting, or may have no more threads
-                threading.Thread(target=new.run, name="timeball-own-rows", daemon=True).start()
-    if (found := threads.get(outbox)) is not None:
-        found.watch(driver, keys)
+        if (found := threads.setdefault(route, new)) is new:
+            new.start()
+    found.watch(driver, keys)

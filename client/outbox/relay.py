@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from contextlib import closing
+from functools import lru_cache
 
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.api.sync_client import SyncClient
@@ -32,7 +33,12 @@ _POLL_S = {"postgresql": (0.002, 0.05), "sqlite": (0.02, 0.02)}
 
 def name_suffix(cluster: ConnectionSettings) -> str:
     """Return how the names of a cluster's relays end, which tells writers where rows belong."""
-    return "@" + hashlib.sha256(",".join(sorted(cluster.urls)).encode()).hexdigest()[:12]
+    return _suffix_of(cluster.urls)
+
+
+@lru_cache
+def _suffix_of(urls: tuple[str, ...]) -> str:
+    return "@" + hashlib.sha256(",".join(sorted(urls)).encode()).hexdigest()[:12]
 
 
 class Relay:

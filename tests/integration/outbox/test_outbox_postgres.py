@@ -16,9 +16,10 @@ import sqlalchemy
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from timeball.client import App, Client, Outbox, SyncClient, Worker, use_client
-from timeball.client.outbox import relay
+from timeball.client import App, Client, Idempotency, Outbox, SyncClient, Worker, use_client
+from timeball.client.outbox import own_rows, relay
 from timeball.client.outbox.table import Table
+from timeball.client.transport.scopes import PerProcess
 
 PROJECT = Path(__file__).with_name("project")
 in_session_loop = pytest.mark.asyncio(loop_scope="session")
@@ -41,8 +42,13 @@ def pretend_to_relay(outbox, client):
         assert Table(link).take_lease(name, name)
 
 
+def own_row_threads():
+    return {each for each in threading.enumerate() if each.name == "timeball-own-rows"}
+
+
 @pytest.fixture
-def client(shared_cluster):
+def client(shared_cluster, monkeypatch):
+    monkeypatch.setattr(own_rows, "_threads", PerProcess(dict))  # their number is limited
     with SyncClient(shared_cluster.urls) as client, use_client(client):
         yield client.stepped
 
@@ -80,6 +86,31 @@ async def test_async_process_sends_its_own_row(database, client):
         job = await echo.using(session).aenqueue("a")
     assert outbox.created(job.job_id, wait_ms=30_000).status == "created"
     await engine.dispose()
+
+
+def test_sending_thread_ends_when_the_relay_has_stopped(database, client, monkeypatch):
+    monkeypatch.setattr(own_rows, "_IDLE_S", 3_600)
+    monkeypatch.setattr(own_rows, "_LOOK_S", 0.05)
+    echo, outbox = echo_task(database)
+    pretend_to_relay(outbox, client)
+    others = own_row_threads()
+    with psycopg.connect(database) as connection:
+        echo.using(connection).enqueue("a")
+        [thread] = own_row_threads() - others
+        connection.execute("UPDATE timeball_outbox_relay SET holder = ''")
+    thread.join(30)
+    assert not thread.is_alive()
+
+
+def test_only_the_relay_sends_a_row_with_a_cluster_wide_idempotency_key(database, client):
+    echo, outbox = echo_task(database)
+    pretend_to_relay(outbox, client)
+    local = echo.with_options(idempotency_key="a", idempotency=Idempotency(scope="queue"))
+    with psycopg.connect(database) as connection:
+        first = local.using(connection).enqueue("a")
+        echo.with_options(idempotency_key="b").using(connection).enqueue("b")
+    outbox.created(first.job_id, wait_ms=30_000)
+    assert outbox.status().pending == 1
 
 
 def test_process_under_gevent_sends_its_own_rows(database, client):

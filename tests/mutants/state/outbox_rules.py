@@ -163,4 +163,12 @@ RULES = (
         "filter",
         ["test_own_row_does_not_overtake_that_of_another_process"],
     ),
+    Mutant(
+        "outbox-own-row-changes-the-scope-of-its-key",
+        "Only the relay, with its API key, sends a row that has a cluster-wide idempotency key.",
+        "client/outbox/own_rows.py::_any_may_send",
+        "not keyed.idempotency_key",
+        "True",
+        ["test_only_the_relay_sends_a_row_with_a_cluster_wide_idempotency_key"],
+    ),
 )
