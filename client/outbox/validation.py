@@ -5,8 +5,8 @@ The cluster checks it again. What depends on the cluster's settings or state is 
 
 from __future__ import annotations
 
+import os
 import re
-import uuid
 from typing import Any, TypeVar
 
 import msgspec
@@ -28,7 +28,7 @@ def job_row(body: bytes) -> NewRow:
     job = _decode(body, NewJob)
     _check(job, "")
     name = job.payload.get("task", "") if isinstance(job.payload, dict) else job.task
-    return NewRow(uuid.uuid4().hex, "job", job.queue, _storable(name), body)
+    return NewRow(_new_key(), "job", job.queue, _storable(name), body)
 
 
 def workflow_row(body: bytes) -> NewRow:
@@ -44,7 +44,7 @@ def workflow_row(body: bytes) -> NewRow:
             detail = "not allowed for a step: give the workflow an idempotency key"
             raise InvalidRequest.at(f"steps.{name}.idempotency_key", detail)
     queues = ",".join(sorted({step.queue for step in workflow.steps.values()}))
-    return NewRow(uuid.uuid4().hex, "workflow", queues[:255], _storable(workflow.name), body)
+    return NewRow(_new_key(), "workflow", queues[:255], _storable(workflow.name), body)
 
 
 def schedule_row(change: ScheduleChange) -> NewRow:
@@ -52,7 +52,11 @@ def schedule_row(change: ScheduleChange) -> NewRow:
     body = encode(change)
     if (job := _decode(body, ScheduleChange).job) is not None:
         _check(NewJob(queue=job.queue, payload=job.payload, retry=job.retry), "")
-    return NewRow(uuid.uuid4().hex, "schedule", change.queue, change.name, body)
+    return NewRow(_new_key(), "schedule", change.queue, change.name, body)
+
+
+def _new_key() -> str:
+    return os.urandom(16).hex()
 
 
 def _decode(body: bytes, kind: type[T]) -> T:

@@ -31,7 +31,8 @@ def borrow(connection: object) -> Borrowed:
     if borrowed is None:
         raise TypeError(
             "expected the connection or session that has the transaction, to PostgreSQL or SQLite: "
-            f"one of SQLAlchemy, psycopg 3, sqlite3 or Django, got {type(connection).__name__}"
+            "one of SQLAlchemy, psycopg 3, sqlite3 or Django, "
+            f"got {type(connection).__module__}.{type(connection).__name__}"
         )
     if inner is not connection:
         borrowed.wrapper = connection

@@ -36,7 +36,7 @@ class _Connection(Borrowed):
             return _execute(self._connection, sql, parameters)
         async with psycopg.AsyncCursor(self._connection, row_factory=tuple_row) as cursor:
             await cursor.execute(sql.replace("?", "%s"), parameters)
-            return await cursor.fetchall() if cursor.description else []
+            return [] if cursor.rownumber is None else await cursor.fetchall()
 
     async def driver(self) -> Any:
         return self._connection
@@ -81,4 +81,4 @@ def _execute(connection: psycopg.Connection[Any], sql: str, parameters: Sequence
     # Not `connection.cursor()`, whose class may expect other placeholders.
     with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
         cursor.execute(sql.replace("?", "%s"), parameters)
-        return cursor.fetchall() if cursor.description else []
+        return [] if cursor.rownumber is None else cursor.fetchall()

@@ -9,16 +9,19 @@ import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import URL, Connection, Engine, TextClause, text
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
 from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
 from timeball.client.outbox.table import require_dialect
 from timeball.client.transport.scopes import current_loop
+
+_names: WeakKeyDictionary[Engine, str] = WeakKeyDictionary()
 
 
 class _Connection(Borrowed):
@@ -58,9 +61,14 @@ def database(given: Any) -> Database:
     """Describe the database of an `Engine` or `AsyncEngine`. Raises ValueError."""
     engine: Engine = getattr(given, "sync_engine", given)
     require_dialect(engine.dialect.name)
-    host = engine.url.host and engine.url.host.rpartition("@")[2]  # of a password with an "@"
-    name = engine.url.set(host=host, query={}).render_as_string(hide_password=True)
-    return Database(name, partial(_connect, engine))
+    if engine not in _names:
+        _names[engine] = _name_of(engine.url)
+    return Database(_names[engine], partial(_connect, engine))
+
+
+def _name_of(url: URL) -> str:
+    host = url.host and url.host.rpartition("@")[2]  # of a password with an "@"
+    return url.set(host=host, query={}).render_as_string(hide_password=True)
 
 
 def _connect(engine: Engine) -> Link:
@@ -98,7 +106,11 @@ def _connect(engine: Engine) -> Link:
 
 
 def _execute(connection: Connection, sql: str, parameters: Sequence[Any]) -> list[Any]:
-    numbers = itertools.count()
-    statement = text(re.sub(r"\?", lambda _: f":p{next(numbers)}", sql))
-    result = connection.execute(statement, {f"p{n}": value for n, value in enumerate(parameters)})
+    result = connection.execute(_text(sql), {f"p{n}": value for n, value in enumerate(parameters)})
     return list(result) if result.returns_rows else []
+
+
+@lru_cache(maxsize=8)
+def _text(sql: str) -> TextClause:
+    numbers = itertools.count()
+    return text(re.sub(r"\?", lambda _: f":p{next(numbers)}", sql))
