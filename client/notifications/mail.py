@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import logging
 import re
 import smtplib
 import socket
@@ -17,6 +18,8 @@ from timeball.client.handlers.context import NonRetryable, current_execution
 from timeball.client.messages import MAIL_TASK, Notification
 from timeball.client.notifications import formats
 from timeball.client.transport.tls import verifying_context
+
+log = logging.getLogger("timeball.worker")
 
 SMTP_URL = "TIMEBALL_SMTP_URL"
 SMTP_USER = "TIMEBALL_SMTP_USER"
@@ -84,6 +87,12 @@ class Mailer:
         """Mail a notification. It returns only if the server has accepted every recipient."""
         message = _message(notification, to, sender or self._sender)
         context = current_execution(required=False)
+        if context is not None and 0 < context.delivery.timeout_ms <= TRANSACTION_TIMEOUT_S * 1_000:
+            log.warning(
+                "a slow mail server may get the mail of rule %r twice, because its timeout_ms "
+                "of %d ends before the wait for its reply; put the rule again with the default",
+                *(notification.rule, context.delivery.timeout_ms),
+            )
         with contextlib.suppress(_AllAccepted):
             for number in itertools.count(1):
                 if context is not None and context.delivery.task == MAIL_TASK:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.db import connections
@@ -63,8 +64,17 @@ def choose_outbox() -> str | None:
 
 async def choose_outbox_async() -> str | None:
     """Like `choose_outbox`, for the thread in which this coroutine's queries run."""
-    if not aliases():
-        return None
+    if aliases():
+        return await _choose_in_thread()
+    # Only a warning is at stake. It is worth a change of thread if blocking code, which alone can
+    # enter `atomic()`, has called this coroutine.
+    if getattr(AsyncToSync.executors, "current", None) and settings.configured:
+        with suppress(RuntimeError):  # that code has returned, or runs in this very thread
+            return await _choose_in_thread()
+    return None
+
+
+async def _choose_in_thread() -> str | None:
     return _chosen(*await sync_to_async(lambda: (alias_in_transaction(), open_transactions()))())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
@@ -35,7 +36,7 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.envelope import Envelope
 from timeball.client.tasks.options import warn_if_seconds
-from timeball.client.times import normalized
+from timeball.client.times import caller_level, normalized
 
 P = ParamSpec("P")
 
@@ -103,6 +104,7 @@ class ScheduleMethods(Generic[P]):
             Conflict: Another task, or a declaration, uses this name in the queue.
             TimeballError: As for `Client.put_job`.
         """
+        _warn_if_bound(self)
         job = _job(self, schedule, args, kwargs)
         if _in_transaction():
             _change_at_commit(self, name, job)
@@ -115,6 +117,7 @@ class ScheduleMethods(Generic[P]):
         """Like `put_schedule`, for async code."""
         if blocking := await _in_transaction_thread(self.put_schedule, self, name):
             return cast("None", await blocking(name, schedule, *args, **kwargs))
+        _warn_if_bound(self)
         return await _put(current_client(), self, name, _job(self, schedule, args, kwargs))
 
     def delete_schedule(self, name: str) -> bool:
@@ -124,6 +127,7 @@ class ScheduleMethods(Generic[P]):
         the cluster cannot be reached. Raises `Conflict` if another task, or a declaration, uses
         this name in the queue.
         """
+        _warn_if_bound(self)
         change = _change_at_commit if _in_transaction() else _change_now
         return bool(change(self, name, None))
 
@@ -131,6 +135,7 @@ class ScheduleMethods(Generic[P]):
         """Like `delete_schedule`, for async code."""
         if blocking := await _in_transaction_thread(self.delete_schedule, self, name):
             return bool(await blocking(name))
+        _warn_if_bound(self)
         return await _delete(current_client(), self, name)
 
 
@@ -141,6 +146,17 @@ def django_transactions() -> list[Any]:
     from timeball.client.outbox.django_transactions import open_transactions
 
     return open_transactions()
+
+
+def _warn_if_bound(task: Any) -> None:
+    if task._connection is not None:
+        warnings.warn(
+            f"{task.name}: using() applies only to the enqueue methods, so this change of a "
+            "schedule does not follow that connection's transaction; make it after the commit, or "
+            "inside Django's atomic(), without using()",
+            RuntimeWarning,
+            stacklevel=caller_level(),
+        )
 
 
 def _in_transaction() -> bool:

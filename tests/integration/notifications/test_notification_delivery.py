@@ -140,6 +140,18 @@ async def test_the_reply_to_a_mail_is_awaited_for_ten_minutes(smtp, monkeypatch)
     assert NotificationJob().timeout_ms > 600_000
 
 
+async def test_mail_job_whose_timeout_ends_before_that_wait_gets_a_warning(smtp, caplog):
+    (send,) = delivery_tasks(environ=smtp.environ("tls"))
+    async with VirtualCluster(tasks=[send], patience_s=60) as cluster:
+        for timeout_ms in (300_000, NotificationJob().timeout_ms, None):
+            limited = send.with_options(timeout_ms=timeout_ms)
+            job = await limited.submit(cluster.client(), NOTIFICATION, ["ops@example.com"])
+            await job.result()
+    [warning] = [each for each in caplog.messages if "twice" in each]
+    assert "rule 'r'" in warning
+    assert "300000" in warning
+
+
 @pytest.mark.parametrize(
     ("host", "name"),
     [("3f2a9c1b", "[127.0.0.1]"), ("a_b.test", "[127.0.0.1]"), ("web-1.test", "web-1.test")],

@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from timeball.client import (
     After,
     App,
+    Cron,
     Debounce,
     Idempotency,
     InvalidRequest,
@@ -56,6 +57,15 @@ def test_invalid_option_is_rejected_at_the_call_as_in_a_direct_enqueue(shop, opt
     with pytest.raises(InvalidRequest):
         shop.commit(1, **options)
     assert shop.states() == []
+
+
+def test_schedule_change_warns_that_it_ignores_the_connection_of_using(shop):
+    bound = shop.send.using(shop.connection)
+    with pytest.warns(RuntimeWarning, match="only to the enqueue methods") as caught:
+        bound.put_schedule("daily", Cron("0 7 * * *"), 1)
+    assert caught[0].filename == __file__
+    with pytest.warns(RuntimeWarning, match="only to the enqueue methods"):
+        assert bound.delete_schedule("daily")
 
 
 def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop):

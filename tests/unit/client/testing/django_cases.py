@@ -1,5 +1,6 @@
 """Tests as a Django project writes them. `test_django_tests.py` runs this in its own process."""
 
+import asyncio
 import contextlib
 import os
 import sys
@@ -232,6 +233,19 @@ class InTransaction(TestCase):
             assert caught.filename == __file__
             with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
                 view(count.enqueue, commit=True)
+
+    def test_aenqueue_in_a_transaction_without_an_outbox_warns(self):
+        apps = self.modify_settings(INSTALLED_APPS={"remove": "timeball.client.django.outbox"})
+        enqueue = async_to_sync(count.aenqueue)
+        in_own_loop = async_to_sync(sync_to_async(lambda: asyncio.run(count.aenqueue())))
+        with apps, RecordingCluster() as cluster, warnings.catch_warnings(action="error"):
+            enqueue()
+            in_own_loop()
+            with self.assertWarnsRegex(RuntimeWarning, "before the commit"):
+                view(enqueue, commit=True)
+            with self.settings(TIMEBALL_OUTBOX_DATABASES=[]):
+                view(enqueue, commit=True)
+            assert len(cluster.enqueued()) == 4
 
     def test_schedules_change_only_when_the_transaction_commits(self):
         def names():
