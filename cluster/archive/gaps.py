@@ -24,6 +24,7 @@ from timeball.cluster.archive.commands import CellKey, Evicted, Gap, Piece, Stat
 from timeball.cluster.archive.feed import Feed
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.peers import Peers
+from timeball.cluster.archive.rows import PLACE_BITS, end_of
 from timeball.cluster.archive.storage_client import StorageClient
 
 _log = logging.getLogger(__name__)
@@ -58,6 +59,8 @@ class GapFiller:
         self._write_through = write_through
         self._began_at = self._progress_at = 0.0
         self._no_space_until = 0.0
+        self._lost: list[Gap] = []
+        """The parts of the gap being filled that no peer has."""
 
     async def run(self) -> None:
         """Fill every gap, and copy the statistics."""
@@ -101,13 +104,13 @@ class GapFiller:
         if piece is None:
             return False
         await self._change(piece)
-        if piece.source != "archived" and piece.through == gap.through:
-            _log.warning(
-                "no peer has archived what finished between log times %d and %d ms; only the "
-                "executions that are still in memory are kept",
-                *(gap.after_ms, gap.through_ms),
-            )
-            await self._salvage(gap)
+        lost = [] if gap.counted else self._lost
+        if piece.source != "archived":
+            start = lost.pop() if lost and lost[-1].through == gap.after else gap
+            lost.append(replace(start, through=piece.through, through_ms=gap.through_ms))
+        # Their log times reach to the end of the gap, so whatever follows them is stored first.
+        while lost and piece.through == gap.through:
+            await self._salvage(lost.pop())
         return True
 
     async def _best_piece(self, gap: Gap) -> Piece | None:
@@ -157,7 +160,14 @@ class GapFiller:
         return True
 
     async def _salvage(self, gap: Gap) -> None:
-        if gap.counted:
+        _log.warning(
+            "no peer has archived all that finished between log times %d and %d ms; only the "
+            "executions that are still in memory are kept",
+            *(gap.after_ms, gap.through_ms),
+        )
+        # Salvaged rows take the unused positions at the end of an entry.
+        gap = replace(gap, through=end_of(((gap.through + 1) >> PLACE_BITS) - 1))
+        if gap.counted or gap.through <= gap.after:
             return
         await self._caught_up()
         for chunk in self._feed.salvage(gap):

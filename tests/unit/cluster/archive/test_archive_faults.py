@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -130,6 +131,23 @@ async def test_archive_buffer_overflow_leaves_a_gap_that_a_peer_fills(tmp_path, 
                 await cluster.archive(name).caught_up()
         cluster.links[slow].gate.set()
         await assert_all_have(cluster, holds, 243)
+
+
+@virtual
+async def test_memory_is_archived_for_the_lost_start_of_a_gap_whose_end_a_peer_has(tmp_path):
+    async with ArchiveNodes(tmp_path, "ab", limits="keep_finished = 10") as cluster:
+        await cluster.complete()
+        holds = []
+        cluster.links["b"].gate.clear()
+        with mock.patch.object(cluster.archive("a")._filler, "_step", return_value=False):
+            for name in "ab":
+                cluster.links[name].gate.clear()
+                holds += await cluster.run(5)
+                await cluster.settled()
+                cluster.archive(name).feed.drop()
+                cluster.links[name].gate.set()
+            await cluster.wait(lambda: cluster.archive("b").status().state == "complete")
+        await assert_all_have(cluster, holds, 10)
 
 
 @virtual
