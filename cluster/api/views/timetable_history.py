@@ -95,14 +95,41 @@ def _not_covered(
     if any(entry.reason == _DEAD[1] for entry in history):
         replayed = [one.nominal_ms for one in chain(executions, archived) if _was_replayed(one)]
         shown.setdefault(_DEAD, []).extend(replayed)
-    for times in shown.values():
-        times.sort()
-    for entry in history:
-        times = shown.get((entry.kind, entry.reason), [])
-        count = bisect_right(times, entry.last_ms) - bisect_left(times, entry.first_ms)
-        if entry.first_ms < end_ms and count < entry.count:
-            place_ms = entry.first_ms if count else min(entry.last_ms, end_ms - 1)
-            yield place_ms, replace(entry, count=entry.count - count)
+    for kind in dict.fromkeys((entry.kind, entry.reason) for entry in history):
+        entries = [one for one in history if (one.kind, one.reason) == kind]
+        times = sorted(shown.get(kind, ()))
+        counted = _count_deaths(entries, times) if kind == _DEAD else _count(entries, times, end_ms)
+        for entry, count in counted:
+            if entry.first_ms < end_ms and count < entry.count:
+                place_ms = entry.first_ms if count else min(entry.last_ms, end_ms - 1)
+                yield place_ms, replace(entry, count=entry.count - count)
+
+
+def _count(
+    entries: list[OccurrenceOutcome], times: list[int], end_ms: int
+) -> Iterator[tuple[OccurrenceOutcome, int]]:
+    """Yield each entry with how many of the sorted `times` are its own.
+
+    Runs that end out of order make entries overlap, but a time belongs to only one. The entries
+    that start last choose first, because the times that are not shown are the oldest, or those
+    from `end_ms` on.
+    """
+    ends = {time_ms for entry in entries for time_ms in (entry.first_ms, entry.last_ms)}
+    shown_ends, inner = ends.intersection(times), [one for one in times if one not in ends]
+    for entry in sorted(entries, key=lambda one: (one.last_ms >= end_ms, -one.first_ms)):
+        own_ends = {entry.first_ms, entry.last_ms}
+        stop = bisect_left(inner, entry.last_ms)
+        taken = min(stop - bisect_left(inner, entry.first_ms), max(entry.count - len(own_ends), 0))
+        del inner[stop - taken : stop]
+        yield entry, len(own_ends & shown_ends) + taken
+
+
+def _count_deaths(
+    entries: list[OccurrenceOutcome], times: list[int]
+) -> Iterator[tuple[OccurrenceOutcome, int]]:
+    """Like `_count`, but a run is in one entry for each of its deaths."""
+    for entry in entries:
+        yield entry, bisect_right(times, entry.last_ms) - bisect_left(times, entry.first_ms)
 
 
 def _was_replayed(execution: Execution) -> bool:

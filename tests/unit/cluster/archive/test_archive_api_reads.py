@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from support.raft_harness import virtual
 from timeball.client import Every, NotFound, Retry, Unavailable, task
+from timeball.client.messages import Success
 from timeball.cluster.archive.interface import ArchiveUnavailable, Status
 
 
@@ -111,6 +112,27 @@ async def test_archived_runs_of_a_schedule_are_listed_and_explained_once_each(hi
     assert (await client.job(job)).state == "cancelled"
     assert (await client.explain_job(job, limit=100)).past == past
     assert (await client.replay([ran[-3]]))[0].status == "not_dead"
+
+
+@virtual
+async def test_expired_runs_are_explained_although_later_ones_ended_out_of_order(history_nodes):
+    nodes = history_nodes(archive="keep_ms = 20000\nkeep_runs = 0")
+    client = await nodes.ready()
+    job = (await client.create(queue="mail", schedule=Every(1_000, max_runs=9))).job_id
+    await nodes.finish(2)
+    await asyncio.sleep(30)
+    claimed = await client.claim(worker="w", queue="mail", max_executions=6)
+    leases = sorted(claimed.executions, key=lambda one: one.nominal_ms)
+    for place in (3, 0, 1, 2, 4, 5):
+        await client.complete([Success(leases[place].execution_id, leases[place].token)])
+    await nodes.run(6, queue="other")
+    assert not nodes.in_memory(leases[-1].execution_id)
+
+    past = (await client.explain_job(job, limit=100)).past
+    assert [fate.execution_id for fate in past[1:-1]] == [one.execution_id for one in leases[::-1]]
+    assert (past[-1].count, past[-1].execution_id) == (2, None)
+    for limit in range(1, 8):
+        assert (await client.explain_job(job, limit=limit)).past == past[:limit]
 
 
 @virtual
