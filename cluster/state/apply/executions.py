@@ -112,6 +112,7 @@ def lease_execution(store: Store, execution: Execution, token: int) -> None:
     if execution.table is not None:
         tables.resume(store, execution)
         store.durable.keys.discard(execution)
+        store.durable.keys.add_lease(execution)
     store.touched.append(execution)
 
 
@@ -329,6 +330,7 @@ def _leave(store: Store, execution: Execution, counts: QueueCounts) -> None:
         counts.leased -= 1
         if execution.job.options is not NO_OPTIONS:
             count_key(counts, execution.job, -1)
+            store.durable.keys.discard_lease(execution)
     else:
         assert state is _DEAD, "only a dead execution leaves a terminal state"
         del store.dead[execution]

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from timeball.cluster.state.indexes.key_holders import KeyHolders
 from timeball.cluster.state.indexes.memory import MemoryAccount
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, ExecutionState
 
 
 class Need(NamedTuple):
@@ -70,6 +70,8 @@ class DurableIndex:
             self.holders[execution] = None
         if table.holds_key:
             self.keys.add(execution)
+        if execution.state is not ExecutionState.SCHEDULED:
+            self.keys.add_lease(execution)
         debt, table.debt = table.debt, 0
         self.add_debt(execution, debt)
 

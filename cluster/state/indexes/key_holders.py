@@ -8,11 +8,11 @@ So a holder and its descendants wait only for leases, or for holders that do not
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Final, TypeAlias
 
 from timeball.cluster.state.model.records import Execution
 
+_Identity: TypeAlias = tuple[int, int]
 KeyRight: TypeAlias = tuple[int, int] | None
 """What an execution's claim to its key rests on: `OWN`, the identity of its lender, or nothing."""
 OWN: Final = (0, 0)
@@ -32,11 +32,18 @@ def key_right(execution: Execution) -> KeyRight:
 class KeyHolders:
     """The executions whose tables have `holds_key` set."""
 
-    __slots__ = ("_by_key",)
+    __slots__ = ("_borrowers", "_by_key")
 
     def __init__(self) -> None:
-        self._by_key: dict[tuple[str, str], dict[tuple[int, int], KeyRight]] = {}
+        self._by_key: dict[tuple[str, str], dict[_Identity, KeyRight]] = {}
         """By queue and key: the lender of each holder, by the holder's identity."""
+        self._borrowers: dict[tuple[str, str], dict[Execution, _Identity]] = {}
+        """By queue and key: the lender of each leased execution that has one."""
+
+    @property
+    def has_holders(self) -> bool:
+        """Whether any key is held."""
+        return bool(self._by_key)
 
     def add(self, execution: Execution) -> None:
         """Let a scheduled execution that has a table hold its key."""
@@ -57,12 +64,43 @@ class KeyHolders:
         if not self._by_key[name]:
             del self._by_key[name]
 
+    def add_lease(self, execution: Execution) -> None:
+        """Note that an execution is leased. It may be using its lender's place."""
+        job, table = execution.job, execution.table
+        if table is not None and table.key_lender is not None:
+            name = (job.queue, job.options.concurrency_key)
+            self._borrowers.setdefault(name, {})[execution] = table.key_lender
+
+    def discard_lease(self, execution: Execution) -> None:
+        """Undo `add_lease`."""
+        name = (execution.job.queue, execution.job.options.concurrency_key)
+        borrowers = self._borrowers.get(name)
+        if borrowers is not None:
+            borrowers.pop(execution, None)
+            if not borrowers:
+                del self._borrowers[name]
+
+    def rivals(self, queue: str, key: str, right: KeyRight) -> list[_Identity]:
+        """Return the holders that count against an execution with this right."""
+        holders = self._by_key.get((queue, key))
+        if holders is None or right == OWN:
+            return []
+        lender = right if right in holders else None
+        return [one for one, its in holders.items() if (its if its in holders else None) == lender]
+
     def capacity(self, queue: str, key: str, right: KeyRight, limit: int, leased: int) -> int:
         """Return how many executions with this right may be leased. It may be negative."""
         holders, free = self._by_key.get((queue, key)), limit - leased
         if holders is None or right == OWN:
             return free
-        lender = right if right in holders else None
-        rivals = (one for one in holders.values() if (one if one in holders else None) == lender)
-        count = len(list(islice(rivals, limit)))
-        return free - count if lender is None else min(free, limit - count)
+        rivals = self.rivals(queue, key, right)
+        if right in holders:
+            return min(free, limit - len(rivals))
+        # A place that a leased descendant uses is already counted in `leased`.
+        in_use: set[_Identity] = set()
+        for borrowed in self._borrowers.get((queue, key), {}).values():
+            lender: KeyRight = borrowed
+            while lender is not None and lender not in in_use:
+                in_use.add(lender)
+                lender = holders.get(lender)
+        return free - sum(one not in in_use for one in rivals)

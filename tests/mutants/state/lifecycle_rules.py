@@ -86,6 +86,14 @@ RULES = (
         ["test_a_holder_keeps_its_key_from_others_until_it_ends"],
     ),
     Mutant(
+        "holders-wait-for-each-other",
+        "A call that closes a cycle of held keys fails.",
+        f"{APPLY}/durable/suspension.py::_wait",
+        "deadlocks.fail_deadlocked_calls(store, execution)",
+        "pass",
+        ["test_one_of_the_holders_that_wait_for_each_other_fails"],
+    ),
+    Mutant(
         "progress-renews-nothing",
         "A new checkpoint starts the count of attempts again.",
         f"{APPLY}/durable/checkpoints.py::_renew_attempts",

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 from timeball.cluster.state.apply import leases
 from timeball.cluster.state.apply.annotations import warn
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import checkpoints, cleanup, overdraft, room, tables
+from timeball.cluster.state.apply.durable import (
+    checkpoints,
+    cleanup,
+    deadlocks,
+    overdraft,
+    room,
+    tables,
+)
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES
@@ -90,6 +97,7 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
     reschedule(store, execution, TransitionEvent.SUSPEND, due_ms)
     if waits and execution.state not in TERMINAL:  # a clean-up may have reached its deadline
         tables.begin_suspension(store, execution, item.waiting_for)
+        deadlocks.fail_deadlocked_calls(store, execution)
     shed_details(store, execution)
 
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import Retry, TaskFailed, Worker, current_execution, task
+from timeball.client import ChildFailed, Retry, TaskFailed, Worker, current_execution, task
 from timeball.client.testing import VirtualCluster
 
 
@@ -116,3 +116,47 @@ async def test_descendants_with_the_key_run_within_its_limit(cluster, limit, chi
 
     await run_orders(cluster, order, middle, leaf, limit=limit)
     assert (len(most), max(most), priorities) == (18, limit, {("account", 8)})
+
+
+@pytest.mark.parametrize(
+    ("routes", "limit", "failures"),
+    [
+        ("ab ba", 1, 1),
+        ("ab bc ca", 1, 1),
+        ("ab bc", 1, 0),
+        ("ab ba", 2, 0),
+        ("ab ab ba ba", 2, 1),
+    ],
+)
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_one_of_the_holders_that_wait_for_each_other_fails(
+    cluster, routes, limit, failures, is_nested
+):
+    @task
+    async def credit() -> None:
+        pass
+
+    @task
+    async def forward(to: str) -> None:
+        await current_execution().call("credit", credit.with_options(concurrency_key=to).step())
+
+    @task(hold_key=True)
+    async def transfer(to: str) -> str:
+        run = current_execution()
+        await run.sleep("pause", timedelta(minutes=1))
+        direct = credit.with_options(concurrency_key=to).step()
+        try:
+            await run.call("credit", forward.step(to) if is_nested else direct)
+        except ChildFailed as error:
+            return str(error)
+        return ""
+
+    client = cluster.client()
+    await client.update_queue("default", max_concurrency_per_key=limit)
+    jobs = [
+        await transfer.with_options(concurrency_key=source).submit(client, to)
+        for source, to in routes.split()
+    ]
+    async with Worker(client, tasks=[transfer, forward, credit], concurrency=10):
+        errors = [await job.result(wait_ms=timedelta(minutes=10)) for job in jobs]
+    assert ["take keys in one order" in error for error in errors if error] == [True] * failures

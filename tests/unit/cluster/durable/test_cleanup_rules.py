@@ -123,6 +123,19 @@ def test_a_holder_keeps_its_key_from_others_until_it_ends(driver):
     assert driver.can_claim(other)
 
 
+def test_a_running_child_uses_the_place_of_its_holder(driver):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=2)))
+    holder = driver.submit(options=HOLDS)
+    others = [driver.submit(options=Options("k")) for _ in range(2)]
+    child = driver.call(holder, "child", options=Options("k"))
+    driver.suspend(holder, "child")
+    assert driver.can_claim(child)
+    driver.check()
+    assert [driver.can_claim(other) for other in others] == [True, False]
+    driver.complete(child)
+    assert not driver.can_claim(others[1])
+
+
 async def suspended(client, **job):
     run = await (Run.start(client, cleanup_timeout_ms=MINUTE, **job) if job else Run.claim(client))
     await run.wait_for("approval", "receive")

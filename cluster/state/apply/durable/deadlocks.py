@@ -1,0 +1,93 @@
+"""Fails the calls that would wait for ever, because holders of keys wait for each other.
+
+An execution is *stuck* if it waits only for children that are stuck, or if stuck holders have all
+the places of its concurrency key. Such a cycle closes when an execution suspends, so that one is
+chosen: its calls fail, and their children are cancelled.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.apply.durable import endings, tables
+from timeball.cluster.state.indexes.key_holders import key_right
+from timeball.cluster.state.model.expiry import expires_ms
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.definitions import AttemptError
+from timeball.cluster.state.schema.durable import CHILD_CANCELLED, CheckpointStatus
+from timeball.cluster.state.store import Store
+
+_MAX_STEPS: Final = 20_000
+_MAX_DEPTH: Final = 64
+_DEADLOCKED: Final = AttemptError(
+    CHILD_CANCELLED,
+    "deadlock: the child waits for a concurrency key whose holder waits for this "
+    "task in turn; take keys in one order, or make the call again later",
+)
+
+
+def fail_deadlocked_calls(store: Store, execution: Execution) -> None:
+    """Check an execution that has just suspended."""
+    if not (
+        store.durable.keys.has_holders and _Search(store, execution).has_stuck_calls(execution)
+    ):
+        return
+    table = tables.table_of(store, execution)
+    names = list(table.waiting_for)
+    endings.abandon(store, [table.children[name] for name in names], ())
+    for name in names:
+        failed = replace(table.checkpoints[name], status=CheckpointStatus.FAILED, error=_DEADLOCKED)
+        tables.settle(store, execution, failed)
+
+
+class _Search:
+    """A depth-first search. Beyond its bounds, an execution counts as not stuck."""
+
+    def __init__(self, store: Store, start: Execution) -> None:
+        self._store = store
+        self._assumed: dict[Execution, None] = {start: None}
+        """Those on the path, and those that are stuck if the path is."""
+        self._steps = self._depth = 0
+
+    def has_stuck_calls(self, execution: Execution) -> bool:
+        table = execution.table
+        if table is None or not table.waiting_for:
+            return False
+        for name in table.waiting_for:
+            job_id = table.children.get(name)
+            if job_id is None or not self._is_stuck(endings.child_of(self._store, job_id)):
+                return False
+        return True
+
+    def _has_stuck_key(self, execution: Execution) -> bool:
+        store, job = self._store, execution.job
+        configured = store.configured.get(job.queue)
+        limit = 0 if configured is None else configured.settings.max_concurrency_per_key
+        rivals = store.durable.keys.rivals(
+            job.queue, job.options.concurrency_key, key_right(execution)
+        )
+        self._steps += len(rivals)
+        # Sorted, because a node that has loaded a snapshot has them in another order.
+        return 0 < limit <= len(rivals) and all(
+            self._is_stuck(store.execution(*identity)) for identity in sorted(rivals)
+        )
+
+    def _is_stuck(self, execution: Execution | None) -> bool:
+        if execution is None or execution.state is not ExecutionState.SCHEDULED:
+            return False
+        if execution in self._assumed:
+            return True
+        self._steps += 1
+        is_ending = expires_ms(execution) or (execution.table and execution.table.abandoned)
+        if is_ending or self._steps > _MAX_STEPS or self._depth >= _MAX_DEPTH:
+            return False
+        count = len(self._assumed)
+        self._assumed[execution] = None
+        self._depth += 1
+        is_stuck = self.has_stuck_calls(execution) or self._has_stuck_key(execution)
+        self._depth -= 1
+        while not is_stuck and len(self._assumed) > count:
+            self._assumed.popitem()
+        return is_stuck
