@@ -1,7 +1,8 @@
 """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
 
 That is the first call that the cancellation has interrupted, or that has not been made before.
-A new call in a `finally` block goes ahead: the task was cleaning up when the cancellation came.
+A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If it
+is a wait that the cancellation has interrupted, it begins again under another name.
 Nothing is stored about this point, because each replay finds it again.
 """
 
@@ -12,7 +13,7 @@ import asyncio
 import functools
 import linecache
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import dropwhile, takewhile
 from traceback import walk_stack
 from types import FrameType
@@ -20,7 +21,7 @@ from typing import NoReturn
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.messages import INTERRUPTED, Checkpoint
-from timeball.client.tasks.durable.calls import DurableCall
+from timeball.client.tasks.durable.calls import DurableCall, digest_of
 from timeball.client.tasks.durable.table import Table
 
 WHY = "the job was cancelled"
@@ -33,16 +34,37 @@ class Cleanup:
         self.is_due = context.cleaning_up
         self.has_begun = False
         """Whether the cancellation has been raised."""
+        self._context = context
         self._table = table
         self._allowed: set[str] = set()
 
-    def note_call(self, call: DurableCall, blocking: bool) -> None:
-        """Call this on the stack of the code that makes the call."""
-        if not self.is_due or call.name in self._table.stored:
+    def note_call(
+        self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]
+    ) -> None:
+        """Call this on the stack of the code that makes the call. It may rename the call."""
+        if not self.is_due:
             return
-        # `except Exception` catches the cancellation of a plain function, which must not go on.
-        if (self.has_begun and (not blocking or sys.exception())) or _is_in_finally():
+        if (stored := self._table.stored.get(call.name)) is None:
+            # `except Exception` catches the cancellation of a plain function, which must not go on.
+            if (self.has_begun and (not blocking or sys.exception())) or self._is_in_finally():
+                self._allowed.add(call.name)
+        elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
+            call.name = f"$again-{digest_of(call.name)}"
             self._allowed.add(call.name)
+
+    def _is_in_finally(self) -> bool:
+        for frame in _frames_of_handler():
+            code = frame.f_code
+            if code.co_name in ("__exit__", "__aexit__"):
+                return True
+            if (blocks := _finally_blocks(code.co_filename)) is None:
+                self._context.warn(
+                    f"the source of {code.co_name!r} cannot be read, so a `finally` block that it "
+                    "was in when it was cancelled does not finish; clean up in a context manager"
+                )
+            elif any(frame.f_lineno in lines for lines in blocks):
+                return True
+        return False
 
     def stops(self, calls: Sequence[DurableCall]) -> bool:
         """Whether a call, or the calls of one `first`, must end with the cancellation."""
@@ -63,14 +85,6 @@ def is_interrupted(stored: Checkpoint) -> bool:
     return stored.error is not None and stored.error.error_type == INTERRUPTED
 
 
-def _is_in_finally() -> bool:
-    return any(
-        frame.f_code.co_name in ("__exit__", "__aexit__")
-        or any(frame.f_lineno in lines for lines in _finally_blocks(frame.f_code.co_filename))
-        for frame in _frames_of_handler()
-    )
-
-
 def _frames_of_handler() -> Iterator[FrameType]:
     def is_ours(frame: FrameType) -> bool:
         return str(frame.f_globals.get("__name__")).startswith(("timeball.client.", "asyncio."))
@@ -80,11 +94,13 @@ def _frames_of_handler() -> Iterator[FrameType]:
 
 
 @functools.cache
-def _finally_blocks(filename: str) -> list[range]:
+def _finally_blocks(filename: str) -> list[range] | None:
     """A frame does not show that it is in such a block, unless an exception has led there."""
     try:
         tree = ast.parse("".join(linecache.getlines(filename)))
     except (SyntaxError, ValueError):
-        return []
+        return None
+    if not tree.body:
+        return None
     blocks = (x.finalbody for x in ast.walk(tree) if isinstance(x, ast.Try | ast.TryStar))
     return [range(body[0].lineno, (body[-1].end_lineno or 0) + 1) for body in blocks if body]

@@ -32,7 +32,7 @@ from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointK
 from timeball.client.tasks.durable.awaited import Awaited
 from timeball.client.tasks.durable.branches import current_branch, is_alone
 from timeball.client.tasks.durable.calls import CALLS, DurableCall, Fields, ReceiveCall, digest_of
-from timeball.client.tasks.durable.changes import Changes, repeats_marker
+from timeball.client.tasks.durable.changes import Changes, tried_marker
 from timeball.client.tasks.durable.checkpoint_values import is_raised
 from timeball.client.tasks.durable.cleanup import Cleanup
 from timeball.client.tasks.durable.decision import Decision
@@ -71,7 +71,7 @@ class DurableRun:
         self.execution_id = context.execution_id
         self._facts = Facts(context, self._table)
         self._interruptions = Interruptions(context, self._table, self._facts)
-        self._changes = Changes(context, self._table)
+        self._changes = Changes(context, self._table, self._facts)
         self._cleanup = Cleanup(context, self._table)
         self._waits = Waits(
             writer, context, decision, self._table, self._facts, self._interruptions
@@ -86,6 +86,7 @@ class DurableRun:
         self._reactions = Reactions(self._table.stored)
         self._hashes: dict[str, int] = {}
         """Those of the calls that have raised, by name."""
+        self._used_keys: set[str] = set()
         self._has_marked = False
         self._can_resume = True
         """False once an error is stored that a resumption could not raise again."""
@@ -110,7 +111,7 @@ class DurableRun:
                 self._decision.fail(error)
         self._raised.note_call(branch)
         self._reactions.note_call(call.name)
-        self._cleanup.note_call(call, blocking)
+        self._cleanup.note_call(call, blocking, self._has_stored_end)
         if call.name not in self._table.stored:
             if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
                 self._decision.fail(left_out)
@@ -156,6 +157,7 @@ class DurableRun:
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
+        self._used_keys.add(name)
         return self._table.key_of(name)
 
     def restart(self, value: Any, value_type: Any) -> NoReturn:
@@ -264,7 +266,7 @@ class DurableRun:
         self._names = Names()
         self._raised = Raised(self._context)
         self._reactions = Reactions(self._table.stored)
-        self._changes = Changes(self._context, self._table)
+        self._changes = Changes(self._context, self._table, self._facts)
         self._cleanup = Cleanup(self._context, self._table)
         self._interruptions.rewind()
         self._waits.replayed_ms = 0
@@ -352,7 +354,7 @@ class DurableRun:
                 for call in calls:
                     self._note_unfinished(call, error, task)
                 if isinstance(error, Exception):
-                    await self._mark_repeat(calls[0], blocking)
+                    await self._mark_tried(calls[0], blocking)
             raise
         finally:
             for call in calls:
@@ -375,14 +377,12 @@ class DurableRun:
         ):
             self._interruptions.note_cancelled(call, task)
 
-    async def _mark_repeat(self, call: DurableCall, blocking: bool) -> None:
-        """A retry may have lost the first item, whose name would then look as if used once."""
-        first = self._table.stored.get(call.given_name)
-        if call.name == f"{call.given_name}#2" and first is not None and first.call_hash:
-            is_other = call.call_hash not in (0, first.call_hash)
-            if is_other and (marker := repeats_marker(call.given_name)) not in self._table.stored:
-                with suppress(Exception):  # the call's own error matters more
-                    await self._table.write_value(marker, call.given_name, blocking)
+    async def _mark_tried(self, call: DurableCall, blocking: bool) -> None:
+        """A retry may have another item in this place, which would get the same key."""
+        if call.call_hash and call.name in self._used_keys:
+            with suppress(Exception):  # the call's own error matters more
+                marker = tried_marker(call.name)
+                await self._table.write_value(marker, call.name, blocking, call.call_hash)
 
     async def _raise_unless_skipped(
         self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool

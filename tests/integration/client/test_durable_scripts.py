@@ -50,7 +50,7 @@ class Script:
 
     async def stored(self):
         found = self.client.checkpoints(self.id, consistency="strong")
-        return {one.name: one.value async for one in found}
+        return {one.name: one.value async for one in found if one.name[0] != "$"}
 
 
 @pytest.fixture

@@ -55,6 +55,48 @@ async def test_a_loop_that_has_lost_the_first_of_two_items_fails_too():
         await result_of(paying(["ann", "bob"], "bob", "argument"))
 
 
+async def test_a_loop_that_was_interrupted_in_its_second_item_fails_too():
+    unpaid = ["ann", "bob"]
+
+    async def pay(who: str) -> None:
+        await asyncio.sleep(600 if who == "bob" else 0)
+        unpaid.remove(who)
+
+    async def body(run):
+        for who in unpaid.copy():
+            await run.checkpoint("pay", pay, who)
+
+    with pytest.raises(TaskFailed, match="its name repeats"):
+        await result_of(body, timeout_ms=60_000)
+
+
+def paying_with_keys(*versions):
+    """Return a loop whose items change after the payment of bob has failed."""
+
+    async def body(run):
+        async def pay(who: str) -> str:
+            key = run.checkpoint_key
+            if who == "bob":
+                raise ConnectionError(key)
+            return key
+
+        return [await run.checkpoint("pay", pay, who) for who in versions[run.attempt > 1]]
+
+    return body
+
+
+async def test_an_item_does_not_get_the_key_of_one_that_has_failed():
+    with pytest.raises(TaskFailed, match=r"'pay#2' .* its name repeats"):
+        await result_of(paying_with_keys(["ann", "bob"], ["ann", "eve"]))
+
+
+async def test_a_name_that_is_used_once_keeps_its_key_with_a_warning():
+    async with started(paying_with_keys(["bob"], ["eve"])) as execution:
+        await execution.result()
+        [warning] = (await execution.view()).warnings
+    assert "other arguments, and it gets the same checkpoint_key" in warning
+
+
 async def test_a_loop_that_names_its_items_goes_on():
     body = paying(["ann", "eve"], "eve", "named")
     assert await result_of(body) == {"eve": "receipt of eve"}
@@ -115,7 +157,7 @@ async def test_times_floats_objects_and_unchecked_calls_may_differ():
 async def test_a_server_that_rejects_hashes_gets_the_checkpoints_without(monkeypatch):
     async def body(run):
         await asyncio.sleep(1)
-        return [await run.checkpoint("step", str, n) for n in range(2)]
+        return [await run.checkpoint("step", str, 1) for _ in range(2)]
 
     async with started(body) as execution:
         write, hashes = Client.write_checkpoints, []
@@ -127,7 +169,7 @@ async def test_a_server_that_rejects_hashes_gets_the_checkpoints_without(monkeyp
             return await write(client, items, **options)
 
         monkeypatch.setattr(Client, "write_checkpoints", older)
-        assert await execution.result() == ["0", "1"]
+        assert await execution.result() == ["1", "1"]
     assert hashes == [True, False, False]
 
 

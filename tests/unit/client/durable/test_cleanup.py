@@ -208,3 +208,39 @@ def test_a_plain_task_cleans_up_and_cannot_swallow_the_cancellation(waits_by):
         assert cluster.client().cancel(job.job_id).cleans_up
         view = cluster.client().execution(job.execution_id)
     assert (view.state, effects, failures) == ("cancelled", ["create", "destroy"], [])
+
+
+@pytest.mark.parametrize("wait", ["sleep", "first", "call"])
+async def test_a_wait_in_a_finally_block_outlasts_the_cancellation(cluster, wait):
+    effect = recorder(effects := [])
+
+    @task
+    async def drain() -> None:
+        await current_execution().sleep("drain", timedelta(minutes=1))
+
+    @task(cleanup_timeout_ms=MINUTES)
+    async def render() -> None:
+        run = current_execution()
+        try:
+            await run.checkpoint("render", effect, "render")
+        finally:
+            if wait == "sleep":
+                await run.sleep("drain", timedelta(minutes=1))
+            elif wait == "first":
+                await run.first(run.receive("idle"), run.sleep("drain", timedelta(minutes=1)))
+            else:
+                await run.call("drain", drain.step())
+            await run.checkpoint("destroy", effect, "destroy")
+        await run.checkpoint("bill", effect, "bill")
+
+    view = await cancelled_after(cluster, 5, render, drain)
+    assert (view.state, view.warnings, effects) == ("cancelled", (), ["render", "destroy"])
+
+
+async def test_a_cleanup_without_source_code_is_warned_of(cluster):
+    async def render() -> None:
+        await current_execution().sleep("wait", DAY)
+
+    render.__code__ = render.__code__.replace(co_filename="missing.py")
+    view = await cancelled_after(cluster, 5, task(cleanup_timeout_ms=MINUTES)(render))
+    assert "the source of 'render' cannot be read" in view.warnings[0]

@@ -122,7 +122,8 @@ async def test_a_function_that_raises_stores_nothing_and_keeps_its_key():
     async with running(twice) as (_, client):
         job = await twice.submit(client)
         assert await job.result() == [1, 3]
-        assert [c.name async for c in client.checkpoints(job.execution_id)] == ["step", "step#2"]
+        names = [c.name async for c in client.checkpoints(job.execution_id)]
+        assert [name for name in names if name[0] != "$"] == ["step", "step#2"]
     assert keys[0] != keys[1] == keys[2]
 
 
@@ -425,7 +426,7 @@ async def test_concurrent_runs_share_their_writes(monkeypatch):
     @task
     async def steps() -> None:
         for n in range(3):
-            await current_execution().checkpoint("step", asyncio.sleep, 0, n)
+            await current_execution().checkpoint(f"step {n}", asyncio.sleep, 0, n)
 
     async with VirtualCluster(patience_s=60) as cluster:
         client, sizes = cluster.client(), []

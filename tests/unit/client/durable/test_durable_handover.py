@@ -139,7 +139,8 @@ async def test_a_plain_task_is_handed_over(run_in):
         job = await steps.submit(client)
         await (worker := Worker(client, tasks=[steps])).run()
         await asyncio.gather(*stops)
-        assert (await client.execution(job.execution_id)).checkpoints == 2
+        names = [each.name async for each in client.checkpoints(job.execution_id)]
+        assert [name for name in names if name[0] != "$"] == ["step", "step#2"]
         async with Worker(client, tasks=[in_thread]):
             assert await job.result() == [0, 1, 2, 3]
         assert (await client.execution(job.execution_id)).attempts_used == 1
