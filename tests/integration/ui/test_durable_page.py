@@ -80,6 +80,23 @@ async def test_an_operator_follows_and_drives_a_durable_execution(open_tab, clus
     assert unread == {"early": MARKUP, "approval": {"id": 2**53 + 1}}
 
 
+async def test_an_operator_sees_a_warning_and_skips_a_cleanup(admin, client):
+    await client.update_queue("machines", max_concurrency_per_key=1)
+    job = await client.create(queue="machines", concurrency_key="k", cleanup_timeout_ms=600_000)
+    [held] = (await client.claim(worker="w", queue="machines", wait_ms=20_000)).executions
+    hold = held.execution_id, held.token
+    await client.write_checkpoints([CheckpointWrite(*hold, "rendered", "receive")])
+    await client.suspend([Suspension(*hold, ["rendered"])])
+    await client.cancel(job.job_id)
+    await admin.go(f"executions/{job.execution_id}")
+    await admin.shows("it gives up its concurrency key while it waits")
+    await admin.shows("It was cancelled, and may clean up until")
+    await admin.click("Skip clean-up")
+    await admin.click("Skip")
+    await admin.shows("a forced cancellation skipped its clean-up")
+    assert (await client.execution(job.execution_id)).state == "cancelled"
+
+
 async def test_a_workflow_shows_its_suspended_step(open_tab, cluster, client):
     @task(queue="steps")
     def approve() -> None:
