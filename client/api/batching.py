@@ -5,8 +5,9 @@ next batch, which is sent when one of them ends. A request counts for only `MAX_
 that is being retried delays no call for longer.
 
 A batch has one request id, so it is as safe to retry as a single create. Each call gets its own
-result. A job is sent again, alone and under a new id, only if it certainly was not created: when it
-has made the cluster reject the batch, or has found its queue full.
+result. A job that has found its queue full, or whose batch was rejected, is sent again alone. It
+gets a new id only when no earlier request can create it: none was lost, or the cluster has accepted
+a job under the batch's id, and so applies nothing else under it.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ import re
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from timeball.client import errors
 from timeball.client.api.base import BaseClient
-from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCreated, JobsCreated
-from timeball.client.transport.flow import Call, Repeat, encode
+from timeball.client.messages import JobCreated, JobsCreated
+from timeball.client.transport.flow import Call, Repeat, encode, pausing
 
 MAX_IN_FLIGHT = 4
 """With fewer, a few callers that each wait for their result would take turns, and be slower."""
@@ -35,12 +36,21 @@ _HOLD_FRACTION = 20
 time limit."""
 _MAX_REJECTIONS = 3
 """A response names one invalid job. After this many, all others are sent alone."""
-_MAX_BATCH_BYTES = MAX_BODY_BYTES - 4 * 1024
+_MAX_WEIGHT = 256 * 1024
+"""A node writes a heavier batch in parts, and a job accepted in one says nothing of the others."""
 _PLACE = re.compile(r"jobs\[(\d+)\]")
 _INTERRUPTED = "the request for this job was interrupted; the job may have been created"
 _REFUSED = "a response was lost, so the job may have been created. The repeat was refused: "
+_FINAL_ERRORS = (errors.InvalidRequest, errors.NotFound, errors.Conflict)
+"""A single create raises these even if it has lost a response."""
 
 E = TypeVar("E", asyncio.Event, threading.Event)
+
+
+class _Request(NamedTuple):
+    request_id: str
+    call: Call[JobsCreated]
+    places: list[int]
 
 
 class _Batch(Generic[E]):
@@ -55,12 +65,12 @@ class _Batch(Generic[E]):
         """Held by the thread that sends it. A signal handler in that thread may join the batch."""
         self.jobs: dict[int, msgspec.Raw] = {}
         """Without those whose callers have left."""
-        self.joined = self.size = 0
+        self.joined = self.weight = 0
         self.is_settled = False
         self.outcomes: dict[int, JobCreated | Exception] = {}
         """A job without an outcome is sent alone."""
-        self._request: tuple[Call[JobsCreated], list[int]] | None = None
-        """A request that may have been sent, and the places of its jobs."""
+        self._request: _Request | None = None
+        """A request that may have been sent."""
         self._maybe_applied = False
 
     def left_ms(self, client: BaseClient) -> int:
@@ -72,22 +82,10 @@ class _Batch(Generic[E]):
         if self.is_settled:
             return
         self._maybe_applied = self._request is not None
-        for _ in range(_MAX_REJECTIONS):
-            if not self.jobs:
-                break
-            call, places = self._request = self._request or self._new_request(client)
-            try:
-                results = (await client._call(call, self.left_ms(client))).results
-            except errors.TimeballError as error:
-                if self._settle_error(error, places):
-                    break
-                self._request = None
-            except RuntimeError as error:  # the client is closed
-                self.outcomes = {place: RuntimeError(*error.args) for place in places}
-                break
-            else:
-                self._settle(results, places)
-                break
+        try:
+            await self._send_together(client)
+        except RuntimeError as error:  # the client is closed
+            self.outcomes = {place: RuntimeError(*error.args) for place in self.jobs.copy()}
         self.is_settled = True
 
     def outcome(self, place: int) -> JobCreated | Exception | None:
@@ -96,14 +94,44 @@ class _Batch(Generic[E]):
             return errors.OutcomeUnknown(_INTERRUPTED)
         return self.outcomes.pop(place, None)
 
-    def _new_request(self, client: BaseClient) -> tuple[Call[JobsCreated], list[int]]:
-        jobs = self.jobs.copy()
-        body = encode({"jobs": list(jobs.values()), "request_id": client.new_request_id()})
+    async def _send_together(self, client: BaseClient) -> None:
+        for _ in range(_MAX_REJECTIONS):
+            if not self.jobs:
+                return
+            request = self._request = self._request or self._new_request(client)
+            try:
+                self._settle(await self._results(client, request.call), request.places)
+            except errors.TimeballError as error:
+                if not _is_rejection(error):
+                    self.outcomes = {place: _single_error(error) for place in request.places}
+                elif self._maybe_applied:  # by a node with other settings, or of another release
+                    await self._supersede(client, request, error)
+                elif self._leave_out_named(error, request.places):
+                    self._request = None
+                    continue
+            return
+
+    def _new_request(self, client: BaseClient) -> _Request:
+        jobs, request_id = self.jobs.copy(), client.new_request_id()
+        body = encode({"jobs": list(jobs.values()), "request_id": request_id})
         call = Call("POST", "/v1/jobs/batch", JobsCreated, body, repeat=Repeat.ALWAYS_SAFE)
-        return call._replace(on_lost=self._note_lost), list(jobs)
+        return _Request(request_id, call._replace(on_lost=self._note_lost), list(jobs))
 
     def _note_lost(self) -> None:
         self._maybe_applied = True
+
+    async def _results(self, client: BaseClient, call: Call[JobsCreated]) -> list[JobCreated]:
+        """Send a request. While a lost one may yet arrive and find room, repeat it."""
+        while True:
+            results = (await client._call(call, self.left_ms(client))).results
+            problems = [one.problem for one in results if one.problem is not None]
+            full = [errors.from_problem(one) for one in problems if one.status == 429]
+            if not (self._maybe_applied and full and len(problems) == len(results)):
+                return results
+            pause_ms = max(full[0].retry_after_ms, client._policy.backoff.base_ms)
+            if pause_ms >= self.left_ms(client):
+                raise errors.OutcomeUnknown(_REFUSED + full[0].detail)
+            await client._transport.drive(pausing(pause_ms))
 
     def _settle(self, results: list[JobCreated], places: list[int]) -> None:
         for place, result in zip(places, results, strict=True):
@@ -112,22 +140,49 @@ class _Batch(Generic[E]):
                 self.outcomes[place] = replace(result, warnings=texts) if texts else result
             elif result.problem.status != 429:
                 self.outcomes[place] = _single_error(errors.from_problem(result.problem))
-            elif self._maybe_applied:  # the lost request may yet arrive, when there is room
-                self.outcomes[place] = errors.OutcomeUnknown(_REFUSED + result.problem.detail)
 
-    def _settle_error(self, error: errors.TimeballError, places: list[int]) -> bool:
-        """Return False if only the jobs that the error names are out, and the rest can be sent."""
-        if not 400 <= error.http_status < 500:
-            self.outcomes = {place: _single_error(error) for place in places}
-        elif self._maybe_applied:  # by a node with other settings, or of another release
-            detail = _REFUSED + error.detail
-            self.outcomes = {place: errors.OutcomeUnknown(detail) for place in places}
-        else:
-            named = {int(found[1]) for one in error.errors if (found := _PLACE.match(one.field))}
-            for index in named.intersection(range(len(places))):
-                self.jobs.pop(places[index], None)
-            return not named
-        return True
+    def _leave_out_named(self, error: errors.TimeballError, places: list[int]) -> bool:
+        """Take out the jobs that a rejection names. Return whether it names any."""
+        named = {int(found[1]) for one in error.errors if (found := _PLACE.match(one.field))}
+        for index in named.intersection(range(len(places))):
+            self.jobs.pop(places[index], None)
+        return bool(named)
+
+    async def _supersede(
+        self, client: BaseClient, lost: _Request, rejection: errors.TimeballError
+    ) -> None:
+        """Send one job after another under the id of a lost request, until one is accepted."""
+        detail = _REFUSED + rejection.detail
+        self.outcomes = {place: errors.OutcomeUnknown(detail) for place in lost.places}
+        for index, place in enumerate(lost.places):
+            if (job := self.jobs.get(place)) is None or self.left_ms(client) <= 0:
+                continue
+            call = _single_call(bytes(job), lost.request_id)
+            try:
+                self.outcomes[place] = await client._call(call, self.left_ms(client))
+            except errors.KeyReused:
+                continue  # perhaps the request id, by the lost request
+            except errors.TimeballError as error:
+                unknown = errors.OutcomeUnknown(_REFUSED + error.detail)
+                self.outcomes[place] = error if isinstance(error, _FINAL_ERRORS) else unknown
+            else:
+                for later in lost.places[index + 1 :]:
+                    del self.outcomes[later]
+                return
+
+
+def _is_rejection(error: errors.TimeballError) -> bool:
+    """Whether a request was refused for what it holds, so that some of its jobs may pass alone."""
+    if isinstance(error, errors.OutcomeUnknown) and isinstance(
+        error.__cause__, errors.TimeballError
+    ):
+        error = error.__cause__
+    return 400 <= error.http_status < 500 and not isinstance(error, errors.Overloaded)
+
+
+def _weight(job: bytes) -> int:
+    """Return an upper bound of what a node counts for a one-time job when it splits a batch."""
+    return 1_024 + 5 * len(job)
 
 
 def _as_single(text: str) -> str:
@@ -158,20 +213,20 @@ class CreateBatcher(ABC, Generic[E]):
         self._open: _Batch[E] | None = None
 
     async def create(self, client: BaseClient, job: bytes) -> JobCreated:
-        """Create an encoded job. Raises what `Client.create` raises."""
+        """Create an encoded one-time job. Raises what `Client.create` raises."""
         now_ms = client._policy.now_ms()
         with self._lock:
-            batch = self._batch_for(client, len(job), now_ms)
+            batch = self._batch_for(client, _weight(job), now_ms)
             if batch is None:
                 self._sent_ms.append(now_ms)
             else:
                 place = batch.joined
                 batch.jobs[place] = msgspec.Raw(job)
                 batch.joined += 1
-                batch.size += len(job)
+                batch.weight += _weight(job)
         if batch is None:
             try:
-                return await client._call(_single_call(client, job))
+                return await client._call(_single_call(job, client.new_request_id()))
             finally:
                 self._ended(client, now_ms)
         try:
@@ -182,18 +237,19 @@ class CreateBatcher(ABC, Generic[E]):
         outcome = batch.outcome(place)
         if isinstance(outcome, Exception):
             raise outcome
-        return outcome or await client._call(_single_call(client, job), batch.left_ms(client))
+        if outcome is not None:
+            return outcome
+        return await client._call(_single_call(job, client.new_request_id()), batch.left_ms(client))
 
     @abstractmethod
     async def _wait(self, client: BaseClient, batch: _Batch[E]) -> None:
         """Wait until a batch has been sent, and see to it that it is."""
 
-    def _batch_for(self, client: BaseClient, size: int, now_ms: int) -> _Batch[E] | None:
+    def _batch_for(self, client: BaseClient, weight: int, now_ms: int) -> _Batch[E] | None:
         """Return the batch that a job joins; None if it is sent alone."""
         slack_ms = client.timeout_ms // _HOLD_FRACTION
         if (batch := self._open) is not None:
-            has_room = batch.joined < MAX_BATCH and batch.size + size <= _MAX_BATCH_BYTES
-            if has_room and now_ms <= batch.earliest_ms + slack_ms:
+            if batch.weight + weight <= _MAX_WEIGHT and now_ms <= batch.earliest_ms + slack_ms:
                 return batch
             batch.ready.set()
             self._open = None
@@ -289,6 +345,5 @@ class ThreadBatcher(CreateBatcher[threading.Event]):
                 await self._send(client, batch)
 
 
-def _single_call(client: BaseClient, job: bytes) -> Call[JobCreated]:
-    request_id = client.new_request_id()
+def _single_call(job: bytes, request_id: str) -> Call[JobCreated]:
     return Call("POST", "/v1/jobs", JobCreated, job, request_id, repeat=Repeat.ALWAYS_SAFE)

@@ -30,12 +30,14 @@ from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
 from timeball.client.errors import TimeballError
 from timeball.client.headers import ignoring_headers
-from timeball.client.messages import NewJob
+from timeball.client.messages import After, At, NewJob
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
 from timeball.client.transport.scopes import PerLoop, PerProcess
 from timeball.client.transport.sync_http import SyncTransport
+
+_ONE_TIME = (type(None), At, After)
 
 
 class Client(
@@ -155,7 +157,7 @@ class Client(
         request_id: str | None = None,
         **options: Unpack[CreateKeywords],
     ) -> messages.JobCreated:
-        """Create one job. Concurrent calls without a `request_id` may share a request.
+        """Create one job. Concurrent calls for one-time jobs may share a request.
 
         Args:
             payload: JSON-compatible data for the handler, at most 64 KiB.
@@ -191,7 +193,8 @@ class Client(
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if job.idempotency_key is not None:
             job = ignoring_headers(job)
-        if self._batchers is not None and request_id is None and self._route is self._own:
+        may_share = request_id is None and isinstance(job.schedule, _ONE_TIME)
+        if may_share and self._batchers is not None and self._route is self._own:
             return await self._batchers.get().create(self, encode_request(job))
         return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
 

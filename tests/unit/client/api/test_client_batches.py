@@ -86,7 +86,7 @@ def test_create_batches_respect_the_request_limits(kit) -> None:
             peer.usual[BATCH] = by_payload(kit)
             await asyncio.gather(*[client.create(payload=n) for n in range(2 * MAX_BATCH + 5)])
             sizes = [len(seen.body["jobs"]) for seen in peer.to(BATCH)]
-            assert max(sizes) == MAX_BATCH
+            assert 100 < max(sizes) <= MAX_BATCH
             assert sum(sizes) == 2 * MAX_BATCH + 5
             peer.seen.clear()
             await asyncio.gather(*[client.create(payload="x" * 60_000) for _ in range(100)])

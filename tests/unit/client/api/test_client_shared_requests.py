@@ -12,17 +12,23 @@ from contextlib import asynccontextmanager
 import pytest
 
 from timeball.client import (
+    At,
     Client,
-    Cron,
     Idempotency,
+    InvalidRequest,
     OutcomeUnknown,
     Overloaded,
+    Retry,
     SyncClient,
     Unavailable,
 )
 from timeball.client.api import batching
 from timeball.client.api.batching import MAX_HOLD_MS, MAX_IN_FLIGHT
+from timeball.client.messages import JobCreated
 from timeball.client.testing import VirtualCluster
+from timeball.client.transport.failover import FailureKind
+from timeball.client.transport.flow import NoReply
+from timeball.cluster.api.endpoints import jobs as job_endpoints
 
 ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
 
@@ -153,18 +159,59 @@ def test_a_batch_that_never_reaches_a_leader_is_certainly_not_applied(kit):
     kit.run(scenario())
 
 
+def refusals(kit):
+    full = {"status": "refused", "problem": kit.problem("overloaded", 429)}
+    return {
+        "rejected": kit.Answer(400, kit.problem("invalid-request", 400)),
+        "denied": kit.Answer(403, kit.problem("permission-denied", 403)),
+        "full": kit.Answer(200, {"results": [full, full], "applied_index": 1}),
+    }
+
+
+def sent_alone(peer):
+    """Return the payloads that were sent alone, each with whether it had the first batch's id."""
+    first = peer.to(BATCH)[0].body["request_id"]
+    return [
+        (seen.body["payload"], seen.headers["timeball-request-id"] == first)
+        for seen in peer.to(ONE)
+        if seen.body["payload"] != "stalled"
+    ]
+
+
 @pytest.mark.parametrize("refusal", ["rejected", "full"])
 def test_jobs_of_a_lost_request_are_never_sent_under_another_id(kit, refusal):
     async def scenario():
-        full = {"status": "refused", "problem": kit.problem("overloaded", 429)}
-        answers = {
-            "rejected": kit.Answer(400, kit.problem("invalid-request", 400)),
-            "full": kit.Answer(200, {"results": [full, full], "applied_index": 1}),
-        }
         async with busy_client(kit) as (client, peer):
-            peer.then(BATCH, None, answers[refusal])
+            peer.then(BATCH, None, *[refusals(kit)[refusal]] * 1_000)
+            await peer.until(lambda: len(peer.to(ONE)) == MAX_IN_FLIGHT)
+            peer.then(ONE, *[kit.Answer(422, kit.problem("idempotency-key-reused", 422))] * 2)
             assert [type(one) for one in await create_all(client, 1, 2)] == [OutcomeUnknown] * 2
-        assert {seen.body["payload"] for seen in peer.to(ONE)} == {"stalled"}
+        assert all(same_id for _, same_id in sent_alone(peer))
+        assert all(seen.body == peer.to(BATCH)[0].body for seen in peer.to(BATCH))
+
+    kit.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("refusal", "alone"),
+    [("rejected", [(1, True), (2, False)]), ("denied", [(1, True), (2, False)]), ("full", [])],
+)
+def test_calls_outlast_the_refusal_of_a_repeated_request(kit, refusal, alone):
+    async def scenario():
+        async with busy_client(kit) as (client, peer):
+            peer.then(BATCH, None, refusals(kit)[refusal])
+            assert [job.job_id for job in await create_all(client, 1, 2)] == ["1", "2"]
+        assert sent_alone(peer) == alone
+
+    kit.run(scenario())
+
+
+def test_calls_are_not_sent_alone_when_an_overloaded_node_has_used_up_their_time(kit):
+    async def scenario():
+        async with busy_client(kit, timeout_ms=500) as (client, peer):
+            peer.then(BATCH, *[kit.Answer(429, kit.problem("overloaded", 429))] * 100)
+            assert [type(one) for one in await create_all(client, 1, 2)] == [Overloaded] * 2
+        assert not sent_alone(peer)
 
     kit.run(scenario())
 
@@ -209,10 +256,9 @@ async def test_a_bad_job_gets_the_error_that_it_gets_alone_and_fails_no_other(od
             assert error.problem() == expected.value.problem()
 
 
-@pytest.mark.filterwarnings("ignore:.*Quartz")
 async def test_a_warning_names_its_field_as_for_a_single_create():
     async with VirtualCluster() as cluster:
-        job = {"schedule": Cron("0 12 ? * 2")}
+        job = {"schedule": At(5_000)}
         expected = (await cluster.client().create(**job)).warnings
         assert (await cluster.client(gather_creates_ms=0).create(**job)).warnings == expected != []
 
@@ -228,6 +274,67 @@ async def test_a_job_for_a_full_queue_waits_for_room_and_delays_no_other():
         await client.cancel(blocker.job_id)
         await cluster.advance(seconds=6)
         assert {type(call.exception()) for call in waiting} == {type(None), Overloaded}
+
+
+def lose_first_response(client, monkeypatch):
+    """Let the first request of a client reach the node, and its response get lost."""
+    drive, lost = client._transport.drive, []
+
+    def losing(steps):
+        reply = None
+        try:
+            while True:
+                reply = yield steps.send(reply)
+                if not lost:
+                    lost.append(reply)
+                    reply = NoReply(FailureKind.BROKEN, "reset")
+        except StopIteration as stop:
+            return stop.value
+
+    monkeypatch.setattr(client._transport, "drive", lambda steps: drive(losing(steps)))
+
+
+@pytest.mark.parametrize(
+    "queues", [["full", "full"], ["full", "good"], ["no spaces", "good", "full", "no spaces"]]
+)
+async def test_each_job_is_created_once_after_a_lost_response_and_a_refusal(queues, monkeypatch):
+    async with VirtualCluster() as cluster:
+        admin, client = cluster.client(), cluster.client(gather_creates_ms=0)
+        await admin.update_queue("full", max_pending=1)
+        blocker = await admin.create(queue="full")
+        lose_first_response(client, monkeypatch)
+        calls = asyncio.gather(*[client.create(queue=q) for q in queues], return_exceptions=True)
+        await cluster.advance(seconds=2)
+        await admin.update_queue("full", max_pending=10)
+        await cluster.advance(seconds=10)
+        outcomes = await calls
+        expected = [InvalidRequest if " " in queue else JobCreated for queue in queues]
+        assert [type(one) for one in outcomes] == expected
+        acknowledged = {one.job_id for one in outcomes if type(one) is JobCreated}
+        assert {job.job_id async for job in admin.jobs()} == acknowledged | {blocker.job_id}
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        {},
+        {"payload": "x" * 20_000},
+        {"payload": {"task": "t" * 100, "args": {}}, "concurrency_key": "k" * 255},
+        {"retry": Retry(non_retryable_errors=[f"{number:0100}" for number in range(16)])},
+    ],
+)
+async def test_a_node_never_splits_a_shared_request(job, monkeypatch):
+    parts, split = [], job_endpoints._split
+
+    def counting(jobs):
+        parts.append(len(list(split(jobs))))
+        return split(jobs)
+
+    monkeypatch.setattr(job_endpoints, "_split", counting)
+    async with VirtualCluster() as cluster:
+        client = cluster.client(gather_creates_ms=0)
+        await asyncio.gather(*[client.create(**job) for _ in range(300)])
+    assert set(parts) == {1}
 
 
 # --- threads -------------------------------------------------------------------------------------
