@@ -5,8 +5,9 @@ task runs buffered executions one after another during its first millisecond, af
 callbacks get their turn.
 
 No handler may notice this. A task ends with its handler if that has failed, was interrupted, has
-changed a context variable, or has left anything that refers to the task or hangs on it: a session
-that is scoped to the task, a timer that cancels it, a child task, a done callback or an attribute.
+changed a context variable or the task's name, or has left anything that refers to the task or hangs
+on it: a session that is scoped to the task, a timer that cancels it, a child task, a done callback
+or an attribute.
 """
 
 # Compiled with mypyc.
@@ -34,6 +35,7 @@ class SharedTask:
         self._task: Final[asyncio.Task[None]] = first.task
         self._until_s = 0.0
         self._variables: Context | None = None
+        self._name: Final = self._task.get_name()
         self._references = self._count_references()
 
     def enter(self, lease: Lease) -> None:
@@ -50,6 +52,8 @@ class SharedTask:
         if lease.context.is_interrupted or lease.context.durable is not None:
             return False
         if self._task.cancelling() or self._count_references() != self._references:
+            return False
+        if self._task.get_name() != self._name:
             return False
         try:
             return copy_context() == self._variables

@@ -64,6 +64,14 @@ async def test_handlers_that_wait_get_all_slots_after_some_that_did_not():
     assert len(passed) == 5
 
 
+async def test_a_handler_does_not_inherit_the_name_that_another_gave_its_task():
+    async def handler(number):
+        if number == 10:
+            asyncio.current_task().set_name("renamed")
+
+    assert "renamed" not in await run_all(handler, concurrency=1)
+
+
 def fail(_task, _kept):
     raise ValueError
 
@@ -76,6 +84,7 @@ TRACES = {
     "done callback": lambda task, kept: task.add_done_callback(kept.append),
     "attribute": lambda task, _: setattr(task, "tenant", "a"),
     "cancellation": lambda task, _: task.cancel(),
+    "withdrawn cancellation": lambda task, _: (task.cancel(), task.uncancel()),
     "child": lambda _, kept: kept.append(asyncio.create_task(asyncio.sleep(0.1))),
     "failure": fail,
 }
