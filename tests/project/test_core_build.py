@@ -103,6 +103,13 @@ def test_compiled_client_modules_need_no_dependency_of_the_server(
     subprocess.run([sys.executable, "-P", "-c", program], check=True)
 
 
+def test_mypyc_has_the_call_that_the_build_replaces() -> None:
+    call = "(_m, type, value, traceback, NULL)"
+    runtime = Path(importlib.import_module("mypyc").__path__[0], "lib-rt/misc_ops.c")
+    assert call in (ROOT / "setup.py").read_text()
+    assert runtime.read_text().count(call) == 1
+
+
 def test_running_core_matches_the_requested_compile_setting() -> None:
     """`make` exports its choice, so a run meant for the compiled core cannot fall back."""
     compiled = not timing_wheel.__file__.endswith(".py")
