@@ -170,8 +170,12 @@ class BaseClient:
 
     def new_request_id(self) -> str:
         """Return a new request id: a random version-4 UUID in hexadecimal."""
-        self._check_fork()
-        return f"{self.rng.getrandbits(128) & ~_UUID_FIXED_BITS | _UUID_VERSION_4:032x}"
+        if type(self.rng) is SystemRandom:  # it has no state that a fork could copy
+            bits = int.from_bytes(os.urandom(16))
+        else:
+            self._check_fork()
+            bits = self.rng.getrandbits(128)
+        return f"{bits & ~_UUID_FIXED_BITS | _UUID_VERSION_4:032x}"
 
     def _check_fork(self) -> None:
         """Stop using the parent's generator in a forked child, where it would repeat its ids."""
@@ -215,7 +219,8 @@ class BaseClient:
         return paginate(read)
 
     async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
-        self._check_fork()
+        if type(self.rng) is not SystemRandom:
+            self._check_fork()
         if call.writes and not call.request_id and call.repeat is not Repeat.ALWAYS_SAFE:
             call = call._replace(request_id=self.new_request_id())
         route = self._route

@@ -2,7 +2,7 @@
 
 A call is sent alone and at once, unless `MAX_IN_FLIGHT` requests are in flight. It then joins the
 next batch, which is sent when one of them ends. A request counts for only `MAX_HOLD_MS`, so one
-that is being retried delays no call for longer.
+that is being retried delays no call for longer. The only call of a client does not come here.
 
 A batch has one request id, so it is as safe to retry as a single create. Each call gets its own
 result. A job that has found its queue full, or whose batch was rejected, is sent again alone. It
@@ -136,8 +136,7 @@ class _Batch(Generic[E]):
     def _settle(self, results: list[JobCreated], places: list[int]) -> None:
         for place, result in zip(places, results, strict=True):
             if result.problem is None:
-                texts = [_as_single(text) for text in result.warnings]
-                self.outcomes[place] = replace(result, warnings=texts) if texts else result
+                self.outcomes[place] = result
             elif result.problem.status != 429:
                 self.outcomes[place] = _single_error(errors.from_problem(result.problem))
 

@@ -136,6 +136,8 @@ class Client(
             if not 0 <= gather_ms <= 1_000:
                 raise ValueError(f"gather_creates_ms must be 0 to 1000, got {gather_ms}")
         self._gathers = gather_ms is not None
+        self._creating: list[None] = []
+        """One item for each create in progress. Unlike a counter, it needs no lock."""
         self._batchers: PerLoop[LoopBatcher] | PerProcess[ThreadBatcher] | None = None
         if isinstance(transport, SyncTransport):
             self._batchers = PerProcess(ThreadBatcher)
@@ -188,15 +190,24 @@ class Client(
         """
         fields = job_fields(options, CreateKeywords.__annotations__, "create()")
         job = NewJob(payload=payload, **fields)
+        if not self._middleware:
+            return await self._create_one(request_id, job)
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if job.idempotency_key is not None:
             job = ignoring_headers(job)
-        may_share = request_id is None and isinstance(job.schedule, _ONE_TIME)
-        if may_share and self._batchers is not None and self._route is self._own:
-            return await self._batchers.get().create(self, encode_request(job))
-        return await self._create("/v1/jobs", messages.JobCreated, encode_request(job), request_id)
+        body = encode_request(job)
+        if self._batchers is None or request_id is not None:
+            return await self._create("/v1/jobs", messages.JobCreated, body, request_id)
+        has_company = self._gathers or bool(self._creating)
+        self._creating.append(None)
+        try:
+            if has_company and isinstance(job.schedule, _ONE_TIME) and self._route is self._own:
+                return await self._batchers.get().create(self, body)
+            return await self._create("/v1/jobs", messages.JobCreated, body, None)
+        finally:
+            self._creating.pop()
 
     @replayable
     async def create_many(self, jobs: Sequence[NewJob]) -> list[messages.JobCreated]:

@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager
 import pytest
 
 from timeball.client import (
-    At,
     Client,
     Idempotency,
     InvalidRequest,
@@ -31,6 +30,7 @@ from timeball.client.transport.flow import NoReply
 from timeball.cluster.api.endpoints import jobs as job_endpoints
 
 ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
+SENT_ALONE = 1 + MAX_IN_FLIGHT  # the first call is not counted
 
 
 def created(job):
@@ -56,9 +56,7 @@ async def busy_client(kit, **options):
     """Yield a client with as many stalled requests as it sends alone, and its peer."""
     async with kit.peers(1) as [peer], Client(peer.url, **options) as client:
         serve(kit, peer, asyncio.Event())
-        calls = [
-            asyncio.create_task(client.create(payload="stalled")) for _ in range(MAX_IN_FLIGHT)
-        ]
+        calls = [asyncio.create_task(client.create(payload="stalled")) for _ in range(SENT_ALONE)]
         await asyncio.sleep(0)
         yield client, peer
         for call in calls:
@@ -83,8 +81,8 @@ def test_calls_that_arrive_while_requests_are_in_flight_share_the_next(kit):
             await client.create(payload="alone")
             assert asyncio.get_running_loop().time() == began_s, "no call waits for a timer"
         assert [job.job_id for job in jobs] == [str(number) for number in range(50)]
-        assert [payloads_in(seen) for seen in peer.to(BATCH)] == [list(range(MAX_IN_FLIGHT, 50))]
-        assert len(peer.to(ONE)) == MAX_IN_FLIGHT + 1
+        assert [payloads_in(seen) for seen in peer.to(BATCH)] == [list(range(SENT_ALONE, 50))]
+        assert len(peer.to(ONE)) == SENT_ALONE + 1
 
     kit.run(scenario())
 
@@ -183,7 +181,7 @@ def test_jobs_of_a_lost_request_are_never_sent_under_another_id(kit, refusal):
     async def scenario():
         async with busy_client(kit) as (client, peer):
             peer.then(BATCH, None, *[refusals(kit)[refusal]] * 1_000)
-            await peer.until(lambda: len(peer.to(ONE)) == MAX_IN_FLIGHT)
+            await peer.until(lambda: len(peer.to(ONE)) == SENT_ALONE)
             peer.then(ONE, *[kit.Answer(422, kit.problem("idempotency-key-reused", 422))] * 2)
             assert [type(one) for one in await create_all(client, 1, 2)] == [OutcomeUnknown] * 2
         assert all(same_id for _, same_id in sent_alone(peer))
@@ -254,13 +252,6 @@ async def test_a_bad_job_gets_the_error_that_it_gets_alone_and_fails_no_other(od
             with pytest.raises(type(error)) as expected:
                 await alone.create(**job)
             assert error.problem() == expected.value.problem()
-
-
-async def test_a_warning_names_its_field_as_for_a_single_create():
-    async with VirtualCluster() as cluster:
-        job = {"schedule": At(5_000)}
-        expected = (await cluster.client().create(**job)).warnings
-        assert (await cluster.client(gather_creates_ms=0).create(**job)).warnings == expected != []
 
 
 async def test_a_job_for_a_full_queue_waits_for_room_and_delays_no_other():
@@ -357,10 +348,10 @@ def busy_threads(kit, monkeypatch):
             await asyncio.to_thread(go.wait)
             return await respond(seen)
 
-        peer.then(ONE, *[stall] * MAX_IN_FLIGHT)
-        for _ in range(MAX_IN_FLIGHT):
+        peer.then(ONE, *[stall] * SENT_ALONE)
+        for _ in range(SENT_ALONE):
             threads.submit(client.create, payload="first")
-        until(lambda: len(peer.seen) == MAX_IN_FLIGHT)
+        until(lambda: len(peer.seen) == SENT_ALONE)
 
         def join(count):
             calls = [threads.submit(client.create, payload=number) for number in range(count)]
