@@ -1,70 +1,127 @@
 """A durable task does the same however it is suspended or crashed.
 
-Each program runs as plain asyncio, then in a worker, and then once more for each of its points with
-a suspension there, and with a crash. `make fuzz` runs 5,000 programs, and other runs a few.
+Each program runs as plain asyncio, then in a worker, and then once more for each fault that this
+run has shown to be possible:
+
+    crash       before each step, after each time limit, within each checkpoint, and at the end;
+                also at a tenth of the points that the run has passed again in a replay
+    handover    wherever the run asks whether it may begin a checkpoint or stay for a sleep
+    late        each message arrives only after its `receive`, which therefore suspends
+    sleep       after the last step, so that all of the program is replayed
+
+Hundreds of executions run at once in one cluster, so that its requests are large batches.
+`make fuzz` runs 5,000 different programs, and other runs a few. TIMEBALL_REPLAY_SEED sets the first
+seed; a failure is repeated by `problems_of_programs([seed])`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
+import os
 import random
+import zlib
 from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from itertools import count
+from typing import NamedTuple
 
 import pytest
 from hypothesis import settings
 
-from support.tasks.replay_programs import Interpreter, PlainRun, World, child, random_program
-from timeball.client import Retry, TaskFailed, Worker, current_execution, task
+from support.tasks.replay_programs import Interpreter, Node, PlainRun, World, child, random_program
+from timeball.client import Retry, Worker, current_execution, task
+from timeball.client.messages import ENDED
 from timeball.client.testing import VirtualCluster
 
 IS_FUZZING = not settings.default.derandomize
-PROGRAMS_PER_TEST = 10
+PROGRAMS_PER_TEST = 250 if IS_FUZZING else 100
 TESTS = 5_000 // PROGRAMS_PER_TEST if IS_FUZZING else 1
 
+WORLDS_AT_ONCE = 400
+RECEIVING = ("receive", "first message")
 WORLDS: list[InterruptedWorld] = []
+
+
+class Fault(NamedTuple):
+    kind: str
+    place: str = ""
+    visit: int = 1
+
+
+class Case(NamedTuple):
+    seed: int
+    program: Node
+    expected: Interpreter
 
 
 class InterruptedWorld(World):
     """Suspends or crashes its execution at one point, and knows what that may repeat."""
 
-    def __init__(self, seed: int, fault: str = "", at: int = 0) -> None:
+    def __init__(self, case: Case, fault: Fault | None = None) -> None:
         super().__init__()
-        self.seed, self.fault, self.at = seed, fault, at
-        self.program = random_program(seed)
-        self.points = 0
+        self.case, self.fault = case, fault
+        self.seed, self.program, self.expected = case
+        self.messages = [x.name for x in self.program.walk() if x.kind in RECEIVING]
+        self.visits: Counter[tuple[str, str]] = Counter()
         self.repeatable: set[str] = set()
-        self.root: asyncio.Task | None = None
-        self._unsafe: dict[str, set[str] | None] = {}
-        """The calls of this run that are in flight, with the enqueues that had ended by then."""
+        self.is_message_due = asyncio.Event()
+        self._begun: dict[str, set[str]] = {}
+        """The calls that have begun, each with the enqueues that had ended by then."""
         self._enqueued: set[str] = set()
+        self._stored: set[str] = set()
+        self._root: asyncio.Task | None = None
+        self._is_stopping = False
         self.number = len(WORLDS)
         WORLDS.append(self)
 
-    def point(self) -> None:
-        self.points += 1
-        if self.points == self.at:
-            run = current_execution()
-            if self.fault == "suspension":  # as a stopping worker does, if it need not wait
-                durable = run.start_durable()
-                durable._writer = durable._writer._replace(is_handing_over=lambda: not self.hanging)
-            else:
-                self.repeatable = set(self._unsafe)
-                run.lose("its worker has died")
-                self.root.cancel()
+    def strikes(self, kind: str, place: str = "") -> bool:
+        """Note that a fault is possible here. Return whether it is this world's."""
+        self.visits[kind, place] += 1
+        return self.fault == (kind, place, self.visits[kind, place])
 
-    def begin_run(self) -> None:
-        self.root, self._unsafe, self._enqueued = asyncio.current_task(), {}, set()
+    def possible_faults(self) -> list[Fault]:
+        rng = random.Random(self.seed)
+        return [Fault("sleep")] + [
+            Fault(kind, place, visit)
+            for (kind, place), visits in self.visits.items()
+            for visit in range(1, visits + 1)
+            if visit == 1 or kind == "handover" or (kind == "crash" and rng.random() < 0.1)
+        ]
+
+    def begin_run(self, run) -> None:
+        self._root, self._is_stopping = asyncio.current_task(), False
+        self._stored |= self._enqueued  # by the suspension
+        create = run.worker_access.durable
+        writer = create.args[0]._replace(
+            is_handing_over=self._hands_over, may_stay=lambda _: not self.strikes("handover")
+        )
+        run.worker_access = run.worker_access._replace(durable=partial(create.func, writer))
+
+    def _hands_over(self) -> bool:
+        """A stopping worker would wait for an endless checkpoint, and then abandon the run."""
+        self._is_stopping |= self.strikes("handover")
+        return self._is_stopping and not self.hanging
+
+    def point(self, place: str) -> None:
+        if place in self.messages and self.strikes("late", place):
+            self.is_message_due.set()
+        if self.strikes("crash", place):
+            self.repeatable = self._begun.keys() - self._stored
+            current_execution().lose("its worker has died")
+            self._root.cancel()
 
     def began(self, effect: str) -> None:
-        self._unsafe[effect] = set(self._enqueued)
+        self._begun.setdefault(effect, set(self._enqueued))
 
     def ended(self, effect: str, is_durable: bool) -> None:
-        if not is_durable:
+        if is_durable:
+            self._stored |= {effect, *self._begun[effect]}
+        else:
             self._enqueued.add(effect)
-        elif effect in self._unsafe:
-            for stored in [effect, *self._unsafe[effect]]:
-                self._unsafe.pop(stored, None)
 
     async def enqueue(self, effect: str) -> None:
         current_execution().raise_if_lost()
@@ -78,27 +135,27 @@ async def mail(world: int, effect: str) -> None:
 
 @task(retry=Retry(max_attempts=3, initial_ms=10, max_ms=10))
 async def interpret(number: int) -> dict[str, object]:
-    world = WORLDS[number]
-    world.begin_run()
-    interpreter = Interpreter(current_execution(), world)
+    world, run = WORLDS[number], current_execution()
+    world.begin_run(run)
+    interpreter = Interpreter(run, world)
     await interpreter.perform(world.program)
+    world.point("end")
+    await asyncio.sleep(0)  # a crash takes effect here
+    if world.fault == Fault("sleep"):
+        await run.sleep("end", timedelta(seconds=4))
     return interpreter.seen
 
 
-async def problems_of(client, world: InterruptedWorld, expected: Interpreter) -> list[str]:
-    job = await interpret.submit(client, world.number)
-    nodes = list(world.program.walk())
-    for message in (f"sent {node.name}" for node in nodes if node.kind == "receive"):
-        await job.send_message(message, message)
-    changing = [node.name for node in nodes if node.kind == "changing loop"]
-    try:
-        seen = await job.result(wait_ms=7_200_000)
-    except TimeoutError:
+def problems_of(world: InterruptedWorld, execution) -> list[str]:
+    nodes, expected = list(world.program.walk()), world.expected
+    if execution.state not in ENDED:
         return ["it hangs"]
-    except TaskFailed as failure:
+    if execution.state != "succeeded":
+        failure = execution.attempts[-1]
+        changing = [node.name for node in nodes if node.kind == "changing loop"]
         names_loop = any(f"checkpoint '{name}" in failure.message for name in changing)
         return [] if names_loop else [f"{failure.error_type}: {failure.message}"]
-    warnings = " ".join((await client.execution(job.execution_id)).warnings)
+    warnings, seen = " ".join(execution.warnings), execution.result
     if world.wrong_values:  # a loop has only one item left, so its name seems to be used once
         is_named = all(f"checkpoint '{name}' was stored" in warnings for name in world.wrong_values)
         return [] if is_named else [f"{world.wrong_values} got wrong values silently"]
@@ -113,35 +170,83 @@ async def problems_of(client, world: InterruptedWorld, expected: Interpreter) ->
     return problems
 
 
-async def check_program(client, seed: int) -> list[str]:
-    expected = Interpreter(PlainRun(), World())
-    await expected.perform(random_program(seed))
+async def problems_of_worlds(cluster, worlds: Sequence[InterruptedWorld]) -> dict[int, str]:
+    """Run an execution in each world. Return the first problem of each seed."""
+    client, late = cluster.client(), []
 
-    async def check(world: InterruptedWorld) -> list[str]:
-        problems = await problems_of(client, world, expected)
-        return [f"seed {seed} {world.fault} {world.at}: {x}: {world.program}" for x in problems]
+    async def send(job, name: str, world: InterruptedWorld | None = None) -> None:
+        if world is not None:
+            await world.is_message_due.wait()
+            await asyncio.sleep(1)
+        await job.send_message(f"sent {name}", f"sent {name}")
 
-    if problems := await check(straight := InterruptedWorld(seed)):
-        return problems
-    worlds = [
-        InterruptedWorld(seed, fault, at)
-        for at in range(1, straight.points + 1)
-        for fault in ("suspension", "crash")
-    ]
-    return next(filter(None, await asyncio.gather(*map(check, worlds))), [])
+    jobs = await asyncio.gather(*(interpret.submit(client, world.number) for world in worlds))
+    for world, job in zip(worlds, jobs, strict=True):
+        for name in world.messages:
+            if world.fault == Fault("late", name):
+                late.append(asyncio.create_task(send(job, name, world)))
+            else:
+                await send(job, name)
+    async with Worker(client, tasks=[interpret, mail, child], concurrency=1_000, lease_ms=10_000):
+        await cluster.advance(hours=2)
+    for each in late:
+        each.cancel()
+    found: dict[int, str] = {}
+    for world, job in zip(worlds, jobs, strict=True):
+        if problems := problems_of(world, await client.execution(job.execution_id)):
+            text = f"seed {world.seed}, {world.fault}: {'; '.join(problems)}: {world.program}"
+            found.setdefault(world.seed, text)
+    return found
+
+
+async def problems_of_programs(seeds: Sequence[int]) -> list[str]:
+    async def straight_world(seed: int) -> InterruptedWorld:
+        program, expected = random_program(seed), Interpreter(PlainRun(), World())
+        await expected.perform(program)
+        return InterruptedWorld(Case(seed, program, expected))
+
+    WORLDS.clear()
+    async with VirtualCluster(patience_s=300) as cluster:
+        straight = await asyncio.gather(*map(straight_world, seeds))
+        found = await problems_of_worlds(cluster, straight)
+        interrupted = [
+            InterruptedWorld(world.case, fault)
+            for world in straight
+            if world.seed not in found
+            for fault in world.possible_faults()
+        ]
+        for start in range(0, len(interrupted), WORLDS_AT_ONCE):
+            found |= await problems_of_worlds(cluster, interrupted[start : start + WORLDS_AT_ONCE])
+    return list(found.values())
+
+
+def seeds_of_batch(batch: int) -> list[int]:
+    """A program's hash assigns it to one batch, so no program runs twice, even in two processes."""
+    default = random.SystemRandom().getrandbits(32) if IS_FUZZING else 0
+    seeds, chosen = count(int(os.environ.get("TIMEBALL_REPLAY_SEED", default))), {}
+    while len(chosen) < PROGRAMS_PER_TEST:
+        text = repr(random_program(seed := next(seeds)))
+        if zlib.crc32(text.encode()) % TESTS == batch:
+            chosen.setdefault(text, seed)
+    return list(chosen.values())
+
+
+@pytest.fixture
+def rare_collections(caplog):
+    """Hundreds of runs are alive at once, and each collection would walk through them."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(50_000)
+    yield
+    gc.set_threshold(*thresholds)
+    gc.collect()  # asyncio logs the errors of crashed runs' tasks here, not in a later test
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("rare_collections")
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("batch", range(TESTS))
 async def test_a_program_does_the_same_however_it_is_interrupted(batch, caplog):
     caplog.set_level(logging.CRITICAL)
-    first = random.SystemRandom().getrandbits(32) if IS_FUZZING else batch * PROGRAMS_PER_TEST
-    WORLDS.clear()
-    async with VirtualCluster(patience_s=300) as cluster:
-        client, tasks = cluster.client(), [interpret, mail, child]
-        async with Worker(client, tasks=tasks, concurrency=1_000, lease_ms=10_000):
-            seeds = range(first, first + PROGRAMS_PER_TEST)
-            found = await asyncio.gather(*(check_program(client, seed) for seed in seeds))
-    problems = [problem for of_program in found for problem in of_program]
+    problems = await problems_of_programs(seeds_of_batch(batch))
     assert not problems, "\n".join(problems)

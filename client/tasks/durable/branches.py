@@ -80,15 +80,14 @@ def timers_around(task: Task) -> list[Timer]:
     """Return the live timers of a task, and those of its ancestors that enclose it."""
     if not TIMERS:
         return []
-    owners = (each for each in lineage(task) if root_of(each) is root_of(task))
+    owners = [each for each in lineage(task) if each in TIMERS and root_of(each) is root_of(task)]
     timers = [timer for owner in owners for timer in list(TIMERS.get(owner, ()))]
     return [timer for timer in timers if timer.is_live and encloses(timer, task)]
 
 
 def encloses(timer: Timer, task: Task) -> bool:
     """Whether a timer is a task's own, or an ancestor's that is older or is waiting for it."""
-    line = list(lineage(task))
-    if timer.task is task or timer.task not in line:
+    if timer.task is task or timer.task not in (line := list(lineage(task))):
         return timer.task is task
     child = line[line.index(timer.task) - 1]
     ticks = TIMERS.get(timer.task)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from itertools import count, dropwhile
@@ -19,17 +20,26 @@ import anyio
 from support.tasks.time_limits import LIMITS, expires
 from timeball.client import ChildFailed, NonRetryable, ReceiveTimeout, current_execution, task
 
-MAX_LEAVES = 7
+SHAPES = {(1, 0.4): 33, (2, 0.04): 60, (3, 0.02): 4, (3, 0.35): 1, (4, 0.35): 1, (6, 0.2): 1}
+"""The percentage of programs, by their number of steps and the chance of a limit around a node.
+
+A large program has more points, more runs for each and longer runs: it costs ten small ones.
+"""
 LIMITS_S = (60, 600)
 NEVER = timedelta(days=30)
 ITEMS = ("ann", "bob", "eve")
 
 _QUICK = ["checkpoint"] * 3 + ["enqueue"] * 2
 _QUICK += ["stay", "sleep", "receive", "timed receive", "call", "failing call", "first", "error"]
+_QUICK += ["first message", "first child"]
 _ENDLESS = ["endless sleep", "endless receive", "endless call", "endless first"]
-_JOINS = ["sequence", "gather", "group", "anyio group", "finally"]
+_JOINS = ["sequence"] * 6 + ["finally", "gather"] * 2
+_JOINS += ["group", "anyio group", "wrapped group", "wrapped anyio group"]
+_WRAPPERS = ["shield", "anyio shield", "task"]
 _LIMITS = {each.__name__: each for each in LIMITS}
-_ANYIO = ["anyio group", "cancelling sibling", "move_on_after", "wrapped_fail_after"]
+_ANYIO = ["anyio group", "wrapped anyio group", "cancelling sibling"]
+_ANYIO += ["move_on_after", "wrapped_fail_after"]
+_ASYNCIO = ["raising gather", "group", "wrapped group", "wait_for", "failing sibling"]
 _RIVALS = ["failing sibling", "cancelling sibling"]
 
 
@@ -53,6 +63,7 @@ class Node(NamedTuple):
 
 def random_program(seed: int) -> Node:
     rng, numbers = random.Random(seed), count()
+    ((steps, limit_chance),) = rng.choices(list(SHAPES), SHAPES.values())
 
     def node(kind, *parts, seconds=0):
         return Node(kind, f"n{next(numbers)}", parts, seconds)
@@ -62,35 +73,37 @@ def random_program(seed: int) -> Node:
             return node(rng.choice(["changing loop", "named loop", "fixed loop"]))
         if not limits or rng.random() < 0.5:
             chosen = node(rng.choice(_QUICK))
-        elif min(limits) == LIMITS_S[0] and rng.random() < 0.3:
+            return node(rng.choice(_WRAPPERS), chosen) if rng.random() < 0.4 else chosen
+        if min(limits) == LIMITS_S[0] and rng.random() < 0.3:
             return node("endless checkpoint")
-        else:
-            chosen = node(rng.choice(_ENDLESS))
-        is_wait = chosen.kind.endswith(("sleep", "receive"))
-        return node("shield", chosen) if is_wait and rng.random() < 0.25 else chosen
+        chosen = node(rng.choice(_ENDLESS))
+        return node(rng.choice(["shield", "task"]), chosen) if rng.random() < 0.3 else chosen
 
     def build(size, around):
         limits = [seconds for _, seconds in around if seconds]
-        if (free := [each for each in LIMITS_S if each not in limits]) and rng.random() < 0.35:
+        if (
+            free := [each for each in LIMITS_S if each not in limits]
+        ) and rng.random() < limit_chance:
             kind, seconds = rng.choice([*_LIMITS, *_RIVALS]), rng.choice(free)
             return node(kind, build(size, [*around, (kind, seconds)]), seconds=seconds)
         if size == 1:
             return leaf(limits)
         kind, left = rng.choice(_JOINS), rng.randint(1, size - 1)
+        if kind == "gather" and any(each in _ANYIO for each, _ in around):
+            kind = "raising gather"  # the other loses the message by which anyio knows its cancel
         inner = [*around, (kind, 0)]
         if kind == "finally" and not _is_cancelled_repeatedly([each for each, _ in around]):
             return node(kind, build(size - 1, inner), node("checkpoint"))
         kind = "sequence" if kind == "finally" else kind
         return node(kind, build(left, inner), build(size - left, inner))
 
-    body = build(rng.randint(1, MAX_LEAVES - 1), [])
-    return node("sequence", body, node("sleep"), node("checkpoint"))  # so all of it is replayed
+    return build(steps, [])
 
 
 def _is_cancelled_repeatedly(around: list[str]) -> bool:
     """anyio spins while an asyncio task within its scope cleans up, so virtual time would stand."""
     inside = dropwhile(lambda kind: kind not in _ANYIO, around)
-    return any(kind in ("gather", "group", "wait_for", "failing sibling") for kind in inside)
+    return any(kind in _ASYNCIO for kind in inside)
 
 
 class Declined(Exception):
@@ -115,7 +128,7 @@ class World:
         self.hanging = 0
         """The functions of endless checkpoints that are running."""
 
-    def point(self) -> None:
+    def point(self, place: str) -> None:
         """A place at which the run can be interrupted."""
 
     def began(self, effect: str) -> None:
@@ -172,29 +185,37 @@ class Interpreter:
     async def perform(self, node: Node) -> None:
         if node.kind in _LIMITS or node.kind in _RIVALS:
             self.seen[node.name] = is_over = await self._limited(node)
+            self._world.point(f"after {node.name}")
             await self._checkpoint(f"{node.name} {'undo' if is_over else 'confirm'}")
         elif node.parts:
             await self._join(node.kind, [partial(self.perform, part) for part in node.parts])
         else:
-            self._world.point()
+            self._world.point(node.name)
+            self._world.began(node.name)
             self.seen[node.name] = await self._step(node.kind, node.name)
+            self._world.ended(node.name, is_durable=node.kind != "enqueue")
 
     async def _join(self, kind, parts) -> None:
         if kind == "sequence":
             for part in parts:
                 await part()
-        elif kind == "gather":
-            await asyncio.gather(*(part() for part in parts), return_exceptions=True)
+        elif kind.endswith("gather"):
+            await asyncio.gather(*(part() for part in parts), return_exceptions=kind == "gather")
         elif kind == "shield":
             await asyncio.shield(parts[0]())
-        elif kind == "group":
-            async with asyncio.TaskGroup() as group:
-                for part in parts:
-                    group.create_task(part())
-        elif kind == "anyio group":
-            async with anyio.create_task_group() as group:
+        elif kind == "anyio shield":
+            with anyio.CancelScope(shield=True):
+                await parts[0]()
+        elif kind == "task":
+            await asyncio.create_task(parts[0]())
+        elif kind.endswith("anyio group"):
+            async with _wrapped_if(kind, anyio.create_task_group()) as group:
                 for part in parts:
                     group.start_soon(part)
+        elif kind.endswith("group"):
+            async with _wrapped_if(kind, asyncio.TaskGroup()) as group:
+                for part in parts:
+                    group.create_task(part())
         else:
             try:
                 await parts[0]()
@@ -234,9 +255,7 @@ class Interpreter:
             case "checkpoint" | "endless checkpoint":
                 return await self._checkpoint(name, is_endless=kind != "checkpoint")
             case "enqueue":
-                self._world.began(name)
-                await self._world.enqueue(name)
-                return self._world.ended(name, is_durable=False)
+                return await self._world.enqueue(name)
             case "stay" | "sleep" | "endless sleep":
                 return await run.sleep(name, {"stay": second, "sleep": 4 * second}.get(kind, NEVER))
             case "receive" | "endless receive":
@@ -245,6 +264,12 @@ class Interpreter:
                 last = run.sleep(f"{name} limit", 2 * second if kind == "first" else NEVER)
                 slow = run.call(f"{name} child", child.step("endless"))
                 return (await run.first(run.receive(name), slow, last))[1]
+            case "first message":
+                waits = run.sleep(f"{name} limit", NEVER), run.receive(f"sent {name}")
+                return (await run.first(*waits))[1]
+            case "first child":
+                waits = run.receive(name), run.call(f"{name} child", child.step("call"))
+                return (await run.first(*waits))[1]
             case "changing loop" | "named loop" | "fixed loop":
                 return await self._loop(kind, name)
         try:
@@ -274,11 +299,20 @@ class Interpreter:
         self._world.effects[effect] += 1
         self._world.hanging += is_endless
         try:
-            self._world.point()
+            self._world.point(f"within {effect}")
             await asyncio.sleep(NEVER.total_seconds() * is_endless)
         finally:
             self._world.hanging -= is_endless
         return effect
+
+
+def _wrapped_if(kind: str, manager):
+    @asynccontextmanager
+    async def wrapped():
+        async with manager as entered:
+            yield entered
+
+    return wrapped() if kind.startswith("wrapped") else manager
 
 
 async def _decline() -> None:
