@@ -10,14 +10,10 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable
-from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any, Literal, ParamSpec, get_args
+from typing import Literal, ParamSpec, get_args
 
 import click
-
-EXECUTION: ContextVar[Any] = ContextVar("timeball_execution")
-"""`handlers.context.CURRENT`, for the layers below handlers."""
 
 P = ParamSpec("P")
 LogLevel = Literal["debug", "info", "warning", "error"]

@@ -37,7 +37,7 @@ from timeball.cluster.http.tls import ServerTls
 from timeball.cluster.monitoring import build_info
 from timeball.cluster.monitoring.archive_metrics import ArchiveMetrics
 from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
-from timeball.cluster.monitoring.http_metrics import HttpMetrics
+from timeball.cluster.monitoring.http_metrics import HttpMetrics, TlsMetrics
 from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
 from timeball.cluster.monitoring.metrics import Metrics
 from timeball.cluster.raft.config import RaftSettings
@@ -104,7 +104,6 @@ class Node:
         self.metrics = Metrics(self)
         self.tls = None
         if settings.tls is not None:  # `cryptography` is slow to import, and large
-            from timeball.cluster.monitoring.http_metrics import TlsMetrics
             from timeball.cluster.tls import NodeTls
 
             self.tls = NodeTls(settings, name)

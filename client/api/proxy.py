@@ -17,8 +17,9 @@ from concurrent.futures import Future
 from typing import Any, Literal, NamedTuple, cast
 
 from timeball.client.api.client import Client
-from timeball.client.api.replayable import EXECUTION, LOGGED, through_log
+from timeball.client.api.replayable import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.running import EXECUTION
 
 
 class Request(NamedTuple):

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar, cast
 
 from timeball.client import messages
-from timeball.client.logs import EXECUTION as EXECUTION
+from timeball.client.running import EXECUTION
 
 Send = Callable[[Sequence[Any], Mapping[str, Any]], Awaitable[Any]]
 """Makes a call with these positional and keyword arguments."""

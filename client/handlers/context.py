@@ -16,7 +16,6 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
-from timeball.client.api.replayable import EXECUTION
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
@@ -25,6 +24,7 @@ from timeball.client.handlers.durable.methods import Durable, DurableMethods
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext
+from timeball.client.running import EXECUTION
 from timeball.client.sensitive import Masker, arguments_in, names_in
 from timeball.client.times import Duration, duration_ms
 from timeball.client.workflows.follow_ups import FollowUp, FollowUps

@@ -21,8 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from typing import Any
 
-from timeball.client.api.replayable import EXECUTION
 from timeball.client.hooks.registry import Hook
+from timeball.client.running import EXECUTION
 from timeball.client.transport.scopes import current_loop
 
 _MISSING = object()

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.api.replayable import EXECUTION
 from timeball.client.headers import (
     TRACE_HEADERS,
     TaskCall,
@@ -28,6 +27,7 @@ from timeball.client.headers import (
 from timeball.client.hooks.calling import AsyncCaller, call_blocking
 from timeball.client.hooks.registry import Hook
 from timeball.client.messages import NewJob, Recurring
+from timeball.client.running import EXECUTION
 
 PROPAGATORS: list[Callable[[dict[str, str]], None]] = []
 """Each writes the current trace into a job's headers. The tracing integrations add theirs."""

@@ -16,7 +16,7 @@ from typing import Any, get_origin
 import msgspec
 
 from timeball.client import pydantic_models
-from timeball.client.logs import EXECUTION
+from timeball.client.running import EXECUTION
 from timeball.client.values.annotations import fields_of, is_typed_dict, parts
 
 log = logging.getLogger("timeball.client")

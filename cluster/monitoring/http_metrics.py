@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from timeball.cluster.http.server import HttpServer
-from timeball.cluster.tls import NodeTls
+
+if TYPE_CHECKING:  # slow to import, and needed only with TLS
+    from timeball.cluster.tls import NodeTls
 
 
 class HttpMetrics(Collector):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import warnings
 
-from timeball.client.api.replayable import EXECUTION
 from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.running import EXECUTION
 from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
 
 LIKELY_SECONDS = frozenset({60, 120, 180, 300, 600, 900, 1_800, 3_600, 7_200, 43_200, 86_400})
