@@ -195,7 +195,9 @@ def finish(
         endings.execution_ended(store, execution)
     if store.workflows.running:
         store.workflows.execution_ended(execution, store.events)
-    if store.notification_rules and (target is _DEAD or NOTIFICATION_TAG in job.options.tags):
+    if store.notification_rules and (
+        target is _DEAD or execution.table is not None or NOTIFICATION_TAG in job.options.tags
+    ):
         counting.execution_ended(store, execution)
     if job.state is _ACTIVE:
         complete_if_idle(store, job)

@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.notifications import (
     JOB_DIED,
@@ -68,25 +69,52 @@ def error_type_of(execution: Execution) -> str:
 def execution_ended(store: Store, execution: Execution) -> None:
     """Record the outcome of a notification, or count the death of any other execution.
 
-    The death of a child counts only when its parent dies of it.
+    The death of a child counts only when its parent ends without having handled it.
     """
-    job = execution.job
-    if NOTIFICATION_TAG in job.options.tags:
+    if NOTIFICATION_TAG in execution.job.options.tags:
         _record_outcome(store, execution)
-    elif execution.state is ExecutionState.DEAD and not _may_be_handled(execution):
-        unhandled = [execution]
-        for dead in unhandled:
-            _count_death(store, dead)
-            unhandled += _fatal_children(store, dead)
+    elif _may_be_handled(execution):
+        return
+    elif execution.state is ExecutionState.DEAD:
+        _count_death(store, execution)
+    if execution.state is not ExecutionState.SUCCEEDED:
+        _count_unhandled_children(store, execution)
+
+
+def leaves_memory(store: Store, dead: Execution) -> None:
+    """Count a dead child that retention removes before an ancestor has handled it or ended."""
+    if _awaits_ancestor(store, dead):
+        _count_death(store, dead)
+
+
+def _awaits_ancestor(store: Store, dead: Execution) -> bool:
+    while _may_be_handled(dead):
+        link = None if dead.table is None else dead.table.parent
+        parent = None if link is None else store.execution(link.job, link.nominal_ms)
+        if link is None or parent is None or parent.table is None:
+            return False
+        if link.checkpoint not in parent.table.recent_failures:
+            return False
+        if parent.state is not ExecutionState.DEAD:
+            return parent.state not in TERMINAL
+        dead = parent
+    return False
+
+
+def _count_unhandled_children(store: Store, ended: Execution) -> None:
+    unhandled = _unhandled_children(store, ended)
+    for child in unhandled:
+        _count_death(store, child)
+        unhandled += _unhandled_children(store, child)
 
 
 def _may_be_handled(dead: Execution) -> bool:
     return dead.table is not None and dead.table.failure_reported
 
 
-def _fatal_children(store: Store, dead: Execution) -> list[Execution]:
+def _unhandled_children(store: Store, parent: Execution) -> list[Execution]:
     """Return the children that were not counted when they died, and that it did not handle."""
-    table = dead.table
+    table = parent.table
     calls = [] if table is None else [table.checkpoints[name] for name in table.recent_failures]
     children = [store.execution(*call.child) for call in calls if call.child is not None]
     return [

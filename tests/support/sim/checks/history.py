@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from support.sim.checks.deaths import UnhandledDeaths
 from support.sim.limits import DEFAULTS, Limits
 from timeball.client import messages
 from timeball.cluster.api.views.executions import execution_view
@@ -112,6 +113,7 @@ class History:
         self.index = 0
         self.deaths: list[tuple[int, str]] = []
         """The entry and the queue of each."""
+        self.unhandled = UnhandledDeaths()
         self.counts: Counter[str] = Counter()
         self.archives = archives
         self.repeats_a_forgotten_id = False
@@ -152,10 +154,14 @@ class History:
             )
             if removed and state.execution(job, nominal_ms) is None:
                 self.records[f"{job}-{nominal_ms}"] = Record(None, index)
+        self.unhandled.applied(index, state, applied, self._was_purged)
         if budget := self._limits.max_state_bytes:
             self._note_ids(state)
             if state.memory.used + self._largest + _RECORD_BYTES > budget // 2:
                 self._crowded_index = index
+
+    def _was_purged(self, job_id: int, nominal_ms: int) -> bool:
+        return self.records[f"{job_id}-{nominal_ms}"].facts is None
 
     def _note(
         self,
@@ -182,6 +188,7 @@ class History:
             self.records[name] = Record(facts, self.index, execution.finished_ms, view)
             if facts.outcome == "dead":
                 self.deaths.append((self.index, job.queue))
+                self.unhandled.died(execution)
             elif facts.outcome:
                 self._ends.append(self.index)
 

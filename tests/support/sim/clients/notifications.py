@@ -30,7 +30,7 @@ REPORT_S = 20.0
 
 
 class Subscriber(Client):
-    """Checks that the notifications of a rule count each death once."""
+    """Checks that the notifications of a rule count each unhandled death once."""
 
     def __init__(self, around: Environment, name: str, rng: random.Random) -> None:
         super().__init__(around, name, rng)
@@ -82,7 +82,8 @@ class Subscriber(Client):
         """Once nothing else runs: wait for the last deaths to be reported, and delete the rules."""
         around = self.around
         if self._created is not None:
-            deaths = [index for index, queue in around.history.deaths if queue in WATCHED]
+            unhandled = around.history.unhandled.deaths
+            deaths = [index for index, queue in unhandled if queue in WATCHED]
             most, least = (sum(index > since for index in deaths) for since in self._created)
             ends_s = around.loop.time() + REPORT_S
             while sum(self._counted.values()) < least and around.loop.time() < ends_s:  # noqa: ASYNC110

@@ -7,7 +7,7 @@ import pytest
 from support.archive.durable_runs import Run
 from support.raft_harness import virtual
 from timeball.client import NewJob, Retry
-from timeball.client.messages import NotificationJob
+from timeball.client.messages import NotificationCondition, NotificationJob
 
 ONCE = Retry(1)
 
@@ -80,6 +80,32 @@ async def test_child_needs_attention_only_if_its_parent_died_of_it(history_nodes
     assert titles == ([] if handled else ["3 dead letters in the last hour"])
     told = await client.claim(worker="w", queue="tell", max_executions=10)
     assert ("hotels" in repr(told)) is not handled
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("archived", [False, True])
+@pytest.mark.parametrize("end", ["dies", "is cancelled", "handles it"])
+@virtual
+async def test_death_of_a_child_that_nobody_handles_is_reported_once(
+    history_nodes, depth, archived, end
+):
+    nodes = history_nodes(keep=2 if archived else 100)
+    client = await nodes.ready()
+    hotels = NotificationCondition("job_died", queues=("hotels",))
+    await client.put_notification_rule("r", hotels, NotificationJob(queue="tell"), group_ms=1_000)
+    parent, hotel_id = await failed_booking(client, depth)
+    if end == "handles it":
+        await parent.write("cancel flight")
+    await nodes.run(3, error="Other", queue="other")
+    assert nodes.in_memory(hotel_id) is not archived
+    if end == "is cancelled":
+        await client.cancel(parent.delivery.job_id)
+    await parent.fail()
+    await nodes.run(3, error="Other", queue="other")
+    await asyncio.sleep(10)
+    told = await client.claim(worker="w", queue="tell", max_executions=10)
+    counts = [one.payload["notification"]["count"] for one in told.executions]
+    assert counts == ([] if end == "handles it" else [1])
 
 
 @pytest.mark.parametrize("archived", [False, True])
