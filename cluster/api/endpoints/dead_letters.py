@@ -55,7 +55,9 @@ async def list_dead(call: Call) -> HandlerResult:
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
     page = await dead_page(call, wanted, after, limit, limit)
-    if page.history is None or (after is None and page.next_after is None and not page.letters):
+    is_empty = after is None and page.next_after is None and not page.letters
+    # An archive that lacks some history cannot tell that the queue has no dead letters.
+    if page.history is None or (is_empty and page.history.state in ("complete", "off")):
         call.services.require_known_queue(wanted.queue)
     found = limit_page_by_size([letter.execution for letter in page.letters])
     return render_page(call, found, page.first(len(found)).cursor, page.history)

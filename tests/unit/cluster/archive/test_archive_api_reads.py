@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from support.raft_harness import virtual
-from timeball.client import Every, NotFound, Retry, Unavailable, task
+from timeball.client import Every, IncompleteHistoryWarning, NotFound, Retry, Unavailable, task
 from timeball.client.messages import Success
 from timeball.cluster.archive.interface import ArchiveUnavailable, Status
 
@@ -158,3 +158,19 @@ async def test_lookup_of_a_missing_execution_in_an_incomplete_archive_is_unavail
     monkeypatch.setattr(archive, "read", fail)
     with pytest.raises(Unavailable, match="too slow"):
         await client.execution(ran)
+
+
+@pytest.mark.parametrize("state", ["incomplete", "degraded"])
+@virtual
+async def test_archive_with_a_gap_does_not_deny_that_a_queue_has_dead_letters(
+    history_nodes, monkeypatch, state
+):
+    nodes = history_nodes(keep=0)
+    client = await nodes.ready()
+    await nodes.run(error="E")
+    with pytest.raises(NotFound, match="no queue 'other'"):
+        await nodes.listed(client.dead(queue="other"))
+    archive = nodes.nodes["a"].group.archive
+    monkeypatch.setattr(archive, "status", lambda: Status(state=state, detail="a gap"))
+    with pytest.warns(IncompleteHistoryWarning, match="a gap"):
+        assert await nodes.listed(client.dead(queue="other")) == []
