@@ -65,9 +65,18 @@ def _return_type(overloads: list[Any]) -> ast.expr:
     return ast.parse(" | ".join(dict.fromkeys(types)), mode="eval").body
 
 
+def _source_of(module: str) -> Path:
+    """Return the path of a module's source. That of a compiled module is not its `__file__`."""
+    loaded = sys.modules[module]  # it has another name if `module` is an alias
+    if folders := getattr(loaded, "__path__", None):
+        return Path(folders[0], "__init__.py")
+    package, _, name = loaded.__name__.rpartition(".")
+    return Path(sys.modules[package].__path__[0], f"{name}.py")
+
+
 @functools.cache
 def _in_module(module: str) -> dict[str, Definition]:
-    tree = ast.parse(Path(inspect.getfile(sys.modules[module])).read_text("utf-8"))
+    tree = ast.parse(_source_of(module).read_text("utf-8"))
     return {each.name: each for each in _definitions(tree.body, module)}
 
 
