@@ -62,7 +62,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     message: CheckpointName | None = None
     timeout_ms: _DelayMs | None = None
     job: NewJob | None = None
-    call_hash: Annotated[int, Meta(ge=0, lt=2**53)] = 0
+    call_hash: Annotated[int, Meta(ge=0, le=2**53 - 1)] = 0
     drop: _Names | None = None
     inherit: bool = False
 
