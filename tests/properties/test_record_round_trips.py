@@ -114,7 +114,7 @@ NOT_LOG_TIMES = fields(
     Condition="for_ms",
     Checkpoint="until_ms child",
     Table="key_lender",
-    KeyHolders="_by_key",
+    KeyHolders="_by_key _borrowers",
     Parent="nominal_ms",
     QueueSettings="archive_keep_ms",
 )
@@ -380,6 +380,10 @@ def durable_state():
             driver.apply(CancelJobs([run.job.id]))
         if key == "ends":
             driver.fail(run)
+    lender = driver.submit(options=Options(concurrency_key="lends", hold_key=True))
+    borrower = driver.call(lender, "child", options=Options(concurrency_key="lends"))
+    driver.suspend(lender, "child")
+    driver.lease(borrower)
     run = driver.submit()
     hold = driver.lease(run)
     write = WriteCheckpoints([CheckpointWrite(*hold, "overdrawn")])
@@ -448,7 +452,8 @@ def test_packed_row_keeps_every_field(states):
     for _ in range(packing.FREQUENT):
         item, _ = captured(execution, templates)
     assert isinstance(item, rows.Pack)
-    real = find_fields([state._store for state in states])
+    # Another test may have left a failed dump, which holds generators.
+    real = find_fields([state._store for state in states], fields(Store="dump"))
     untried = set()
     for record in (execution, execution.job, execution.latest):
         for field in fields(**{type(record).__name__: " ".join(field_names(type(record)))}):

@@ -149,9 +149,12 @@ def test_pre_encoded_operation_produces_the_same_entry_bytes(operation: ops.AnyO
 def test_item_count_of_a_batch_operation_equals_its_number_of_items(
     operation: ops.AnyOperation,
 ) -> None:
-    named = {ops.Claim: "executions", ops.CreateJobs: "jobs", ops.Replay: "executions"}.get(
-        type(operation), operation.__struct_fields__[-1]
-    )
+    named = {
+        ops.CancelJobs: "jobs",
+        ops.Claim: "executions",
+        ops.CreateJobs: "jobs",
+        ops.Replay: "executions",
+    }.get(type(operation), operation.__struct_fields__[-1])
     items = getattr(operation, named)
     assert operation.item_count() == len(items)
 

@@ -75,7 +75,7 @@ OWN_RULES = (
     *("idempotency", "idempotency_key", "idempotency-key", "timeball-request-id", "if-none-match"),
     *("last-event-id", "due_after", "due_before", "created_after", "created_before"),
     *("expires_at", "if-match", "before", "finished_after", "finished_before", "step_ms", "when"),
-    *("workflow", "debounce", "filter", "to_queue", "args", "remove", "q", "arg", "text"),
+    *("workflow", "debounce", "filter", "to_queue", "force", "args", "remove", "q", "arg", "text"),
     *("raft", "http"),
     *("execution_id", "value"),
 )

@@ -40,8 +40,8 @@ async def test_greenlets_can_enqueue_and_a_patched_worker_says_why_its_tasks_can
         [attempt] = (await project.ended(await project.call("parent"))).attempts
         assert "gevent has patched" in attempt.message
         await worker.expect("WARNING .* Do not call monkey.patch_all")
-        environment = {**os.environ, "TIMEBALL_URLS": ",".join(shared_cluster.urls)}
+        variables = {"TIMEBALL_URLS": ",".join(shared_cluster.urls), "PYTHONPATH": str(tmp_path)}
         server = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", PATCH + WEB_SERVER, cwd=tmp_path, env=environment
+            sys.executable, "-c", PATCH + WEB_SERVER, cwd=tmp_path, env=os.environ | variables
         )
         assert await server.wait() == 0

@@ -133,6 +133,7 @@ def test_process_under_gevent_sends_its_own_rows(database, client):
     with psycopg.connect(database) as connection:  # however long the program takes to start
         connection.execute("UPDATE timeball_outbox_relay SET seen_ms = seen_ms + 60000")
     variables = {"DATABASE": database, "TIMEBALL_URLS": ",".join(client.connection_settings.urls)}
+    variables["PYTHONPATH"] = str(PROJECT)
     command = [sys.executable, "-c", program]
     assert subprocess.check_output(command, cwd=PROJECT, env=os.environ | variables) == b"created\n"
     assert len(outbox.rows("sent")) == 1

@@ -102,7 +102,7 @@ def test_a_table_that_is_keyed_by_an_enumeration_has_all_its_values():
         (messages.ApiKeyRole, api_keys.ROLES),
         (messages.BackoffName, definitions.BACKOFFS),
         (messages.BulkFilterState, set().union(*requests._STATES.values())),
-        (messages.BulkKind, bulk.KINDS),
+        (messages.BulkKind, set(bulk.KINDS) - {bulk.FORCE_CANCEL}),  # `cancel` with `force`
         (messages.BulkKind, requests._STATES),
         (messages.BulkState, bulk.STATES),
         (messages.CatchUp, definitions.CATCH_UP_RULES),

@@ -25,7 +25,8 @@ async def test_suspended_executions_are_shown_filtered_and_counted(history_nodes
     await client.create(queue="mail")
 
     view = await client.execution(run.id)
-    assert (view.state, view.attempts_used, view.checkpoints) == ("scheduled", 1, 2)
+    # The checkpoints have renewed the attempts, and a suspension uses none.
+    assert (view.state, view.attempts_used, view.checkpoints) == ("scheduled", 0, 2)
     waits = [(one.kind, one.until_at) for one in view.waiting_for]
     assert waits == [("sleep", view.due_at), ("receive", None)]
     attempts = [(one.outcome, one.suspended) for one in view.attempts]
