@@ -245,7 +245,7 @@ BUGS: dict[str, tuple[Scenario, set[str]]] = {
     "cancel-skips-the-cleanup": (CLEANUPS, {"cleanup"}),
     "waits-outlive-the-cancellation": (CLEANUPS, {"cleanup"}),
     "waiting-holder-frees-its-key": (HELD_KEYS, {"held_key"}),
-    "holder-blocks-its-children": (HELD_KEYS, {"suspended"}),
+    "holder-blocks-its-children": (HELD_KEYS, {"deadlock"}),
     "progress-renews-nothing": (STEPS, {"renewal"}),
     "last-progress-is-dropped": (CALLS, {"annotation"}),
     "full-budget-deadlocks": (FULL_BUDGET, {"task_stuck"}),

@@ -344,6 +344,8 @@ class _History:
             self._violated("child_once", f"{call.name} created {earlier} and {call.child_id}")
         if call.status == "done" and call.value != call.child_id:
             self._violated("child_once", f"{call} does not have its child's result")
+        if call.error is not None and call.error.message.startswith("deadlock:"):
+            self._violated("deadlock", f"there is only one key, but {call} has failed")
         self._counts["failed calls"] += call.status == "failed"
 
     def _check_receive(self, receive: Stored, when: Interval) -> None:
