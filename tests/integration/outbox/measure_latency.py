@@ -38,6 +38,7 @@ def shop(shared_cluster, database, monkeypatch):
     """The application, while its worker runs."""
     monkeypatch.setenv("DATABASE", database)
     monkeypatch.setenv("TIMEBALL_URLS", ",".join(shared_cluster.urls))
+    monkeypatch.setenv("PYTHONPATH", str(PROJECT))
     monkeypatch.syspath_prepend(PROJECT)
     monkeypatch.delitem(sys.modules, "outbox_shop", raising=False)
     shop = import_module("outbox_shop")
