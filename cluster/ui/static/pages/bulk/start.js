@@ -144,6 +144,7 @@ function BulkDialog({ action, filter }) {
   const [sendOnce] = useState(sendingOnce);
   const moves = action === "move";
   const options = moves ? { to_queue: target.trim() } : force && { force };
+  /** @type {Selection} */
   const selection = { action, filter, ...options };
   const { counts, problem } = usePreview(selection, attempt);
   async function submit() {
