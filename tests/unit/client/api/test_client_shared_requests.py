@@ -27,7 +27,7 @@ from timeball.client.messages import JobCreated
 from timeball.client.testing import VirtualCluster
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply
-from timeball.cluster.api.endpoints import jobs as job_endpoints
+from timeball.cluster.state.schema.operations import CreateJobs
 
 ONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
 SENT_ALONE = 1 + MAX_IN_FLIGHT  # the first call is not counted
@@ -315,17 +315,18 @@ async def test_each_job_is_created_once_after_a_lost_response_and_a_refusal(queu
     ],
 )
 async def test_a_node_never_splits_a_shared_request(job, monkeypatch):
-    parts, split = [], job_endpoints._split
+    parts, count = [], CreateJobs.item_count
 
-    def counting(jobs):
-        parts.append(len(list(split(jobs))))
-        return split(jobs)
+    def counting(operation):
+        parts.append(operation)
+        return count(operation)
 
-    monkeypatch.setattr(job_endpoints, "_split", counting)
+    monkeypatch.setattr(CreateJobs, "item_count", counting)
     async with VirtualCluster() as cluster:
         client = cluster.client(gather_creates_ms=0)
         await asyncio.gather(*[client.create(**job) for _ in range(300)])
-    assert set(parts) == {1}
+    assert max(len(part.jobs) for part in parts) > 1
+    assert [part.request_id for part in parts if "/" in part.request_id] == []
 
 
 # --- threads -------------------------------------------------------------------------------------
