@@ -17,6 +17,7 @@ from timeball.cluster.derived import ARCHIVE, DerivedViews
 _log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_S = 10.0
+_CONNECTION_CHECK_S = 0.25
 Question = Export | ExportStatistics
 Answer = Piece | StatisticsPage
 
@@ -69,7 +70,7 @@ class Peers:
         return {} if self._channel is None else self._channel.aside_peers()
 
     async def ask(self, peer: str, question: Question) -> Answer | None:
-        """Return a peer's answer, or None if there is none in time."""
+        """Return a peer's answer, or None if there is none in time or the peer has left."""
         assert self._channel is not None
         self._number += 1
         key = (peer, self._number)
@@ -77,11 +78,13 @@ class Peers:
         try:
             self._channel.send_aside(peer, encode(_Request(self._number, question)))
             async with asyncio.timeout(REPLY_TIMEOUT_S):
-                answer = await future
+                while not future.done() and self.known().get(peer):
+                    await asyncio.wait([future], timeout=_CONNECTION_CHECK_S)
         except TimeoutError:
             return None
         finally:
             del self._waiting[key]
+        answer = future.result() if future.done() else None
         # A reply to this node's previous process may carry the same number.
         return answer if answer is not None and answer.after == question.after else None
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from support.archive.nodes import ArchiveNodes
 from support.raft_harness import virtual
 from support.workflows.state_driver import Driver, steps
-from timeball.cluster.archive import capture, commands, feed, gaps, rows
+from timeball.cluster.archive import capture, commands, feed, gaps, peers, rows
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.storage import reader
@@ -293,6 +293,17 @@ async def test_archive_gap_waits_a_limited_time_for_an_absent_peer(tmp_path, mon
         await asyncio.sleep(6)
         assert {cluster.archive(name).status().state for name in "ab"} == {"incomplete"}
         await assert_all_have(cluster, holds[-5:], 5)
+
+
+@virtual
+async def test_archive_does_not_wait_for_the_answer_of_a_peer_that_has_stopped(tmp_path):
+    async with ArchiveNodes(tmp_path, "abc") as cluster:
+        await cluster.run(1)
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        cluster.kill("c")
+        assert await cluster.archive("a")._peers.ask("c", commands.Export(0, 1)) is None
+        assert clock() - began < peers.REPLY_TIMEOUT_S / 2
 
 
 def damage_block(path, number):
