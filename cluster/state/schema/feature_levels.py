@@ -67,3 +67,5 @@ RENEWED_ATTEMPTS: Final = 10  # a new checkpoint starts the count of attempts ag
 HANDLED_FAILURES: Final = 10  # the death of a child counts only if its parent dies of it
 WAITING_RUNS: Final = 10  # retention spares what a replayed run of a schedule needs
 SHARED_SETTINGS: Final = 10  # the jobs of a batch have their retry policy and options logged once
+
+DEAD_LENDERS: Final = 11  # a holder lends its key to descendants that are created while it is dead

@@ -86,6 +86,14 @@ RULES = (
         ["test_a_holder_keeps_its_key_from_others_until_it_ends"],
     ),
     Mutant(
+        "dead-holder-lends-nothing",
+        "A holder lends its key to descendants that are created while it is dead.",
+        f"{APPLY}/durable/children.py::_key_lender",
+        "store.level >= feature_levels.DEAD_LENDERS",
+        "False",
+        ["test_a_replayed_holder_lends_its_key_to_a_grandchild_created_while_it_was_dead"],
+    ),
+    Mutant(
         "holders-wait-for-each-other",
         "A call that closes a cycle of held keys fails.",
         f"{APPLY}/durable/suspension.py::_wait",

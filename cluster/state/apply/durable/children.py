@@ -50,14 +50,20 @@ def call(store: Store, parent: Execution, pending: Checkpoint, new: NewJob) -> C
 
 
 def _key_lender(store: Store, child: Job, parent: Execution) -> tuple[int, int] | None:
-    """Return the nearest ancestor that holds the child's concurrency key while it waits."""
-    key = child.options.concurrency_key
+    """Return the nearest ancestor that holds the child's concurrency key while it waits.
+
+    A dead ancestor counts, because it waits for its descendants again after a replay.
+    """
+    key, dead_counts = child.options.concurrency_key, store.level >= feature_levels.DEAD_LENDERS
     ancestor = parent if key else None
     while ancestor is not None:
         job = ancestor.job
-        if job.options.hold_key and (job.queue, job.options.concurrency_key) == (child.queue, key):
-            return job.id, ancestor.nominal_ms
-        ancestor = overdraft.parent_of(store, ancestor)
+        if (job.queue, job.options.concurrency_key) == (child.queue, key):
+            if job.options.hold_key:
+                return job.id, ancestor.nominal_ms
+            if dead_counts and ancestor.table is not None:
+                return ancestor.table.key_lender  # which may have moved to the archive
+        ancestor = overdraft.parent_of(store, ancestor, or_dead=dead_counts)
     return None
 
 

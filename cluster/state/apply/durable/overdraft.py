@@ -12,7 +12,7 @@ from typing import Final
 
 from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import table_of
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
 from timeball.cluster.state.store import Store
@@ -127,11 +127,13 @@ def _leads_workflows(store: Store, execution: Execution) -> bool:
     return step is not None and step[0].workflow is store.workflows.oldest_of(execution.job.queue)
 
 
-def parent_of(store: Store, execution: Execution) -> Execution | None:
-    """Return the unfinished execution that waits for this one."""
+def parent_of(store: Store, execution: Execution, *, or_dead: bool = False) -> Execution | None:
+    """Return the unfinished execution that waits for this one, or also a dead one."""
     link = None if execution.table is None else execution.table.parent
     parent = None if link is None else store.execution(link.job, link.nominal_ms)
-    if link is None or parent is None or parent.table is None or parent.state in TERMINAL:
+    if link is None or parent is None or parent.table is None:
+        return None
+    if parent.state in TERMINAL and not (or_dead and parent.state is ExecutionState.DEAD):
         return None
     return parent if parent.table.children.get(link.checkpoint) == execution.job.id else None
 

@@ -123,6 +123,23 @@ def test_a_holder_keeps_its_key_from_others_until_it_ends(driver):
     assert driver.can_claim(other)
 
 
+@pytest.mark.parametrize("middle_key", ["k", ""])
+def test_a_replayed_holder_lends_its_key_to_a_grandchild_created_while_it_was_dead(
+    driver, middle_key
+):
+    driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=1)))
+    holder = driver.submit(options=HOLDS)
+    middle = driver.call(holder, "middle", options=Options(middle_key))
+    driver.fail(holder)
+    grandchild = driver.call(middle, "grandchild", options=Options("k"))
+    driver.suspend(middle, "grandchild")
+    driver.replay(holder)
+    driver.suspend(holder, "middle")
+    driver.check()
+    assert holder.suspended
+    assert driver.can_claim(grandchild)
+
+
 def test_a_running_child_uses_the_place_of_its_holder(driver):
     driver.apply(op.ConfigureQueue("q", -1, QueueChange(max_concurrency_per_key=2)))
     holder = driver.submit(options=HOLDS)
