@@ -111,8 +111,19 @@ from timeball.client.messages import (
 if TYPE_CHECKING:
     from timeball.client.api.client import Client
     from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
+    from timeball.client.api.current import (
+        configure,
+        current_client,
+        current_sync_client,
+        use_client,
+    )
     from timeball.client.api.sync_client import SyncClient
-    from timeball.client.current import configure, current_client, current_sync_client, use_client
+    from timeball.client.durable.errors import (
+        CheckpointError,
+        CheckpointMismatch,
+        ChildFailed,
+        ReceiveTimeout,
+    )
     from timeball.client.handlers import Handler, RunIn
     from timeball.client.handlers.context import (
         ExecutionCancelled,
@@ -122,17 +133,11 @@ if TYPE_CHECKING:
         Signal,
         current_execution,
     )
-    from timeball.client.handlers.durable.errors import (
-        CheckpointError,
-        CheckpointMismatch,
-        ChildFailed,
-        ReceiveTimeout,
-    )
-    from timeball.client.handlers.durable.methods import BlockingCalls
-    from timeball.client.handlers.durable.suspension import Snooze, Suspended
+    from timeball.client.handlers.durable_methods import BlockingCalls
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied
     from timeball.client.handlers.run_hooks import TaskRun
+    from timeball.client.handlers.suspension import Snooze, Suspended
     from timeball.client.handlers.timeouts import AttemptTimedOut
     from timeball.client.hooks.enqueue import OutgoingJob
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
@@ -318,13 +323,13 @@ _LAZY = {
     "api.client": "Client",
     "api.connection": "DEFAULT_URLS InsecureKeyWarning",
     "api.sync_client": "SyncClient",
-    "current": "configure current_client current_sync_client use_client",
+    "api.current": "configure current_client current_sync_client use_client",
     "handlers": "Handler RunIn",
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
-    "handlers.durable.errors": "CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
-    "handlers.durable.methods": "BlockingCalls",
-    "handlers.durable.suspension": "Snooze Suspended",
+    "durable.errors": "CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
+    "handlers.durable_methods": "BlockingCalls",
+    "handlers.suspension": "Snooze Suspended",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",

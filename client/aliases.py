@@ -8,44 +8,58 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED = {
-    "timeball.client": {
-        "blocking": "api.sync_client",
-        "client": "api.client",
-        "context": "handlers.context",
-        "failover": "transport.failover",
-        "processes": "handlers.process_pool",
-        "surroundings": "api.environment",
-        "task_arguments": "tasks.arguments",
-    },
-    "timeball.client.messages": {
-        "changes": "job_updates",
-        "dead": "dead_letters",
-        "fields": "base",
-    },
-    "timeball.client.testing": {"blocking": "sync_cluster"},
+    "blocking": "api.sync_client",
+    "client": "api.client",
+    "context": "handlers.context",
+    "current": "api.current",
+    "failover": "transport.failover",
+    "handlers.durable": "durable",
+    "handlers.durable.errors": "durable.errors",
+    "handlers.durable.methods": "handlers.durable_methods",
+    "handlers.durable.suspension": "handlers.suspension",
+    "messages.bulk.requests": "messages.bulk",
+    "messages.bulk.views": "messages.bulk",
+    "messages.changes": "messages.job_updates",
+    "messages.dead": "messages.dead_letters",
+    "messages.durable.checkpoints": "messages.durable",
+    "messages.durable.inspection": "messages.durable",
+    "messages.fields": "messages.base",
+    "processes": "handlers.process_pool",
+    "surroundings": "api.environment",
+    "task_arguments": "tasks.arguments",
+    "testing.blocking": "testing.sync_cluster",
 }
-"""For each package, the old and current name of each moved module that defined a public class."""
+"""The old and current name of each moved module that defined a public class."""
+_ROOT = "timeball.client."
+
+
+def current_name(module: str) -> str:
+    """Return the full name that a module has today. Any module's name may be given."""
+    old = module.removeprefix(_ROOT)
+    return _ROOT + MOVED[old] if old != module and old in MOVED else module
 
 
 class _OldNames:
     """Finds and loads an old module name: it imports the module that replaced it."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        package, _dot, old = name.rpartition(".")
-        return ModuleSpec(name, self) if old in MOVED.get(package, ()) else None  # type: ignore[arg-type]
+        return ModuleSpec(name, self) if current_name(name) != name else None  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, placeholder: ModuleType) -> None:
-        package, _, old = placeholder.__name__.rpartition(".")
-        sys.modules[placeholder.__name__] = import_module(f"{package}.{MOVED[package][old]}")
+        sys.modules[placeholder.__name__] = import_module(current_name(placeholder.__name__))
 
 
-sys.meta_path.append(_OldNames())
+# First, or an old name within a moved package would load a second copy of its module.
+sys.meta_path.insert(0, _OldNames())
 
 
 def import_all(package: str) -> None:
-    """Import the old module names of `package`, so that they are also its attributes."""
-    for old in MOVED[package]:
-        import_module(f"{package}.{old}")
+    """Import the old module names within `package`, so that they are also its attributes."""
+    for old in MOVED:
+        if (name := _ROOT + old).startswith(f"{package}."):
+            parent, _, child = name.rpartition(".")
+            sys.modules[name] = module = import_module(current_name(name))
+            setattr(sys.modules[parent], child, module)

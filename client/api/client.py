@@ -13,7 +13,7 @@ from timeball.client import messages
 from timeball.client.api.api_keys import ApiKeyCalls
 from timeball.client.api.base import Transport, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher
-from timeball.client.api.bulk.calls import BulkCalls
+from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain

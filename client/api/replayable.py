@@ -1,6 +1,6 @@
 """Passes the client calls that start work through the enqueue log of the running execution.
 
-A durable task's replay then gets their earlier results; see `handlers.durable.enqueues`. A call
+A durable task's replay then gets their earlier results; see `durable.enqueues`. A call
 goes through the log once, in its handler's process, however many clients pass it on.
 """
 

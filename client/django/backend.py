@@ -28,7 +28,7 @@ from timeball.client.hooks.enqueue import Call as OutgoingCall
 from timeball.client.hooks.enqueue import prepare
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
-from timeball.client.outbox import django_transactions as transactions
+from timeball.client.outbox.adapters import django_transactions as transactions
 from timeball.client.tasks import Envelope
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request

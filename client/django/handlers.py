@@ -20,7 +20,6 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
-from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
@@ -29,6 +28,7 @@ from timeball.client.handlers.outcomes import (
     is_one_of,
     is_stored_failure,
 )
+from timeball.client.handlers.suspension import Suspended
 from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
 from timeball.client.tasks import Task
 

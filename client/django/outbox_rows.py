@@ -12,8 +12,9 @@ from timeball.client.django import jobs, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base
 from timeball.client.messages import NewJob
-from timeball.client.outbox import adapters, django_transactions
+from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
+from timeball.client.outbox.adapters import django_transactions
 from timeball.client.outbox.table import StoredRow, Table
 from timeball.client.outbox.writer import SyncWriter
 from timeball.client.tasks import Envelope

@@ -17,10 +17,10 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.durable.enqueues import Enqueues
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers.attempt_output import AttemptOutput
-from timeball.client.handlers.durable.enqueues import Enqueues
-from timeball.client.handlers.durable.methods import Durable, DurableMethods
+from timeball.client.handlers.durable_methods import Durable, DurableMethods
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext

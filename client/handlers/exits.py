@@ -13,8 +13,8 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
+from timeball.client.durable.timers import TICKS, TIMERS, record_timers
 from timeball.client.handlers.context import CURRENT
-from timeball.client.handlers.timers import TICKS, TIMERS, record_timers
 
 
 class Origin(NamedTuple):

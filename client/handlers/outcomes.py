@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from timeball.client.errors import InvalidRequest, LeaseLost
-from timeball.client.handlers.backtraces import fit
-from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
-from timeball.client.handlers.durable.errors import (
+from timeball.client.durable.errors import (
     CheckpointError,
     CheckpointMismatch,
     StoredFailure,
 )
+from timeball.client.errors import InvalidRequest, LeaseLost
+from timeball.client.handlers.backtraces import fit
+from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.masking import mask_traceback, masker_of
 from timeball.client.messages import (

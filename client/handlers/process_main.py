@@ -35,8 +35,8 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
+from timeball.client.api.current import use_client
 from timeball.client.api.proxy import ClientProxy
-from timeball.client.current import use_client
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
@@ -46,8 +46,7 @@ from timeball.client.handlers.context import (
     ExecutionContext,
     WorkerAccess,
 )
-from timeball.client.handlers.durable.methods import Durable
-from timeball.client.handlers.durable.suspension import Snooze
+from timeball.client.handlers.durable_methods import Durable
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
@@ -57,6 +56,7 @@ from timeball.client.handlers.log_capture import (
 from timeball.client.handlers.masking import mask_record, masker_of
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
+from timeball.client.handlers.suspension import Snooze
 from timeball.client.handlers.timeouts import stack_of
 from timeball.client.messages import Delivery, Suspension
 from timeball.client.workflows.follow_ups import EncodedFollowUps

@@ -26,8 +26,7 @@ import msgspec
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_spawn, process_tree
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
-from timeball.client.handlers.durable.methods import Durable
-from timeball.client.handlers.durable.suspension import Suspended
+from timeball.client.handlers.durable_methods import Durable
 from timeball.client.handlers.executors import Handler
 from timeball.client.handlers.log_capture import log_for
 from timeball.client.handlers.outcomes import Failed, RemoteError
@@ -43,6 +42,7 @@ from timeball.client.handlers.process_main import (
     serve,
 )
 from timeball.client.handlers.process_scope import scoped
+from timeball.client.handlers.suspension import Suspended
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import Suspension
 from timeball.client.workflows.follow_ups import FollowUps

@@ -19,9 +19,9 @@ from types import MappingProxyType
 from typing import Any, Protocol
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, encode_result, is_final
+from timeball.client.handlers.suspension import Suspended
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.calling import AsyncCaller, call_blocking
 from timeball.client.hooks.registry import Hook, HookKind, Hooks, name_of

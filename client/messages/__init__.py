@@ -10,12 +10,10 @@ from timeball.client.messages.api_keys import *
 from timeball.client.messages.attention import *
 from timeball.client.messages.backup import *
 from timeball.client.messages.base import *
-from timeball.client.messages.bulk.requests import *
-from timeball.client.messages.bulk.views import *
+from timeball.client.messages.bulk import *
 from timeball.client.messages.cluster import *
 from timeball.client.messages.dead_letters import *
-from timeball.client.messages.durable.checkpoints import *
-from timeball.client.messages.durable.inspection import *
+from timeball.client.messages.durable import *
 from timeball.client.messages.events import *
 from timeball.client.messages.executions import *
 from timeball.client.messages.job_updates import *

@@ -17,7 +17,7 @@ from timeball.client.messages.base import (
     NamedQueue,
     Request,
 )
-from timeball.client.messages.durable.checkpoints import CheckpointName
+from timeball.client.messages.durable import CheckpointName
 from timeball.client.messages.executions import HistoryStatus
 from timeball.client.messages.options import MAX_TASK_NAME
 

@@ -19,7 +19,7 @@ from timeball.client.messages.base import (
     Token,
     WorkerName,
 )
-from timeball.client.messages.durable.checkpoints import Durable
+from timeball.client.messages.durable import Durable
 from timeball.client.messages.jobs import NewJob
 from timeball.client.messages.options import MAX_OFFERED, Tag, TaskNames
 from timeball.client.messages.workflows import NewStep, StepContext

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from contextlib import closing
 
 from timeball.client.api.client import Client
+from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import from_problem
 from timeball.client.messages import JobCreated, WorkflowCreated
 from timeball.client.outbox.adapters.base import Database, Link

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, TypeVar, cast
 import msgspec
 
 from timeball.client.api.client import Client
+from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.current import current_client, current_sync_client
 from timeball.client.messages import JobCreated, JobsCreated, WorkflowCreated
 from timeball.client.outbox import table
 from timeball.client.outbox.adapters.base import Borrowed, Database

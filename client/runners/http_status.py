@@ -12,7 +12,7 @@ from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
-from timeball.client.handlers.durable.suspension import Snooze
+from timeball.client.handlers.suspension import Snooze
 from timeball.client.messages import MAX_DELAY_MS
 from timeball.client.runners.output import result_of, tail_text
 

@@ -12,6 +12,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.celery_names import TASK_ATTRIBUTES, explain_attributes
+from timeball.client.destination import refuse_other_use
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
@@ -23,7 +24,6 @@ from timeball.client.headers import checked_headers
 from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
-from timeball.client.outbox.routing import refuse_other_use
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
+from timeball.client import destination
 from timeball.client.messages import Recurring
-from timeball.client.outbox import adapters, routing
+from timeball.client.outbox import adapters
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
 from timeball.client.times import Duration
 
@@ -103,7 +104,7 @@ class EnqueueMethods(Generic[P, R]):
     def get_result(self: Any, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
         """Wait for an execution and return its result: `result` with the current client."""
         return self.result(
-            routing.reading_sync_client(execution_id, self.app), execution_id, wait_ms=wait_ms
+            destination.reading_sync_client(execution_id, self.app), execution_id, wait_ms=wait_ms
         )
 
     @overload
@@ -121,14 +122,14 @@ class EnqueueMethods(Generic[P, R]):
     ) -> Any:
         """Like `get_result`, for async code."""
         return await self.result(
-            routing.reading_client(execution_id, self.app), execution_id, wait_ms=wait_ms
+            destination.reading_client(execution_id, self.app), execution_id, wait_ms=wait_ms
         )
 
     def _sync_client(self) -> Any:
-        return routing.enqueuing_sync_client(self._connection, self.app)
+        return destination.enqueuing_sync_client(self._connection, self.app)
 
     async def _client(self) -> Any:
-        return await routing.enqueuing_client(self._connection, self.app)
+        return await destination.enqueuing_client(self._connection, self.app)
 
 
 def _once(task: Any) -> Any:

@@ -13,7 +13,7 @@ from typing import Any
 
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.durable.suspension import LIKELY_SECONDS
+from timeball.client.handlers.suspension import LIKELY_SECONDS
 from timeball.client.messages import After, Debounce, Every, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
 from timeball.client.api.client import Client
+from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
-from timeball.client.current import current_client, current_sync_client
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
 from timeball.client.hooks.calling import uses_django
@@ -143,7 +143,7 @@ def django_transactions() -> list[Any]:
     """Return the Django connections of this thread that are inside `atomic()`."""
     if not uses_django():
         return []
-    from timeball.client.outbox.django_transactions import open_transactions
+    from timeball.client.outbox.adapters.django_transactions import open_transactions
 
     return open_transactions()
 
@@ -186,7 +186,7 @@ def _send_earlier_changes(task: Any, name: str) -> None:
 
 def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bool:
     """Like `_change_now`, inside a transaction. Return whether the schedule may exist now."""
-    from timeball.client.outbox import django_transactions as transactions
+    from timeball.client.outbox.adapters import django_transactions as transactions
     from timeball.client.outbox.adapters.django import alias_in_transaction
 
     client, alias = current_sync_client().stepped, alias_in_transaction()

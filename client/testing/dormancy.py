@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from timeball.client.api.current import is_in_worker
 from timeball.client.api.executions import MAX_WAIT_S
-from timeball.client.current.selection import is_in_worker
 from timeball.client.messages import ENDED, MAX_INSTANT_MS
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.transport.flow import NoReply, Reply, Send

@@ -22,10 +22,10 @@ from queue import SimpleQueue
 from typing import Any
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.durable.suspension import Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import contain_exits, mark_as_root
 from timeball.client.handlers.outcomes import Prepared
+from timeball.client.handlers.suspension import Suspended
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.testing.loops import in_new_thread
 from timeball.client.transport.scopes import current_loop

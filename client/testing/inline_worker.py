@@ -19,15 +19,17 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.run import DurableRun
+from timeball.client.durable.writers import Writer
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import (
     ExecutionContext,
     RetryLater,
     WorkerAccess,
 )
-from timeball.client.handlers.durable.suspension import Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
+from timeball.client.handlers.suspension import Snooze
 from timeball.client.messages import (
     MAX_INSTANT_MS,
     CheckpointResult,
@@ -38,8 +40,6 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
-from timeball.client.tasks.durable.run import DurableRun
-from timeball.client.tasks.durable.writers import Writer
 from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended

@@ -11,9 +11,9 @@ from random import Random
 from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import parse_urls
+from timeball.client.api.current import configured_middleware, use_client
 from timeball.client.api.environment import Environment
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.current.selection import configured_middleware, use_client
 from timeball.client.transport import guards
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import Policy

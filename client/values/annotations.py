@@ -21,7 +21,7 @@ from typing import (
 
 import msgspec
 
-from timeball.client import pydantic_models
+from timeball.client.values import pydantic_models
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:

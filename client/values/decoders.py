@@ -15,8 +15,8 @@ from typing import Annotated, Any, Final, NotRequired, Required, get_args, get_o
 
 import msgspec
 
-from timeball.client import pydantic_models
 from timeball.client.messages.validation import explain, one_of
+from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import (
     expand,
     fields_of,

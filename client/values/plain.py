@@ -16,10 +16,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from timeball.client import pydantic_models
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.times import encode_time, standard_class
+from timeball.client.values import pydantic_models
 
 TypeHint = list[str | int]
 _Path = tuple[str | int, ...]

@@ -15,8 +15,8 @@ from typing import Any, get_origin
 
 import msgspec
 
-from timeball.client import pydantic_models
 from timeball.client.running import EXECUTION
+from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import fields_of, is_typed_dict, parts
 
 log = logging.getLogger("timeball.client")

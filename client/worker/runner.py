@@ -13,15 +13,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
+from timeball.client.durable.run import run_over
 from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.durable.suspension import Snooze, Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
 from timeball.client.handlers.exits import HandlerExited, mark_as_root
 from timeball.client.handlers.outcomes import Prepared, encode_result
 from timeball.client.handlers.process_pool import ProcessPool
+from timeball.client.handlers.suspension import Snooze, Suspended
 from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
 from timeball.client.middleware import HandlerMiddleware, chain
-from timeball.client.tasks.durable.run import run_over
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.shared_task import SharedTask
 from timeball.client.worker.slots import (

@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ClientProxy, ProxyTarget
+from timeball.client.durable.batch_writer import CheckpointWriter
+from timeball.client.durable.run import DurableRun
+from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
@@ -20,11 +23,8 @@ from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
 from timeball.client.middleware import HandlerMiddleware
-from timeball.client.tasks.durable.run import DurableRun
-from timeball.client.tasks.durable.writers import writer_of
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.admission import Admission
-from timeball.client.worker.checkpoints import CheckpointWriter
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
 from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment

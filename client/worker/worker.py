@@ -21,13 +21,13 @@ from typing import Any, NoReturn, Self, get_args
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath
-from timeball.client.api.job_keywords import as_tags
-from timeball.client.current.selection import (
+from timeball.client.api.current import (
     configured_middleware,
     set_for_tasks,
     worker_connection,
     working_with,
 )
+from timeball.client.api.job_keywords import as_tags
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.executors import Handler, RunIn, check_importable, handling

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
+from timeball.client import destination
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.errors import NotFound
@@ -20,7 +21,7 @@ from timeball.client.messages import (
     WorkflowCreated,
     WorkflowSummary,
 )
-from timeball.client.outbox import adapters, routing
+from timeball.client.outbox import adapters
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
@@ -134,24 +135,24 @@ class Workflow(Generic[T_co]):
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:
         """Start one run: `submit` with `current_sync_client`."""
-        client = routing.enqueuing_sync_client(self._connection, self._app)
+        client = destination.enqueuing_sync_client(self._connection, self._app)
         return self.submit(client, idempotency_key=idempotency_key)
 
     async def aenqueue(self, *, idempotency_key: str | None = None) -> WorkflowRun[T_co]:
         """Like `enqueue`, for async code. It uses `current_client`."""
-        client = await routing.enqueuing_client(self._connection, self._app)
+        client = await destination.enqueuing_client(self._connection, self._app)
         return await self.submit(client, idempotency_key=idempotency_key)
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Wait for a run and return its result: `result` with the current client."""
         return self.result(
-            routing.reading_sync_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
+            destination.reading_sync_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
         )
 
     async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Like `get_result`, for async code."""
         return await self.result(
-            routing.reading_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
+            destination.reading_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
         )
 
     @overload
@@ -165,7 +166,7 @@ class Workflow(Generic[T_co]):
     def submit(self, client: Client | SyncClient, /, *, idempotency_key: str | None = None) -> Any:
         """Create all steps, or none. Await it with a `Client`. Raises as `create_workflow` does."""
         if self._connection is not None:
-            routing.refuse_other_use(repr(self), client)
+            destination.refuse_other_use(repr(self), client)
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun

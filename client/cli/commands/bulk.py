@@ -6,7 +6,7 @@ from typing import Any, get_args
 
 import click
 
-from timeball.client.api.bulk.filters import BulkFilterKeywords
+from timeball.client.api.bulk import BulkFilterKeywords
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
 from timeball.client.cli.hints import warn_of_short_tasks

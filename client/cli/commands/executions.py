@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from timeball.client.api.client import Client
-from timeball.client.cli import durable, output
+from timeball.client.cli import output
 from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
 from timeball.client.cli.attempts import (
     attempt_number,
@@ -17,6 +17,7 @@ from timeball.client.cli.attempts import (
     describe_dropped,
     lease_name,
 )
+from timeball.client.cli.commands import checkpoints
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.options.schedule import parse_timestamp
@@ -33,8 +34,8 @@ def execution() -> None:
 
 execution.add_command(search)
 execution.add_command(export)
-execution.add_command(durable.send)
-execution.add_command(durable.end_sleep)
+execution.add_command(checkpoints.send)
+execution.add_command(checkpoints.end_sleep)
 
 
 @execution.command()
@@ -45,17 +46,17 @@ execution.add_command(durable.end_sleep)
 def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_options: Any) -> None:
     """Show an execution with its arguments, attempts, checkpoints and unread messages."""
 
-    async def read(client: Client) -> tuple[ExecutionView, Any, durable.Stored]:
+    async def read(client: Client) -> tuple[ExecutionView, Any, checkpoints.Stored]:
         view = await client.execution(execution_id, **read_options)
         payload = await payload_of(client, view, **read_options)
-        stored = await durable.read_stored(client, view, **read_options)
+        stored = await checkpoints.read_stored(client, view, **read_options)
         return view, payload if show_sensitive else masked_payload(payload), stored
 
     view, payload, stored = cli.call(read)
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
     cli.show(
         response,
-        lambda: "\n\n".join([_format_details(view, payload), *durable.format_stored(stored)]),
+        lambda: "\n\n".join([_format_details(view, payload), *checkpoints.format_stored(stored)]),
     )
 
 
@@ -126,7 +127,7 @@ def executions_table(views: list[ExecutionView]) -> str:
                 _due_at(view),
                 f"{attempts_begun(view)}/{view.max_attempts}",
                 view.reason
-                or durable.describe_waits(view.waiting_for)
+                or checkpoints.describe_waits(view.waiting_for)
                 or running_progress(view)
                 or (view.attempts[-1].message if view.attempts else None),
             )
@@ -145,7 +146,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
             ("task", view.task),
             *describe_payload(payload),
             ("state", _state(view)),
-            ("waiting for", durable.describe_waits(view.waiting_for)),
+            ("waiting for", checkpoints.describe_waits(view.waiting_for)),
             ("called by", view.parent_id),
             ("cleans up until", view.cleanup_until_at),
             ("progress", running_progress(view)),

@@ -16,8 +16,8 @@ from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
 from timeball.client.cli.attempts import attempts_begun
+from timeball.client.cli.commands.checkpoints import describe_waits
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.durable import describe_waits
 from timeball.client.cli.hints import warn_of_short_tasks
 from timeball.client.cli.options import execution_filters
 from timeball.client.cli.options.duration import DURATION, format_duration

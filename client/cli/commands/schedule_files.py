@@ -14,8 +14,8 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli.arguments import masked, show_sensitive_option
+from timeball.client.cli.commands.notify import worker_command
 from timeball.client.cli.context import CliContext, with_client
-from timeball.client.cli.notify import worker_command
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.schedule_files import crontab_jobs
 from timeball.client.cli.schedule_files.crontab import read_crontab

@@ -8,8 +8,8 @@ from typing import Any, get_args
 import click
 
 from timeball.client.cli import output
+from timeball.client.cli.commands.checkpoints import describe_waits
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.durable import describe_waits
 from timeball.client.cli.options.job import with_job_id
 from timeball.client.cli.options.past_time import FORMS, PAST_TIME
 from timeball.client.cli.options.schedule import describe, parse_timestamp

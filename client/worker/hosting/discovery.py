@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Any, TypeAlias
 
 from timeball.client.api.connection import ConnectionSettings, completed
-from timeball.client.current.selection import configured_connection
+from timeball.client.api.current import configured_connection
 from timeball.client.logs import printable
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import App, Task

@@ -12,7 +12,7 @@ from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.current.selection import configured_middleware, working_with
+from timeball.client.api.current import configured_middleware, working_with
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogFormat

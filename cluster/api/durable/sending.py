@@ -11,7 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
-from timeball.client.messages.durable.inspection import RANDOM_ID_PREFIX
+from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.cluster.api.archive import memory
 from timeball.cluster.api.archive.lookups import find_execution, not_found, required, scope_of
 from timeball.cluster.api.audit import record_action

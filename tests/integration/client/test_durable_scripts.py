@@ -14,10 +14,10 @@ from click.testing import CliRunner
 
 from timeball.client import Client, Retry, Worker, task
 from timeball.client.cli import main
+from timeball.client.durable.script_calls import ScriptCalls
+from timeball.client.durable.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.runners import CommandRunner
 from timeball.client.runners.process_group import ProcessGroup
-from timeball.client.runners.script_calls import ScriptCalls
-from timeball.client.script_channel import CHANNEL_VARIABLE, address_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

@@ -2,11 +2,11 @@
 
 from mutants.mutant import Mutant
 
-RUN = "client/tasks/durable/run.py::DurableRun"
-WAITS = "client/tasks/durable/waits.py::Waits"
-NAMES = "client/tasks/durable/names.py::Names.number"
-INTERRUPTIONS = "client/tasks/durable/interruptions.py::Interruptions"
-CHANGES = "client/tasks/durable/changes.py::Changes"
+RUN = "client/durable/run.py::DurableRun"
+WAITS = "client/durable/waits.py::Waits"
+NAMES = "client/durable/names.py::Names.number"
+INTERRUPTIONS = "client/durable/interruptions.py::Interruptions"
+CHANGES = "client/durable/changes.py::Changes"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "replay-stores-after-a-suspension",
         "A handler that has caught its suspension stores nothing more.",
-        "client/tasks/durable/decision.py::Decision.raise_if_stopped",
+        "client/durable/decision.py::Decision.raise_if_stopped",
         "if not blocking and",
         "return\n        if not blocking and",
         ["test_a_suspension_passes_except_exception_and_skips_a_checkpoint_in_finally"],
@@ -149,7 +149,7 @@ RULES = (
     Mutant(
         "replay-skips-an-enqueue-that-was-rolled-back",
         "An enqueue in a transaction is not stored as done.",
-        "client/handlers/durable/enqueues.py::Enqueues.start",
+        "client/durable/enqueues.py::Enqueues.start",
         "if is_transactional or ",
         "if ",
         ["test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped"],

@@ -14,7 +14,7 @@ RULES = (
     Mutant(
         "script-continues-without-its-worker",
         "A script whose worker is gone does not get past a durable call.",
-        "client/cli/script.py::_kill_script",
+        "client/cli/commands/durable.py::_kill_script",
         "os.killpg(session, signal.SIGKILL)",
         "pass",
         ["test_a_script_whose_worker_is_gone_does_not_get_past_a_call"],
@@ -22,7 +22,7 @@ RULES = (
     Mutant(
         "script-stores-a-failed-command",
         "The output of a checkpoint's command is stored only if the command succeeds.",
-        "client/runners/script_calls.py::ScriptCalls._checkpoint",
+        "client/durable/script_calls.py::ScriptCalls._checkpoint",
         "if ran.code:",
         "if False:",
         ["test_checkpoints_keep_bytes_number_repeats_and_pass_failures_on"],

@@ -8,7 +8,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from timeball.client.worker.checkpoints import CheckpointWriter
+from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.cluster.api.views import executions as views
 from timeball.cluster.state.apply import jobs
 from timeball.cluster.state.apply.durable import checkpoints, children, tables

@@ -1,0 +1,169 @@
+"""Client methods that preview, start, follow and stop bulk actions, and their filter."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypedDict, Unpack
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import BaseClient, paginate, read_call, segment
+from timeball.client.api.executions import search_parameters
+from timeball.client.messages import BulkAction, BulkFilterState, BulkKind, BulkPreview, Consistency
+from timeball.client.times import Time, instant
+from timeball.client.transport.flow import Call, Repeat, encode_request
+
+_WAIT_MS = 1_000
+
+
+class BulkFilterKeywords(TypedDict, total=False):
+    """The filters of `search_executions`, and ranges of creation and due times."""
+
+    query: str
+    args: Mapping[str, Any]
+    text: str
+    queue: str
+    task: str
+    job: str
+    workflow: str
+    state: BulkFilterState
+    tag: str
+    worker: str
+    error_type: str
+    idempotency_key: str
+    partition_key: str
+    concurrency_key: str
+    finished_after: Time
+    finished_before: Time
+    created_after: Time
+    created_before: Time
+    due_after: Time
+    due_before: Time
+
+
+def filter_fields(keywords: BulkFilterKeywords) -> dict[str, Any]:
+    """Return the fields of a `BulkFilter`. Raises TypeError for an unknown or unset keyword."""
+    fields: dict[str, Any] = dict(keywords)
+    for name, value in fields.items():
+        if name not in BulkFilterKeywords.__annotations__:
+            known = ", ".join(BulkFilterKeywords.__annotations__)
+            raise TypeError(f"unknown filter {name!r}; the filters are: {known}")
+        if value is None or value == {}:  # ignoring it would widen the action
+            raise TypeError(f"the filter {name!r} is {value}: give a value, or leave it out")
+        if name.endswith(("_after", "_before")):
+            fields[name] = instant(value, name)
+    return search_parameters(fields.pop("query", None), {"args": fields.pop("args", None)}) | fields
+
+
+class BulkCalls(BaseClient):
+    """The bulk-action methods of `Client`."""
+
+    async def preview_bulk(
+        self,
+        action: BulkKind,
+        *,
+        to_queue: str | None = None,
+        force: bool = False,
+        **filters: Unpack[BulkFilterKeywords],
+    ) -> BulkPreview:
+        """Count what `start_bulk` with the same arguments would change and leave alone."""
+        selection = _selection(action, filter_fields(filters), to_queue, force)
+
+        def count(cursor: str | None) -> Awaitable[BulkPreview]:
+            body = encode_request({**selection, "cursor": cursor})
+            return self._call(Call("POST", "/v1/bulk/preview", BulkPreview, body, writes=False))
+
+        total = BulkPreview(matched=0, changed=0, asked_to_stop=0, left_alone=[])
+        async for part in paginate(count):
+            total = _sum(total, part)
+        return total
+
+    async def start_bulk(
+        self,
+        action: BulkKind,
+        *,
+        to_queue: str | None = None,
+        force: bool = False,
+        expected: int | None = None,
+        **filters: Unpack[BulkFilterKeywords],
+    ) -> BulkAction:
+        """Start an action on the executions that exist now and match all filters.
+
+        The cluster carries it out, also without this client and across a failover. It never ends a
+        schedule. Follow it with `wait_for_bulk`.
+
+        Args:
+            action: "cancel" unfinished executions, and ask running ones to stop; "empty" a queue of
+                its waiting ones; "run_now" those that are not due; "retry" dead letters; or "move"
+                waiting jobs.
+            to_queue: The target of a move.
+            force: For a cancel: skip or end the clean-ups of durable tasks.
+            expected: The preview's `matched`, against which progress is shown.
+            filters: At least one of the filters of `search_executions`, or of `created_after`,
+                `created_before`, `due_after` and `due_before`.
+
+        Raises:
+            InvalidRequest: The filter is empty, or does not suit the action.
+            Overloaded: Too many bulk actions are running.
+        """
+        selection = _selection(action, filter_fields(filters), to_queue, force)
+        body = encode_request({**selection, "expected": expected})
+        return await self._call(
+            Call("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)
+        )
+
+    async def bulk_action(
+        self, bulk_id: str, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> BulkAction:
+        """Return a bulk action with its progress. Raises `NotFound`."""
+        fresh = self._freshness(consistency, min_index)
+        return await self._get(f"/v1/bulk/{segment(bulk_id)}", BulkAction, **fresh)
+
+    async def bulk_actions(
+        self, *, consistency: Consistency = "applied", min_index: int = 0
+    ) -> list[BulkAction]:
+        """Return the running bulk actions and the latest that have ended, newest first."""
+        fresh = self._freshness(consistency, min_index)
+        return (await self._get("/v1/bulk", messages.BulkActionList, **fresh)).actions
+
+    async def wait_for_bulk(
+        self, bulk_id: str, *, on_progress: Callable[[BulkAction], None] | None = None
+    ) -> BulkAction:
+        """Wait until a bulk action has finished, was stopped or has failed, and return it.
+
+        `on_progress` is called about once a second while it runs.
+        """
+        while True:
+            query = {**self._freshness("strong", 0), "wait_ms": _WAIT_MS}
+            call = read_call(f"/v1/bulk/{segment(bulk_id)}", BulkAction, query)
+            action = await self._call(call._replace(wait_ms=_WAIT_MS))
+            if action.state != "running":
+                return action
+            if on_progress is not None:
+                on_progress(action)
+
+    async def stop_bulk(self, bulk_id: str) -> BulkAction:
+        """Stop a bulk action, unless it has ended. What it has done stays done."""
+        return await self._call(Call("POST", f"/v1/bulk/{segment(bulk_id)}/stop", BulkAction))
+
+
+def _selection(
+    action: BulkKind, fields: object, to_queue: str | None, force: bool
+) -> dict[str, object]:
+    """Older servers reject `force`, even if it is false."""
+    selection = {"action": action, "filter": fields, "to_queue": to_queue}
+    return {**selection, "force": True} if force else selection
+
+
+def _sum(total: BulkPreview, part: BulkPreview) -> BulkPreview:
+    left = {one.reason: one for one in total.left_alone}
+    for one in part.left_alone:
+        known = left.get(one.reason)
+        left[one.reason] = one if known is None else replace(one, count=known.count + one.count)
+    return BulkPreview(
+        matched=total.matched + part.matched,
+        changed=total.changed + part.changed,
+        asked_to_stop=total.asked_to_stop + part.asked_to_stop,
+        left_alone=[left[reason] for reason in sorted(left)],
+    )

@@ -1,1 +1,0 @@
-"""The client methods of bulk actions, and their filter."""

@@ -1,0 +1,237 @@
+"""Chooses the current client. The first of these that exists is used:
+
+1. in a task, its worker's client, or that of a `use_client` block inside the task
+2. the client of the latest `use_client` block, or of the worker that owns this process
+3. the settings given to `configure`
+4. the Timeball backend in the `TASKS` setting of a Django project
+5. the client of a `Worker` that runs in this process, for the threads that its tasks start
+6. the environment
+
+Nothing here takes a lock, which another thread might hold at the moment of a fork. Two threads may
+both create a client; one of them is then dropped.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+
+from timeball.client.api import connection
+from timeball.client.api.client import Client
+from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
+from timeball.client.api.create_middleware import CreateMiddleware
+from timeball.client.api.pairs import LoopPair, Pair, SharedClient, SharedSyncClient
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.times import Duration
+
+_VARIABLES = (
+    connection.URLS_VARIABLE,
+    connection.API_KEY_VARIABLE,
+    connection.API_KEY_FILE_VARIABLE,
+    connection.CA_FILE_VARIABLE,
+)
+_DJANGO_TIMEOUT_MS = 10_000
+
+
+class Configuration:
+    """The arguments of a client. Files and the environment are read on first use."""
+
+    def __init__(self, *where: Any, **options: Any) -> None:
+        self.where = where
+        """The arguments of `resolve`."""
+        self.options = options
+        self._cached: tuple[list[str | None], Pair] | None = None
+
+    def connection(self) -> ConnectionSettings:
+        """Return the cluster's address and credentials. Raises ValueError."""
+        return resolve(*self.where)
+
+    def pair(self) -> Pair:
+        """Return the clients, which are new if the environment has changed."""
+        variables, cached = [os.environ.get(name) for name in _VARIABLES], self._cached
+        if cached is None or cached[0] != variables:
+            settings, options = self.connection(), self.options
+            pair = Pair(SharedSyncClient(settings, **options), SharedClient(settings, **options))
+            cached = self._cached = variables, pair
+        return cached[1]
+
+
+_in_task: ContextVar[Pair | None] = ContextVar("timeball_client", default=None)
+_overrides: list[Pair] = []
+_workers: list[LoopPair] = []
+_configured: Configuration | None = None
+_of_django: Configuration | None = None
+_of_environment = Configuration(None)
+
+
+def configure(
+    urls: Urls = None,
+    *,
+    api_key: str | None = None,
+    api_key_file: FilePath | None = None,
+    ca_file: FilePath | None = None,
+    timeout_ms: Duration | None = None,
+    middleware: Sequence[CreateMiddleware] = (),
+) -> None:
+    """Set the cluster that `enqueue` uses in this process, and in those that it forks.
+
+    Call it once, when the application starts. It opens no connection, and there is nothing to
+    close. A worker that is given no cluster uses this one too. A later call replaces the settings,
+    and a call without arguments removes them.
+
+    Args:
+        urls, api_key, api_key_file, ca_file, timeout_ms, middleware: As for `SyncClient`.
+
+    Raises:
+        ValueError: A URL is invalid. The other settings are checked on first use.
+    """
+    global _configured
+    if urls is not None and not isinstance(urls, ConnectionSettings):
+        urls = connection.parse_urls(urls)
+    where = (urls, api_key, api_key_file, ca_file)
+    options: dict[str, Any] = {"middleware": tuple(middleware)} if middleware else {}
+    if timeout_ms is not None:
+        options["timeout_ms"] = timeout_ms
+    is_given = options or any(each is not None for each in where)
+    _configured = Configuration(*where, **options) if is_given else None
+
+
+def current_client() -> Client:
+    """Return the client that `aenqueue` uses here. Do not close it.
+
+    In a task it is the worker's, and in a `use_client` block that one. Otherwise it follows
+    `configure`, the settings of a Django project, or the environment.
+
+    Raises:
+        ValueError: A setting is invalid.
+    """
+    return _current().client
+
+
+def current_sync_client() -> SyncClient:
+    """Return the client that `enqueue` uses here; see `current_client`. Do not close it."""
+    return _current().sync_client
+
+
+@contextmanager
+def use_client(
+    client: Client | SyncClient, sync_client: SyncClient | None = None
+) -> Iterator[None]:
+    """Make `client` the current client of all threads during a `with` block, as a test needs.
+
+    Tasks keep their worker's client. Inside a task, the block applies only to that task. To send
+    single jobs to another cluster, use `Task.submit` instead.
+
+    Args:
+        client: Either kind of client. It serves both `enqueue` and `aenqueue`, and is not closed.
+        sync_client: Serves the blocking calls, if `client` is a `Client`.
+    """
+    if isinstance(client, Client):
+        pair = LoopPair(client) if sync_client is None else Pair(sync_client, client)
+    elif isinstance(client, SyncClient) and sync_client is None:
+        pair = Pair(client)
+    else:
+        raise TypeError(
+            "use_client takes a Client, a SyncClient, or both in that order; "
+            f"got {type(client).__name__}"
+        )
+    if _in_task.get() is None:
+        with _listed(_overrides, pair):
+            yield
+    else:
+        previous = _in_task.set(pair)
+        try:
+            yield
+        finally:
+            _in_task.reset(previous)
+
+
+def set_for_tasks(client: Client) -> None:
+    """Make a worker's client current in this context, which its handlers inherit."""
+    _in_task.set(LoopPair(client, is_worker=True))
+
+
+def is_in_worker() -> bool:
+    """Whether the caller is a worker or one of its handlers."""
+    return isinstance(pair := _in_task.get(), LoopPair) and pair.is_worker
+
+
+@contextmanager
+def working_with(client: Client, *, owns_process: bool = False) -> Iterator[None]:
+    """Offer a worker's client to threads, which do not inherit the context of their task."""
+    with _listed(_overrides if owns_process else _workers, LoopPair(client, is_worker=True)):
+        yield
+
+
+def configured_connection(given: ConnectionSettings) -> ConnectionSettings | None:
+    """Return the cluster set by `configure`, unless `given` has more than the environment's.
+
+    `configure` overrides the environment for `enqueue`, so it must for the workers of those jobs.
+    """
+    if _configured is None:
+        return None
+    if not given.is_default:
+        try:
+            if given.as_environment() != resolve(None).as_environment():
+                return None
+        except ValueError:  # the environment alone names no cluster
+            return None
+    return _configured.connection()
+
+
+def configured_middleware() -> Sequence[CreateMiddleware]:
+    """Return the middleware set by `configure`, for the client that a worker creates."""
+    return () if _configured is None else _configured.options.get("middleware", ())
+
+
+def worker_connection(*where: Any) -> ConnectionSettings:
+    """Return a worker's cluster from the arguments of `resolve`, or else from `configure`."""
+    if _configured is not None and all(each is None for each in where):
+        return replace(_configured.connection(), is_given=False)
+    return resolve(*where)
+
+
+@contextmanager
+def _listed(pairs: list[Any], pair: Pair) -> Iterator[None]:
+    pairs.append(pair)
+    try:
+        yield
+    finally:
+        pairs.remove(pair)
+
+
+def _current() -> Pair:
+    if (pair := _in_task.get()) is not None:
+        return pair
+    for pair in _overrides[-1:]:
+        return pair
+    if (configured := _configured or _django_configuration()) is not None:
+        return configured.pair()
+    for worker in _workers[::-1]:
+        if worker.is_running:
+            return worker
+    return _of_environment.pair()
+
+
+def _django_configuration() -> Configuration | None:
+    """Read the backend "default", or else the first that is Timeball's, if Django is in use."""
+    global _of_django
+    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not (settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE")):
+        return None
+    backends = getattr(settings, "TASKS", {})
+    for alias in sorted(backends, key=lambda each: each != "default"):
+        if "timeball" in backends[alias].get("BACKEND", "").lower():
+            option = backends[alias].get("OPTIONS", {}).get
+            where = tuple(map(option, ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")))
+            options = {"timeout_ms": option("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS}
+            known = _of_django
+            if known is None or (known.where, known.options) != (where, options):
+                known = _of_django = Configuration(*where, **options)
+            return known
+    return None

@@ -1,0 +1,151 @@
+"""Client methods of durable tasks: messages, sleeps, and reading and writing checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.api.base import segment
+from timeball.client.api.leases import LeaseCalls, lease_call
+from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.messages import Consistency
+from timeball.client.messages.durable import RANDOM_ID_PREFIX
+from timeball.client.older_servers import needing_durable_tasks
+from timeball.client.times import Duration
+from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
+
+_PAGE_TYPES: dict[str, Any] = {
+    "checkpoints": messages.CheckpointList,
+    "messages": messages.MessageList,
+}
+
+
+class DurableCalls(LeaseCalls):
+    """The methods of `Client` for durable tasks.
+
+    They raise `Conflict` if a node of the cluster is too old for durable tasks.
+    """
+
+    async def send_message(
+        self,
+        execution_id: str | None,
+        name: str,
+        value: Any = None,
+        *,
+        idempotency_key: str | None = None,
+        queue: str | None = None,
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> messages.MessageSent:
+        """Send a message to an execution, which keeps it until its task receives it.
+
+        Args:
+            execution_id: The execution; None with `idempotency_key`.
+            name: The name that the task passes to `receive`. Messages of one name arrive in order.
+            value: Anything that a task's argument can be.
+            idempotency_key: Send to the execution of the job that has this key.
+            queue: That job's queue, if the key's scope is the queue.
+            message_id: An execution, or the jobs of a key, accept each id once. Default: random.
+            value_type: The value's annotation, if it mixes classes, such as `list[Cat | Dog]`.
+
+        Raises:
+            NotFound: There is no such execution or key.
+            Conflict: The execution has ended, or has too many unread messages.
+            InvalidRequest: The value would not arrive as it is, or is too large.
+        """
+        from timeball.client.values.message_values import encode_message
+
+        if not isinstance(execution_id, str | None):
+            given = type(execution_id).__name__
+            raise InvalidRequest.at("execution_id", f"expected a string, got {given}")
+        if message_id is None:
+            message_id = RANDOM_ID_PREFIX + self.new_request_id()
+        message = messages.NewMessage(
+            execution_id=execution_id,
+            idempotency_key=idempotency_key,
+            queue=queue,
+            name=name,
+            value=encode_message(value, value_type),
+            message_id=message_id,
+        )
+        request_id = "" if idempotency_key is None else self.new_request_id()
+        while True:
+            body, safe = encode_request(message), Repeat.ALWAYS_SAFE
+            call = Call("POST", "/v1/messages", messages.MessageSent, body, request_id, repeat=safe)
+            try:
+                with needing_durable_tasks():
+                    return await self._call(call)
+            except NotFound as error:
+                if not error.replaced_by or execution_id is None:
+                    raise
+                message = replace(message, execution_id=error.replaced_by)  # it was rescheduled
+
+    async def end_sleep(self, execution_id: str, name: str | None = None) -> messages.SleepEnded:
+        """End an execution's sleep now: the one with this name, or else all, or its snooze.
+
+        Raises `NotFound`, or `Conflict` if it has no such sleep.
+        """
+        path = f"/v1/executions/{segment(execution_id)}/end-sleep"
+        body = encode_request(messages.EndSleep(name))
+        with needing_durable_tasks():
+            return await self._call(Call("POST", path, messages.SleepEnded, body))
+
+    async def checkpoints(
+        self,
+        execution_id: str,
+        *,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.CheckpointView]:
+        """Iterate over an execution's checkpoints, oldest first. Raises `NotFound`."""
+        async for one in self._items(
+            execution_id, "checkpoints", page_size, consistency, min_index
+        ):
+            yield one
+
+    async def unread_messages(
+        self,
+        execution_id: str,
+        *,
+        page_size: int = 100,
+        consistency: Consistency = "applied",
+        min_index: int = 0,
+    ) -> AsyncIterator[messages.MessageView]:
+        """Iterate over the messages that an execution has not received. Raises `NotFound`."""
+        async for one in self._items(execution_id, "messages", page_size, consistency, min_index):
+            yield one
+
+    async def _items(
+        self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int
+    ) -> AsyncIterator[Any]:
+        """`what` names both the path of an execution's list and the field of its pages."""
+        path = f"/v1/executions/{segment(execution_id)}/{what}"
+        pages = self._pages(path, _PAGE_TYPES[what], {"limit": limit}, consistency, min_index)
+        with needing_durable_tasks():
+            async for page in pages:
+                for item in getattr(page, what):
+                    yield item
+
+    async def write_checkpoints(
+        self, items: Sequence[messages.CheckpointWrite], *, timeout_ms: Duration | None = None
+    ) -> list[messages.CheckpointResult]:
+        """Create checkpoints, or get the stored ones. Returns one result each. For workers."""
+        results: list[messages.CheckpointResult] = []
+        with needing_durable_tasks():
+            while len(results) < len(items):  # a response may cover only the start of its batch
+                batch, _ = next(encode_batches(items[len(results) :]))
+                body = encode_request({"items": batch})
+                call = lease_call("/v1/executions/checkpoint", messages.CheckpointResults, body)
+                results += (await self._call(call, timeout_ms)).results
+        return results
+
+    async def suspend(
+        self, items: Sequence[messages.Suspension], *, timeout_ms: Duration | None = None
+    ) -> list[messages.Report]:
+        """End leases without using an attempt, to resume later. Returns one result each."""
+        with needing_durable_tasks():
+            return await self._report("suspend", items, timeout_ms)

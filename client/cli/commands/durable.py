@@ -1,0 +1,202 @@
+"""`timeball durable`: the durable calls of a script that `timeball worker --exec` runs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, NoReturn
+
+import click
+import msgspec
+
+from timeball.client.cli.options.documents import read_assignment, read_json
+from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.retry import apply_retry_options, retry_options
+from timeball.client.durable import script_channel as channel
+from timeball.client.durable.script_channel import Finished
+from timeball.client.messages import MAX_PAYLOAD_BYTES, NewJob, Retry
+
+_READ_BYTES = 64 * 1024
+
+
+class _ScriptGroup(click.Group):
+    """Reports a usage error to the worker, because a script without `set -e` would continue."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            raise _misuse(error) from None
+        except (ValueError, OverflowError) as error:
+            raise _misuse(click.UsageError(f"invalid argument: {error}")) from None
+
+
+def _misuse(error: click.UsageError) -> click.UsageError:
+    """End the script with this error. Outside a script, return it."""
+    if (inherited := channel.inherited_channel()) is not None:
+        inherited.close()
+        _ask(channel.Misuse(error.format_message().encode(errors="backslashreplace").decode()))
+    return error
+
+
+@click.group(cls=_ScriptGroup)
+def durable() -> None:
+    """Store steps, sleep and wait in a script that `timeball worker --exec` runs.
+
+    A command that must wait kills the script and suspends its execution. The script later runs
+    again from the top, and each finished command prints what is stored.
+    """
+
+
+_unchecked = click.option(
+    "--unchecked", is_flag=True, help="Use what is stored under NAME even if the arguments differ."
+)
+
+
+@durable.command(context_settings={"allow_interspersed_args": False})
+@_unchecked
+@click.argument("name")
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+def checkpoint(name: str, command: tuple[str, ...], unchecked: bool) -> None:
+    """Run COMMAND once, and store and print its standard output.
+
+    If it fails, nothing is stored and this exits with its code. Until its output is stored it may
+    run again, with the same TIMEBALL_CHECKPOINT_KEY.
+    """
+    if not (command := command[command[0] == "--" :]):
+        raise click.UsageError("Missing argument 'COMMAND...'.")
+    _request(channel.Checkpoint(name, ascii(command), unchecked), command)
+
+
+@durable.command()
+@click.argument("name")
+@click.argument("duration", type=DURATION, required=False)
+@click.option("--until", help="Instead of DURATION: an ISO 8601 timestamp with an offset.")
+def sleep(name: str, duration: int | None, until: str | None) -> None:
+    """Suspend for DURATION, such as 90s or 3d, from the first time that this is reached."""
+    if (duration is None) == (not until):
+        raise click.UsageError("give a NAME, and either a DURATION or --until")
+    if until and datetime.fromisoformat(until).utcoffset() is None:
+        raise click.UsageError("--until needs an offset, as in 2030-01-01T09:00:00Z")
+    _request(channel.Sleep(name, duration or 0, until))
+
+
+@durable.command()
+@click.argument("name")
+@click.option("--timeout", type=DURATION, help="Exit with 65 if none arrives within this time.")
+def receive(name: str, timeout: int | None) -> None:
+    """Print the next message of this NAME. Suspend until there is one."""
+    _request(channel.Receive(name, timeout))
+
+
+@durable.command()
+@click.argument("name")
+@click.option("--queue", default="default", show_default=True, help="The child's queue.")
+@click.option("--task", help="The name of the task to call.")
+@click.option("--arg", "arguments", multiple=True, help="With --task: NAME=VALUE. Repeatable.")
+@click.option("--payload", help="Instead of --task: JSON, @FILE, or @- for standard input.")
+@click.option("--attempt-timeout", type=DURATION, help="Time limit for each attempt.")
+@_unchecked
+@retry_options
+def call(
+    name: str,
+    queue: str,
+    task: str | None,
+    arguments: tuple[str, ...],
+    payload: str | None,
+    attempt_timeout: int | None,
+    unchecked: bool,
+    retry_changes: dict[str, Any],
+) -> None:
+    """Create a child job once, suspend until it ends, and print its result.
+
+    Exits with 65 if the child does not succeed.
+    """
+    if payload is not None if task else arguments:
+        raise click.UsageError("give either --task with its --arg options, or --payload")
+    if task:
+        data = {"task": task, "args": dict(read_assignment(one, "--arg") for one in arguments)}
+    else:
+        data = read_json("null" if payload is None else payload, "--payload")
+    retry = apply_retry_options(Retry(), retry_changes)
+    job = NewJob(queue, data, retry=retry, timeout_ms=attempt_timeout)
+    _request(channel.Call(name, msgspec.msgpack.encode(job), unchecked))
+
+
+@durable.command()
+@click.argument("duration", type=DURATION)
+def snooze(duration: int) -> None:
+    """Run the script again after DURATION. This uses no attempt and stores nothing."""
+    _request(channel.Snooze(duration))
+
+
+def _request(request: channel.Request, command: Sequence[str] = ()) -> NoReturn:
+    if channel.KEY_VARIABLE in os.environ:
+        raise click.UsageError(
+            "a durable call is inside the command of a checkpoint, which a replay skips; move it "
+            "to the script itself"
+        )
+    _ask(request, command)
+
+
+def _ask(request: channel.Request, command: Sequence[str] = ()) -> NoReturn:
+    """Make a call, and exit as the worker replies."""
+    line = channel.encode_line(request)
+    if (inherited := channel.inherited_channel()) is None:
+        raise click.UsageError(
+            "this works only in a script that `timeball worker --exec` runs, and needs the file "
+            f"descriptor in {channel.CHANNEL_VARIABLE}, which programs such as sudo close"
+        )
+    connection, theirs = socket.socketpair()
+    replies = msgspec.json.Decoder(channel.RunCommand | Finished)
+    try:
+        with inherited, theirs:
+            socket.send_fds(inherited, [b"c"], [theirs.fileno()])
+        with connection, connection.makefile("rb") as lines:
+            connection.sendall(line)
+            while isinstance(reply := replies.decode(lines.readline()), channel.RunCommand):
+                connection.sendall(channel.encode_line(_run(command, reply.key)))
+    except (OSError, msgspec.DecodeError):
+        _kill_script()
+    if reply.problem:
+        click.echo(reply.problem, err=True)
+    click.echo(reply.output, nl=False)
+    sys.exit(reply.code)
+
+
+def _run(command: Sequence[str], key: str) -> Finished:
+    """Run a checkpoint's command, with the exit codes of a shell."""
+    environment = {**os.environ, channel.KEY_VARIABLE: key}
+    try:
+        child = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, close_fds=False)
+    except OSError as error:
+        click.echo(f"cannot run {command[0]!r}: {error.strerror}", err=True)
+        return Finished(127 if isinstance(error, FileNotFoundError) else 126)
+    with child:
+        assert child.stdout is not None
+        output = child.stdout.read(MAX_PAYLOAD_BYTES + 1)
+        while child.stdout.read(_READ_BYTES):
+            pass
+    if code := child.returncode:
+        return Finished(code if code > 0 else 128 - code, output)
+    if len(output) > MAX_PAYLOAD_BYTES:
+        return Finished(
+            problem=f"{command[0]!r} has run, but its output exceeds {MAX_PAYLOAD_BYTES} bytes and "
+            "cannot be stored; make it write to a file or to standard error"
+        )
+    return Finished(output=output)
+
+
+def _kill_script() -> NoReturn:
+    """The worker is gone or has ended the script, which must not get past an unfinished call."""
+    with suppress(OSError):
+        if (session := os.getsid(0)) != os.getpgrp():  # as under `timeout`, or with `set -m`
+            os.killpg(session, signal.SIGKILL)
+    os.killpg(0, signal.SIGKILL)
+    raise AssertionError("this process is in its own group")

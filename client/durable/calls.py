@@ -1,0 +1,309 @@
+"""The four kinds of durable call: what each writes, and what it makes of the stored checkpoint.
+
+With `blocking`, the coroutines here never suspend, as in `SyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import inspect
+import os
+import uuid
+import warnings
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from timeball.client.durable.checkpoint_values import (
+    HANDLES_KEY,
+    decode_value,
+    encode_value,
+    return_type,
+    value_type,
+)
+from timeball.client.durable.errors import (
+    CheckpointError,
+    CheckpointMismatch,
+    ChildFailed,
+    ReceiveTimeout,
+)
+from timeball.client.durable.handles import has_handles, with_handles, without_handles
+from timeball.client.durable.hashes import hash_of_call, hash_of_job
+from timeball.client.handlers.executors import is_async
+from timeball.client.handlers.suspension import warn_if_meant_as_seconds
+from timeball.client.hooks.calling import call_blocking, uses_django
+from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
+from timeball.client.messages import MAX_DELAY_MS, Checkpoint, CheckpointKind, NewJob, split_result
+from timeball.client.times import Duration, caller_level, duration_ms, instant
+from timeball.client.transport.flow import encode_request
+from timeball.client.values.message_values import decode_message
+from timeball.client.values.value_types import ANY, ValueType
+from timeball.client.workflows.follow_ups import as_call
+from timeball.client.workflows.steps import Step
+
+Fields = dict[str, Any]
+"""The fields of a `CheckpointWrite` that depend on its kind."""
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_PROBABLY_SECONDS = 60
+"""A float below this is what one would pass to `asyncio.sleep`."""
+_MAX_THREADS = 1_000
+
+
+class DurableCall:
+    """One call. The constructors raise TypeError or ValueError for a bad argument."""
+
+    kind: CheckpointKind
+    name = ""
+    """The numbered name, once the run has given it one."""
+    repeats = ""
+    """The name of the failed call that this one tries again, and whose key it shares."""
+    call_hash = 0
+
+    def __init__(self, given_name: str) -> None:
+        self.given_name = given_name
+
+    async def create(self, blocking: bool) -> Fields:  # noqa: ARG002
+        """Return what to write if the checkpoint does not exist."""
+        return self.poll()
+
+    def poll(self) -> Fields:
+        """Return what to write to learn the status of a pending checkpoint."""
+        raise NotImplementedError
+
+    def result(self, stored: Checkpoint) -> Any:
+        """Return or raise the outcome of a checkpoint that is no longer pending."""
+
+    def hash(self) -> int:
+        """Return what tells this call from one with other arguments; 0 if its name says it all."""
+        return 0
+
+    def may_repeat(self, failed: DurableCall) -> bool:  # noqa: ARG002
+        """Whether this call may be meant as a retry of one that ended without an outcome."""
+        return False
+
+    def mismatch(self, detail: object) -> CheckpointMismatch:
+        return CheckpointMismatch(
+            f"checkpoint {self.name!r} does not fit this code: {detail}. Make the code accept "
+            "what is stored, give the call a new name, or replay the execution from this checkpoint"
+        )
+
+
+class ValueCall(DurableCall):
+    """`checkpoint`."""
+
+    kind = "value"
+
+    def __init__(
+        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        super().__init__(name)
+        if not callable(function):
+            if inspect.iscoroutine(function):
+                function.close()
+            raise TypeError(
+                f"checkpoint {name!r} needs a function, got {type(function).__name__}; write "
+                f"checkpoint({name!r}, function, *args) instead of calling the function"
+            )
+        self._function, self._args, self._kwargs = function, args, kwargs
+        self._type = _checked(return_type, function, f"checkpoint {name!r}")
+
+    def hash(self) -> int:
+        return hash_of_call(self._function, self._args, self._kwargs)
+
+    async def create(self, blocking: bool) -> Fields:
+        call = functools.partial(self._function, *self._args, **self._kwargs)
+        if blocking:
+            value = call()
+        elif is_async(self._function):
+            value = await call()
+        else:
+            value = await _in_thread(call)
+        if inspect.isawaitable(value):
+            value = _wait_blocking(value) if blocking else await value
+        try:
+            if has_handles(value):
+                return {"value": {HANDLES_KEY: encode_value(ANY, without_handles(value))}}
+            return {"value": encode_value(self._type, value)}
+        except ValueError as error:
+            needs_type = self._type.kind is Any and "annotat" in str(error)
+            hint = ", as the function's return type" if needs_type else ""
+            raise CheckpointError(
+                f"the function of checkpoint {self.name!r} has run, but its value cannot be "
+                f"stored: {error}{hint}"
+            ) from None
+
+    def result(self, stored: Checkpoint) -> Any:
+        try:
+            if isinstance(stored.value, dict) and HANDLES_KEY in stored.value:
+                return with_handles(decode_value(ANY, stored.value[HANDLES_KEY]), self._function)
+            return decode_value(self._type, stored.value)
+        except ValueError as error:
+            raise self.mismatch(f"its value is not of the function's type ({error})") from None
+
+    def may_repeat(self, failed: DurableCall) -> bool:
+        if not isinstance(failed, ValueCall):
+            return False
+        try:
+            return bool((self._args, self._kwargs) == (failed._args, failed._kwargs))
+        except Exception:  # noqa: BLE001 (arrays and the like cannot be compared)
+            return True
+
+
+class SleepCall(DurableCall):
+    """`sleep`."""
+
+    kind = "sleep"
+
+    def __init__(self, name: str, duration: Duration | datetime) -> None:
+        super().__init__(name)
+        if isinstance(duration, datetime):
+            instant(duration, f"sleep {name!r}")  # refuses a naive one
+            self._fields = {"until_ms": max(duration_ms(duration - _EPOCH, name), 0)}
+        else:
+            self._fields = {"delay_ms": _delay_ms(duration, f"sleep {name!r}")}
+            warn_if_meant_as_seconds(duration, f"sleep {name!r}")
+
+    def poll(self) -> Fields:
+        return self._fields
+
+
+class ReceiveCall(DurableCall):
+    """`receive`."""
+
+    kind = "receive"
+
+    def __init__(self, name: str, annotation: Any, timeout_ms: Duration | None) -> None:
+        super().__init__(name)
+        self._type = _checked(value_type, annotation, f"receive {name!r}")
+        self._timeout_ms = None if timeout_ms is None else _delay_ms(timeout_ms, "timeout_ms")
+
+    def poll(self) -> Fields:
+        return {"message": self.given_name, "timeout_ms": self._timeout_ms}
+
+    def result(self, stored: Checkpoint) -> Any:
+        if stored.status == "timed_out":
+            raise ReceiveTimeout(f"no message {self.given_name!r} arrived within its timeout_ms")
+        try:
+            return decode_message(self._type, stored.value)
+        except ValueError as error:
+            raise CheckpointMismatch(
+                f"the message of {self.name!r} is not of the given type ({error})"
+            ) from None
+
+    def skip_request(self) -> ReceiveCall:
+        """Return the receive through which an operator skips this one's message."""
+        request = ReceiveCall(f"skip-{digest_of(self.name)}", Any, None)
+        request.name = f"${request.given_name}"
+        return request
+
+    def next_message(self) -> ReceiveCall:
+        """Return the receive that replaces this one once its message is skipped."""
+        call = copy.copy(self)
+        call.name = f"$next-{digest_of(self.name)}"
+        return call
+
+
+class ChildCall(DurableCall):
+    """`call`."""
+
+    kind = "call"
+
+    def __init__(self, name: str, job: Step[Any] | NewJob, inherit: bool = False) -> None:
+        super().__init__(name)
+        self._inherit = inherit
+        self._call = as_call(job)
+        self._decode = job._decode if isinstance(job, Step) else None
+        self._job = self._call.job
+
+    def hash(self) -> int:
+        encoded = encode_request([self._job.queue, self._job.payload])
+        return hash_of_job(*msgspec.msgpack.decode(encoded))
+
+    async def create(self, blocking: bool) -> Fields:
+        if needs_preparing(self._call.task):
+            (self._job,) = prepare([self._call]) if blocking else await aprepare([self._call])
+        return self.poll()
+
+    def poll(self) -> Fields:
+        return {"job": msgspec.Raw(encode_request(self._job)), "inherit": self._inherit}
+
+    def result(self, stored: Checkpoint) -> Any:
+        if stored.error is not None:
+            raise ChildFailed(self.name, stored.child_id, stored.error)
+        try:
+            return self._decode(stored.value) if self._decode else split_result(stored.value)[0]
+        except TypeError as error:
+            raise self.mismatch(error) from None
+
+
+CALLS: dict[CheckpointKind, Callable[..., DurableCall]] = {
+    each.kind: each for each in (ValueCall, SleepCall, ReceiveCall, ChildCall)
+}
+
+
+def digest_of(name: str) -> str:
+    """Shorten a name, which may be too long for a prefix and may need quotes in a shell."""
+    return uuid.uuid5(uuid.NAMESPACE_URL, name).hex[:12]
+
+
+def _checked(build: Callable[[Any], ValueType], source: Any, what: str) -> ValueType:
+    try:
+        return build(source)
+    except NameError as error:
+        raise TypeError(
+            f"{what}: cannot resolve {error.name!r} in its type; define or import it at module "
+            "level, outside of `if TYPE_CHECKING`"
+        ) from None
+    except TypeError as error:
+        raise TypeError(
+            f"{what} has a type that cannot be stored ({error}); use built-in types, "
+            "dataclasses, msgspec structs or Pydantic models"
+        ) from None
+
+
+def _delay_ms(duration: Duration, field: str) -> int:
+    """A negative duration, such as the time until a deadline that has passed, is over at once."""
+    if (delay_ms := duration_ms(duration, field)) > MAX_DELAY_MS:
+        raise ValueError(f"{field}: at most {MAX_DELAY_MS} ms, got {delay_ms}")
+    if isinstance(duration, float) and 0 < duration < _PROBABLY_SECONDS:
+        message = f"{field}: a number means milliseconds; for seconds, pass a timedelta"
+        warnings.warn(message, RuntimeWarning, stacklevel=caller_level())
+    return max(delay_ms, 0)
+
+
+@functools.cache
+def _threads(_pid: int) -> ThreadPoolExecutor:
+    """The loop's own executor has too few threads, and resolves the worker's host names."""
+    return ThreadPoolExecutor(_MAX_THREADS, "timeball-checkpoint")
+
+
+def _in_thread(call: Callable[[], Any]) -> Awaitable[Any]:
+    def run() -> Any:
+        try:
+            return call()
+        except StopIteration as error:  # a future cannot carry it, and would never end
+            raise RuntimeError("the function raised StopIteration") from error
+
+    if uses_django():  # the task's own thread, whose connections are closed when it ends
+        from asgiref.sync import sync_to_async
+
+        return sync_to_async(run)()
+    in_context = functools.partial(copy_context().run, run)
+    return asyncio.get_running_loop().run_in_executor(_threads(os.getpid()), in_context)
+
+
+def _wait_blocking(awaitable: Awaitable[Any]) -> Any:
+    values = []
+
+    async def wait(_: object) -> None:
+        values.append(await awaitable)
+
+    call_blocking(wait, None)
+    return values[0]

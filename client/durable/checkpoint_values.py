@@ -1,0 +1,91 @@
+"""The types of checkpoints, and the encoding of their values by the rule for arguments."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Any, get_args, get_origin
+from weakref import WeakKeyDictionary
+
+from timeball.client.durable.handles import HANDLES
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
+from timeball.client.tasks.definition import Task
+from timeball.client.values.annotations import resolve, signature_of
+from timeball.client.values.plain import to_builtins, to_plain
+from timeball.client.values.simple import is_storable
+from timeball.client.values.value_types import ValueType, compare_result, decode_result
+
+RAISED_KEY = "$raised"
+"""Marks the value of a checkpoint that holds an error; see `stored_errors`."""
+HANDLES_KEY = "$handles"
+"""Marks a value that holds the handles of jobs or workflows; see `handles`."""
+
+_returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
+_cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
+
+
+def value_type(annotation: Any) -> ValueType:
+    """Return the `ValueType` of an evaluated annotation. Raises TypeError or NameError."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return ValueType(annotation)
+    return _cached(annotation)
+
+
+def return_type(function: Any) -> ValueType:
+    """Return the type of what a callable gives once it is awaited. Raises like `value_type`."""
+    while isinstance(function, functools.partial | Task):
+        function = function.function if isinstance(function, Task) else function.func
+    if isinstance(function, type):
+        return value_type(function)
+    if not inspect.isroutine(function) and not hasattr(function, "__wrapped__"):
+        function = type(function).__call__
+    function = getattr(function, "__func__", function)
+    if not inspect.isfunction(function):
+        return value_type(_return_annotation(function))
+    if (kind := _returned.get(function)) is None:
+        kind = _returned[function] = value_type(_return_annotation(function))
+    return kind
+
+
+def _return_annotation(function: Callable[..., Any]) -> Any:
+    annotation = inspect.Signature.empty
+    with suppress(ValueError):  # some built-in functions have no signature
+        annotation = signature_of(function).return_annotation
+    kind = resolve(function, annotation)
+    kind = get_args(kind)[-1] if get_origin(kind) in (Awaitable, Coroutine) else kind
+    has_handles = any((get_origin(each) or each) in HANDLES for each in (kind, *get_args(kind)))
+    return Any if has_handles else kind
+
+
+def encode_value(kind: ValueType, value: Any) -> Any:
+    """Return a value as it is stored. Raises ValueError if `kind` would not restore it."""
+    if type(value) in kind.simple_types and is_storable(value):
+        return value
+    try:
+        plain = to_plain(value, "value")
+    except InvalidRequest as error:
+        raise ValueError(error.detail) from None
+    types = compare_result(value, plain, kind)
+    if types.altered:
+        raise ValueError("value" + types.altered.removeprefix("result"))
+    is_marked = isinstance(plain, dict) and (RAISED_KEY in plain or HANDLES_KEY in plain)
+    if types == ResultTypes() and split_result(plain)[1] is None and not is_marked:
+        return plain
+    return {TYPES_KEY: to_builtins(types), "value": plain}
+
+
+def is_raised(stored: Any) -> bool:
+    """Return whether a stored value is an error."""
+    return isinstance(stored, dict) and RAISED_KEY in stored
+
+
+def decode_value(kind: ValueType, stored: Any) -> Any:
+    """Reverse `encode_value`. Raises ValueError."""
+    if type(stored) in kind.simple_types:
+        return stored
+    return decode_result(kind, *split_result(stored))

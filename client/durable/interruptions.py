@@ -1,0 +1,213 @@
+"""Stores what has interrupted durable calls, so that a replay takes the path of the first run.
+
+    $cancelled-…   these calls were cancelled: in a replay they wait until they are cancelled again
+    $deadline-…    the end of a timer that encloses a wait: the execution resumes by then
+    $expired-…     a timer has fired while these calls were unfinished: in a replay they wait for it
+
+A replay sets its timers again, and they would start over. So each timer that encloses a durable
+call is named after that call, and is fired early if the stored one of that name is over. The
+library that set it then cancels the call as it did the first time; nothing here knows how.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from timeball.client.durable import branches
+from timeball.client.durable.branches import Task
+from timeball.client.durable.calls import DurableCall, digest_of
+from timeball.client.durable.cleanup import is_interrupted
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.facts import Facts
+from timeball.client.durable.stored_errors import how_to_run_again
+from timeball.client.durable.table import Table
+from timeball.client.durable.timers import TICKS, Timer
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.messages import MAX_DELAY_MS
+
+_CANCELLED, _DEADLINE, _EXPIRED = "$cancelled-", "$deadline-", "$expired-"
+_NAMES_PER_VALUE = 50
+
+
+class _Cancellation(NamedTuple):
+    call: DurableCall
+    task: Task
+    tick: int
+
+
+class Interruptions:
+    """The cancellations and timers of one lease. Only async calls have any."""
+
+    def __init__(self, context: ExecutionContext, table: Table, facts: Facts) -> None:
+        self._context = context
+        self._table = table
+        self._facts = facts
+        self.unfinished: dict[str, Task] = {}
+        """The async calls that have no outcome yet, by name."""
+        self._alarms: list[asyncio.TimerHandle] = []
+        self.rewind()
+
+    def rewind(self) -> None:
+        """Begin a call of the handler."""
+        self.cancelled: dict[str, str] = {}
+        """The names of the cancelled calls, and of the facts that say so."""
+        self._expired: dict[str, list[str]] = {}
+        """The timers that a replay has yet to fire, in order, with the calls that wait for them."""
+        for name, stored in self._table.stored.items():
+            if name.startswith(_CANCELLED):
+                self.cancelled.update(dict.fromkeys(stored.value, name))
+            elif name.startswith(_EXPIRED):
+                self._expired[name.removeprefix(_EXPIRED)] = stored.value
+        self.unreached = set(self.cancelled)
+        """The calls that an earlier run has cancelled, and this one has not made yet."""
+        self._overtaken = Counter(name for names in self._expired.values() for name in names)
+        self._to_fire: dict[Timer, str] = {}
+        """The timers of `_expired` that have been set again, with the call that names each."""
+        self._named: Counter[str] = Counter()
+        self._new_cancellations: list[_Cancellation] = []
+        self._new_expiries: dict[str, list[str]] = {}
+
+    def close(self) -> None:
+        """Cancel the alarms; the handler has ended."""
+        while self._alarms:
+            self._alarms.pop().cancel()
+
+    # --- recording ---------------------------------------------------------------------------
+
+    def note_cancelled(self, call: DurableCall, task: Task) -> None:
+        """Record that a call has ended with a cancellation."""
+        if call.name not in self.cancelled:
+            self.cancelled[call.name] = ""
+            self._new_cancellations.append(_Cancellation(call, task, next(TICKS)))
+
+    def fire(self, timer: Timer, action: Callable[[], object]) -> None:
+        """Run the callback of a timer, and record what it interrupts."""
+        enclosed = [x for x, task in self.unfinished.items() if branches.encloses(timer, task)]
+        if enclosed and not timer.name:
+            self._name(timer, min(enclosed))
+        cancellations = timer.task.cancelling()
+        action()
+        if timer.name in self._expired:
+            self._overtaken.subtract(self._expired.pop(timer.name))
+            self._to_fire.pop(timer, None)
+        elif timer.name and (enclosed or timer.task.cancelling() > cancellations):
+            self._new_expiries[timer.name] = enclosed
+
+    def queue_facts(self, branch: object, has_open_errors: bool) -> None:
+        """Queue what `branch` goes on from; None stands for a suspension.
+
+        An error that is not stored is retried, and so are the calls that a task group has cancelled
+        because of it. An unrelated branch does not go on from those.
+        """
+        if self._new_cancellations:
+            due, kept = list[DurableCall](), []
+            for each in self._new_cancellations:
+                if has_open_errors and not branches.is_ordered(each.task, each.tick, branch):
+                    kept.append(each)
+                else:
+                    due.append(each.call)
+            self._new_cancellations = kept
+            for start in range(0, len(due), _NAMES_PER_VALUE):
+                calls = due[start : start + _NAMES_PER_VALUE]
+                receives = [call.name for call in calls if call.kind == "receive"]
+                names = [call.name for call in calls]
+                self._facts.add_value(_CANCELLED + digest_of(names[0]), names, drop=receives)
+        while self._new_expiries:
+            enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
+            others = [name for name in enclosed if name not in self.cancelled]
+            self._facts.add_value(_EXPIRED + timer, others)
+
+    def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
+        """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
+        names = []
+        for timer in timers:
+            if (stored := self._table.stored.get(_DEADLINE + timer.name)) and is_interrupted(
+                stored
+            ):
+                continue
+            left_s = timer.when - timer.task.get_loop().time()
+            left_ms = math.ceil(min(1_000 * left_s, MAX_DELAY_MS))
+            names.append(_DEADLINE + timer.name)
+            # As a receive that times out, it begins again when a dead letter is replayed.
+            self._facts.add(names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0))
+        return names
+
+    # --- replaying ---------------------------------------------------------------------------
+
+    def timers_around(self, name: str, task: Task) -> list[Timer]:
+        """Return the live timers that enclose a call. Those that have no name get one."""
+        timers = branches.timers_around(task)
+        for timer in timers:
+            if not timer.name:
+                self._name(timer, name)
+        return timers
+
+    def _name(self, timer: Timer, call: str) -> None:
+        key = f"{call}/{getattr(timer.callback, '__name__', '')}"
+        self._named[key] += 1
+        timer.name = digest_of(f"{key}/{self._named[key]}")
+        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        if timer.name in self._expired:
+            self._to_fire[timer] = call
+        elif deadline is not None and deadline.remaining_ms:
+            alarm = timer.task.get_loop().call_later(deadline.remaining_ms / 1_000, timer.expire)
+            self._alarms.append(alarm)
+
+    def is_held(self, calls: Sequence[DurableCall], timers: Iterable[Timer]) -> bool:
+        """Whether a call, or the calls of one `first`, must wait for an interruption."""
+        if (self.cancelled or self._overtaken) and any(
+            call.name in self.cancelled or self._overtaken[call.name] > 0 for call in calls
+        ):
+            return True
+        over = filter(self._is_over, timers)
+        return any(not any(self._ended_before(call, timer) for call in calls) for timer in over)
+
+    def _is_over(self, timer: Timer) -> bool:
+        deadline = self._table.stored.get(_DEADLINE + timer.name)
+        has_passed = deadline is not None and not (deadline.remaining_ms or deadline.error)
+        return timer.is_live and (has_passed or timer.name in self._expired)
+
+    def _ended_before(self, call: DurableCall, timer: Timer) -> bool:
+        """A message may have come after the deadline, while no worker had the execution."""
+        stored, deadline = map(self._table.stored.get, (call.name, _DEADLINE + timer.name))
+        if stored is not None and stored.kind != "value" and deadline and deadline.end_ms:
+            return stored.end_ms <= deadline.end_ms
+        return stored is not None and stored.status != "pending"
+
+    def next_to_fire(self, timers: Collection[Timer]) -> Timer | None:
+        """Return the one of these timers that is over and was the first to be, if any."""
+        return min(filter(self._is_over, timers), key=self.end_of, default=None)
+
+    def end_of(self, timer: Timer) -> tuple[int, int]:
+        """Return when a timer that is over has ended, and its place among those that have fired."""
+        facts = [self._table.stored.get(prefix + timer.name) for prefix in (_DEADLINE, _EXPIRED)]
+        end_ms = min(fact.end_ms for fact in facts if fact is not None)
+        return end_ms, [*self._expired, timer.name].index(timer.name)
+
+    def give_up(self, held: Sequence[str]) -> CheckpointError | None:
+        """Nothing is going to interrupt these calls. Return the error, if they cannot go on."""
+        for name in held:
+            if self._overtaken[name] > 0:  # by a timer that only the first run had
+                del self._overtaken[name]
+                return None
+        name = next(name for name in held if name in self.cancelled)
+        return self._error(f"the durable call {name!r} was cancelled", self.cancelled[name] or name)
+
+    def missed_deadline(self) -> CheckpointError | None:
+        """Return the error for a replay that has beaten a timer which had interrupted the task."""
+        for timer, call in self._to_fire.items():
+            if not (timer.is_live or self._expired[timer.name]):
+                what = f"a time limit around the durable call {call!r} expired"
+                return self._error(what, _EXPIRED + timer.name)
+        return None
+
+    def _error(self, what: str, fact: str) -> CheckpointError:
+        return CheckpointError(
+            f"{what} and the task went on, but this replay takes another path. Make the cause "
+            "repeatable: put it into a checkpoint, or wait with `first`. "
+            + how_to_run_again(fact, self._context)
+        )

@@ -1,0 +1,131 @@
+"""The errors of checkpoints' functions, and which of them must be stored.
+
+An error that only fails the attempt is not stored, so the retry calls the function again. If the
+task goes on to another durable call, the error is stored first. Otherwise the function could
+succeed in the next run, although the task has undone its earlier steps.
+
+A branch that runs beside one that an error has ended does not count as going on. The error then
+gets a marker instead; see `reactions`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from typing import NamedTuple
+
+from timeball.client.durable.branches import is_ordered
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.stored_errors import how_to_run_again
+from timeball.client.durable.timers import TICKS
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.outcomes import error_type_of, is_final, original_error
+
+
+class _Failure(NamedTuple):
+    error: Exception
+    branch: object
+    tick: int
+
+
+class Raised:
+    """The checkpoints that have raised in one call of a handler. Each dict is by name."""
+
+    def __init__(self, context: ExecutionContext) -> None:
+        self._context = context
+        self._open: dict[str, _Failure] = {}
+        """Those that the task has not gone on from."""
+        self._due: dict[str, Exception] = {}
+        """Those to store before the next durable call."""
+        self._to_mark: dict[str, None] = {}
+        """Open ones after which another branch has made a call."""
+        self._marked: set[str] = set()
+        self.stored: dict[str, Exception] = {}
+        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    @property
+    def has_open(self) -> bool:
+        """Whether there is an error that the task has not gone on from."""
+        return bool(self._open)
+
+    def add(self, name: str, error: Exception, branch: object) -> None:
+        """Record that checkpoint `name` has raised in `branch`, an asyncio task or a thread."""
+        self._open[name] = _Failure(error, branch, next(TICKS))
+
+    def note_call(self, branch: object) -> None:
+        """Record that `branch` makes a durable call."""
+        for name, failure in list(self._open.items()):
+            if _may_know(branch, failure):
+                self._due[name] = failure.error
+                self._open.pop(name, None)
+
+    def caught(self) -> dict[str, Exception]:
+        """Return the errors that are due, and the open ones that have not ended their branches."""
+        failures = list(self._open.items())
+        caught = {name: each.error for name, each in failures if not _has_failed(each.branch)}
+        return self._due | caught
+
+    def note_effect(self) -> None:
+        """Record that the call of the last `note_call` is new, and has an effect."""
+        self._to_mark.update((name, None) for name in list(self._open) if name not in self._marked)
+
+    async def store(
+        self,
+        write: Callable[[str, Exception, bool], Awaitable[None]],
+        mark: Callable[[str, bool], Awaitable[None]],
+        blocking: bool,
+    ) -> None:
+        """Write the errors that the task has gone on from, and the markers of the others."""
+        if not (self._due or self._to_mark):
+            return
+        async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
+            for name, error in list(self._due.items()):
+                await write(name, error, blocking)
+                self.stored[name] = error
+                self._due.pop(name, None)
+            for name in list(self._to_mark):
+                if name in self._open:
+                    await mark(name, blocking)
+                self._marked.add(name)
+                self._to_mark.pop(name, None)
+
+    def futile_retry(self, outcome: object) -> CheckpointError | None:
+        """Return the error to report instead of `outcome`, if every retry would raise it again."""
+        if not (self.stored and isinstance(outcome, Exception)) or is_final(outcome, self._context):
+            return None
+        for name, cause in list(self.stored.items()):
+            if any(each is cause for each in _members(original_error(outcome))):
+                error = CheckpointError(
+                    f"checkpoint {name!r} raised {error_type_of(cause)}, which was stored because "
+                    f"the task went on, so it is not retried. For retries, make it a task and use "
+                    f"`call`. {how_to_run_again(name, self._context)}"
+                )
+                error.__cause__ = outcome
+                return error.with_traceback(outcome.__traceback__)
+        return None
+
+
+def _may_know(branch: object, failure: _Failure) -> bool:
+    """False only for a branch that runs beside one that the error has ended."""
+    failed = failure.branch
+    if not (isinstance(failed, asyncio.Task) and isinstance(branch, asyncio.Task)):
+        return True
+    if not _has_failed(failed):
+        return True
+    is_unwinding = branch.cancelling() > 0 or sys.exception() is not None
+    return is_unwinding or is_ordered(failed, failure.tick, branch)
+
+
+def _has_failed(branch: object) -> bool:
+    # `exception()` would silence asyncio's report of an error that nobody retrieves.
+    return getattr(branch, "_exception", None) is not None
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    yield error
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _members(each)

@@ -1,0 +1,559 @@
+"""`DurableRun`: the durable calls of one lease.
+
+    call ──▶ number its name ──▶ stored? ──▶ no: write the facts, run it, write ──▶ pending?
+                                    └──▶ yes: compare its hash ─────────────────────▶  ├ no: outcome
+                                                                                       └ yes: wait
+
+One coroutine serves both forms of a call. With `blocking` it never suspends, as in `SyncClient`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn, TypeVar
+
+from timeball.client.api.proxy import Request
+from timeball.client.api.sync_client import run_sync
+from timeball.client.durable.awaited import Awaited
+from timeball.client.durable.branches import current_branch, is_alone
+from timeball.client.durable.calls import CALLS, DurableCall, Fields, ReceiveCall, digest_of
+from timeball.client.durable.changes import Changes, tried_marker
+from timeball.client.durable.checkpoint_values import is_raised
+from timeball.client.durable.cleanup import Cleanup
+from timeball.client.durable.decision import Decision
+from timeball.client.durable.enqueues import Enqueues
+from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
+from timeball.client.durable.facts import Facts
+from timeball.client.durable.interruptions import Interruptions
+from timeball.client.durable.names import Names, checked_name
+from timeball.client.durable.raised import Raised
+from timeball.client.durable.reactions import KINDS_WITH_EFFECTS, Reactions, marker_of
+from timeball.client.durable.sensitive_values import warn_if_sensitive
+from timeball.client.durable.stored_errors import decode_error, encode_error
+from timeball.client.durable.table import Table, copied
+from timeball.client.durable.waits import Waits
+from timeball.client.durable.writers import Writer, writer_over
+from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, UNCHECKED
+from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.outcomes import backtrace_of, original_error
+from timeball.client.handlers.suspension import Snooze, Suspended
+from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointKind, Suspension
+from timeball.client.tasks.schedules import django_transactions
+from timeball.client.transport.scopes import current_loop
+from timeball.client.values.message_values import encode_message
+
+log = logging.getLogger("timeball.worker")
+
+T = TypeVar("T")
+
+
+def run_over(perform: Callable[[Request], Any], context: ExecutionContext) -> DurableRun:
+    """Return the run of a handler in a process, which writes over the pipe to its worker."""
+    return DurableRun(writer_over(perform), context)
+
+
+class DurableRun:
+    """The durable calls of one lease. Any thread may make them."""
+
+    def __init__(self, writer: Writer, context: ExecutionContext) -> None:
+        self._writer = writer
+        self._context = context
+        self._decision = decision = Decision(context)
+        self._table = Table(writer, context, decision)
+        self.execution_id = context.execution_id
+        self._facts = Facts(context, self._table)
+        self._interruptions = Interruptions(context, self._table, self._facts)
+        self._changes = Changes(context, self._table, self._facts)
+        self._cleanup = Cleanup(context, self._table)
+        self._waits = Waits(
+            writer, context, decision, self._table, self._facts, self._interruptions
+        )
+        self._waits.before_suspending = self._queue_last_facts
+        self._waits.on_suspending = self._warn_of_unreached
+        decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
+        self._lock = threading.Lock()
+        self._names = Names()
+        self._unawaited: dict[str, None] = {}
+        self._raised = Raised(context)
+        self._reactions = Reactions(self._table.stored)
+        self._hashes: dict[str, int] = {}
+        """Those of the calls that have raised, by name."""
+        self._used_keys: set[str] = set()
+        self._has_marked = False
+        self._can_resume = True
+        """False once an error is stored that a resumption could not raise again."""
+
+    # --- called by the handler ---------------------------------------------------------------
+
+    def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any:
+        """Make a call. Return its outcome with `blocking`, and else a coroutine."""
+        name = checked_name(name)
+        method = "checkpoint" if kind == "value" else kind
+        self.refuse_in_checkpoint(f"{method} {name!r}")
+        call = CALLS[kind](name, *args)
+        if blocking or not COLLECTING.get():
+            self._check_form(method, blocking)
+        call.call_hash = 0 if UNCHECKED.get() else call.hash()
+        branch = current_branch(blocking or current_loop() is None)
+        with self._lock:
+            try:
+                call.name = self._names.number(call, branch, self._has_stored_end)
+                self._changes.note_call(call)
+            except (CheckpointError, CheckpointMismatch) as error:
+                self._decision.fail(error)
+        self._raised.note_call(branch)
+        self._reactions.note_call(call.name)
+        self._cleanup.note_call(call, blocking, self._has_stored_end)
+        if call.name not in self._table.stored:
+            if (left_out := self._reactions.error(self._context.execution_id)) and is_alone(branch):
+                self._decision.fail(left_out)
+            if kind in KINDS_WITH_EFFECTS:
+                self._raised.note_effect()
+        if blocking:
+            return run_sync(self._perform(call, blocking))
+        self._unawaited[call.name] = None
+        return Awaited(partial(self._awaited, call), partial(self._forgotten, call.name), call)
+
+    def first(self, waits: Sequence[object], blocking: bool) -> Any:
+        """Make the calls of `first`. Return the outcome with `blocking`, and else a coroutine."""
+        taken = [each.take_wait() if isinstance(each, Awaited) else None for each in waits]
+        calls = [call for call in taken if call is not None]
+        if not calls or len(calls) < len(waits):
+            self._decision.fail(
+                "first takes one or more calls of receive, call or sleep that are not awaited, as "
+                'in first(run.receive("approval"), run.sleep("expiry", timedelta(days=1)))'
+            )
+        self._check_form("first", blocking)
+        names = [call.name for call in calls]
+        for name in names[not blocking :]:  # one stays, in case `first` is never awaited
+            self._unawaited.pop(name, None)
+        if blocking:
+            return run_sync(self._first(calls, blocking))
+
+        def start() -> Coroutine[Any, Any, Any]:
+            self._unawaited.pop(names[0], None)
+            return self._first(calls, blocking)
+
+        return Awaited(start, partial(self._forgotten, names[0]))
+
+    def _check_form(self, method: str, blocking: bool) -> None:
+        loop = current_loop()
+        if blocking and loop is not None and not self._writer.may_block_loop:
+            self._decision.fail(
+                f"run.sync.{method} would block the event loop; write `await run.{method}`"
+            )
+        if not blocking and loop is None:
+            self._decision.fail(
+                f"run.{method} is async; in a plain function, write run.sync.{method}"
+            )
+
+    def key_of(self, name: str) -> str:
+        """Return the idempotency key of a checkpoint."""
+        self._used_keys.add(name)
+        return self._table.key_of(name)
+
+    def restart(self, value: Any, value_type: Any) -> NoReturn:
+        """Suspend, to run again in a new generation."""
+        self.refuse_in_checkpoint("restart")
+        self._decision.raise_if_made()
+        if self._cleanup.is_due:
+            self._cleanup.raise_now(current_loop() is None)
+        if self._waits.has_unfinished_calls or self._unawaited:
+            self._decision.fail(
+                "restart would drop durable calls that have not finished; await them first"
+            )
+        if self._context.follow_ups is not None:
+            self._decision.fail(
+                "restart would drop follow-ups, which need a success; use call instead"
+            )
+        self._refuse_other_path()
+        try:
+            stored = encode_message(value, value_type)
+        except InvalidRequest as error:
+            self._decision.fail(f"the value of restart cannot be stored: {error}")
+        warn_if_sensitive(self._context, "restart", "", stored)
+        self.suspend(self._decision.report(restart=True, value=stored))
+        raise Suspended("the execution restarts")
+
+    def restart_value(self, value_type: Any, default: Any) -> Any:
+        """Return the value of the last restart."""
+        call = ReceiveCall(RESTART_CHECKPOINT, value_type, None)
+        if (stored := self._table.stored.get(RESTART_CHECKPOINT)) is None:
+            return default
+        call.name = RESTART_CHECKPOINT
+        return call.result(copied(stored))
+
+    def expect(self, snooze: Snooze) -> None:
+        """Note a `Snooze`. It counts once it has been raised, wherever it is caught."""
+        if self._cleanup.is_due and not self._cleanup.has_begun:
+            self._cleanup.raise_now(current_loop() is None)
+        self._decision.expect(snooze)
+
+    def refuse_in_checkpoint(self, what: str) -> None:
+        """Fail if the caller is a checkpoint's function, which a replay skips."""
+        if (inside := INSIDE.get()) is not None and inside[0] is self:
+            self._decision.fail(
+                f"{what} is inside the function of checkpoint {inside[1]!r}, which a replay "
+                "skips; move it to the task itself"
+            )
+
+    # --- called by the worker ----------------------------------------------------------------
+
+    @property
+    def suspension(self) -> Suspension | None:
+        """The report to send instead of the handler's outcome, if the run suspends."""
+        return self._decision.suspension
+
+    def suspend(self, suspension: Suspension) -> None:
+        """Decide to suspend, unless something else is decided."""
+        self._decision.suspend(suspension)
+
+    def check(self) -> None:
+        """Raise if a handler that has returned must not succeed."""
+        for name in list(self._unawaited)[:1]:
+            self._forgotten(name)
+        self._end_cleanup()
+        self._decision.raise_if_made()
+        self._refuse_other_path()
+
+    def fire(self, timer: Any, action: Callable[[], object]) -> None:
+        """Run the callback of one of the handler's timers."""
+        self._interruptions.fire(timer, action)
+
+    async def drain(self) -> None:
+        """Let the checkpoints that the handler has left in flight be stored."""
+        self._decision.end()
+        await self._waits.drain()
+
+    def end(self, outcome: T) -> T | BaseException:
+        """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
+        self._decision.end()
+        self._interruptions.close()
+        if isinstance(outcome, Snooze):
+            self._decision.expect(outcome)
+        elif not isinstance(outcome, BaseException) or isinstance(
+            original_error(outcome), ExecutionCancelled | asyncio.CancelledError
+        ):
+            self._end_cleanup()
+        if self.suspension is None:
+            if futile := self._raised.futile_retry(outcome):
+                return futile
+            is_failure = isinstance(outcome, Exception | asyncio.CancelledError)
+            error = self._decision.error
+            return outcome if is_failure or error is None else error
+        execution = self._context.execution_id
+        expected = Suspended | ExecutionCancelled
+        if isinstance(outcome, Exception) and not isinstance(original_error(outcome), expected):
+            trace = backtrace_of(outcome, masker_of(self._context)).rstrip()
+            log.warning("execution %s raised while it was suspending:\n%s", execution, trace)
+        self._raised = Raised(self._context)
+        return Suspended()
+
+    def _end_cleanup(self) -> None:
+        if self._cleanup.has_begun and not self._context.is_interrupted:
+            self.suspend(self._decision.report(cleaned_up=True))
+
+    def rewind(self) -> None:
+        """Number names from the start, because middleware calls the handler again."""
+        self._names = Names()
+        self._raised = Raised(self._context)
+        self._reactions = Reactions(self._table.stored)
+        self._changes = Changes(self._context, self._table, self._facts)
+        self._cleanup = Cleanup(self._context, self._table)
+        self._interruptions.rewind()
+        self._waits.replayed_ms = 0
+        self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
+
+    # --- one call ----------------------------------------------------------------------------
+
+    def _awaited(self, call: DurableCall) -> Coroutine[Any, Any, Any]:
+        self._unawaited.pop(call.name, None)
+        return self._perform(call, False)
+
+    async def _perform(self, call: DurableCall, blocking: bool) -> Any:
+        await self._finish([call], blocking)
+        stored = self._table.stored[call.name]
+        if _is_error(stored):
+            self._raise_stored(call, stored)
+        self._reactions.note_success(call.name)
+        try:
+            return call.result(copied(stored))
+        except CheckpointMismatch as error:
+            if not isinstance(call, ReceiveCall):
+                self._decision.fail(error)
+            mismatch = error  # the sender's mistake, which the task may handle
+        await self._raise_unless_skipped(call, mismatch, blocking)
+        return await self._perform(call.next_message(), blocking)
+
+    async def _first(self, calls: list[DurableCall], blocking: bool) -> tuple[str, Any]:
+        stored = self._table.stored
+        winner = next((call for call in calls if _winner_marker(call) in stored), None)
+        if winner is None:
+            await self._finish(calls, blocking, then=self._choose_winner)
+            winner = next(call for call in calls if _winner_marker(call) in stored)
+        return winner.given_name, await self._perform(winner, blocking)
+
+    async def _choose_winner(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Store which wait has ended first, and drop the others. A child's result stays."""
+        table = self._table
+        ended = [call for call in calls if table.is_settled(call.name)]
+        winner = min(ended, key=lambda call: table.stored[call.name].end_ms)
+        kept = [x for x in ended if x.kind == "call" and table.stored[x.name].status == "done"]
+        losers = [call.name for call in calls if call is not winner and call not in kept]
+        self._facts.add_value(_winner_marker(winner), winner.name, drop=losers)
+        self._waits.add_in_flight(1)
+        try:
+            await self._waits.store_facts(winner.name, blocking)
+        finally:
+            self._waits.add_in_flight(-1)
+
+    async def _finish(
+        self,
+        calls: Sequence[DurableCall],
+        blocking: bool,
+        then: Callable[[Sequence[DurableCall], bool], Awaitable[None]] | None = None,
+    ) -> None:
+        """Return when the checkpoint of one of these calls is settled."""
+        if self._decision.is_made:
+            await self._decision.slow_down(blocking)
+        self._decision.raise_if_stopped(blocking)
+        table, interruptions = self._table, self._interruptions
+        task = None if blocking else asyncio.current_task()
+        for call in calls:
+            self._check_kind(call)
+            if task is not None:
+                interruptions.unfinished[call.name] = task
+                interruptions.unreached.discard(call.name)
+        is_cancelled = False
+        try:
+            timers = [] if task is None else interruptions.timers_around(calls[0].name, task)
+            if task is not None and interruptions.is_held(calls, timers):
+                await self._waits.hold(calls, task)
+            if is_cancelled := self._cleanup.stops(calls):
+                if task is None:
+                    self._cleanup.raise_now(True)
+                await self._waits.until_cancelled(calls, task, self._cleanup)
+            if not any(table.is_settled(call.name) for call in calls):
+                await self._settle(calls, task, may_stay=then is None)
+                if task is not None and timers and interruptions.is_held(calls, timers):
+                    await self._waits.hold(calls, task)
+            elif task is not None:
+                await self._waits.take_turn(calls, task)
+            if then is not None:
+                await then(calls, blocking)
+        except BaseException as error:
+            if not (self._decision.is_made or is_cancelled):
+                for call in calls:
+                    self._note_unfinished(call, error, task)
+                if isinstance(error, Exception):
+                    await self._mark_tried(calls[0], blocking)
+            raise
+        finally:
+            for call in calls:
+                interruptions.unfinished.pop(call.name, None)
+
+    def _check_kind(self, call: DurableCall) -> None:
+        stored = self._table.stored.get(call.name)
+        if stored is not None and stored.kind != call.kind and not _is_error(stored):
+            self._decision.fail(call.mismatch(f"it is a {stored.kind!r}, not a {call.kind!r}"))
+
+    def _note_unfinished(
+        self, call: DurableCall, error: BaseException, task: asyncio.Task[Any] | None
+    ) -> None:
+        self._names.note_unfinished(call)
+        if call.name not in self._table.stored and isinstance(error, Exception):
+            self._hashes[call.name] = call.call_hash
+            self._raised.add(call.name, error, task or current_branch(True))
+        elif (
+            task and isinstance(error, asyncio.CancelledError) and not self._context.is_interrupted
+        ):
+            self._interruptions.note_cancelled(call, task)
+
+    async def _mark_tried(self, call: DurableCall, blocking: bool) -> None:
+        """A retry may have another item in this place, which would get the same key."""
+        if call.call_hash and call.name in self._used_keys:
+            with suppress(Exception):  # the call's own error matters more
+                marker = tried_marker(call.name)
+                await self._table.write_value(marker, call.name, blocking, call.call_hash)
+
+    async def _raise_unless_skipped(
+        self, call: ReceiveCall, mismatch: CheckpointMismatch, blocking: bool
+    ) -> None:
+        """Listen for an operator's request to skip a message, without waiting for it."""
+        skip = call.skip_request()
+        if (request := self._table.stored.get(skip.name)) is None:
+            request = await self._waits.poll(skip, blocking)
+        if request is None or request.status != "done":
+            raise CheckpointMismatch(
+                f"{mismatch}. Make the type accept it, or catch CheckpointMismatch. To receive the "
+                "next message instead, replay the execution if it is dead, and then run: timeball "
+                f"execution send {self._context.execution_id} {skip.given_name}"
+            )
+
+    def _raise_stored(self, call: DurableCall, stored: Checkpoint) -> NoReturn:
+        try:
+            error = decode_error(call.name, copied(stored).value, self._context)
+        except CheckpointError as impossible:
+            self._decision.fail(impossible)
+        self._raised.stored[call.name] = error
+        self._names.note_unfinished(call)
+        raise error
+
+    async def _store_error(self, name: str, error: Exception, blocking: bool) -> None:
+        if name in self._raised.stored:  # by another branch
+            return
+        record = encode_error(error, self._context)
+        stored = await self._table.write_value(name, record, blocking, self._hashes.get(name, 0))
+        if stored is None:
+            await self._waits.leave(name, blocking)
+        if not is_raised(stored.value):  # the error came from its first write
+            self._decision.fail(
+                CheckpointMismatch(f"checkpoint {name!r} has raised, but has a value")
+            )
+        if "state" not in record:
+            self._can_resume = False
+            self._waits.wake_parked()  # those that wait for a handover
+            log.warning(
+                "execution %s goes on after checkpoint %r has raised an error that cannot be "
+                "rebuilt, so it will fail if it has to resume; catch the error inside the function",
+                self._context.execution_id,
+                name,
+            )
+        self._decision.raise_if_stopped(blocking)
+
+    async def _mark_error(self, name: str, blocking: bool) -> None:
+        if (marker := marker_of(name)) in self._table.stored:
+            return
+        if await self._table.write_value(marker, name, blocking) is None:
+            await self._waits.leave(marker, blocking)
+        self._decision.raise_if_stopped(blocking)
+        if not self._has_marked:
+            self._has_marked = True
+            log.warning(
+                "execution %s goes on although checkpoint %r has raised in another branch. That "
+                "error is not stored, so its function may run again; if this branch undoes steps "
+                "because of it, move those calls to where the error is caught",
+                self._context.execution_id,
+                name,
+            )
+
+    def _refuse_other_path(self) -> None:
+        """The handler is at its end, so it has made all the calls that it is going to."""
+        error = self._reactions.error(self.execution_id) or self._interruptions.missed_deadline()
+        if error is not None:
+            self._decision.fail(error)
+        self._warn_of_unreached()
+
+    def _warn_of_unreached(self) -> None:
+        # A branch may be cancelled before it has caught up.
+        if not (self._interruptions.unreached or self._cleanup.is_due):
+            self._changes.warn_of_unreached()
+
+    def _has_stored_end(self, name: str) -> bool:
+        """Whether a replay would end this call without a value too."""
+        return name in self._raised.stored or name in self._interruptions.cancelled
+
+    def _queue_last_facts(self) -> None:
+        """A branch may have caught an error and ended, so that no further call stores it."""
+        for name, error in self._raised.caught().items():
+            if "state" in (record := encode_error(error, self._context)):
+                self._facts.add(name, "value", self._hashes.get(name, 0), value=record)
+        self._queue_interruptions(None)
+
+    def _queue_interruptions(self, branch: object) -> None:
+        if (error := self._interruptions.missed_deadline()) is not None:
+            self._decision.record(error)
+        self._interruptions.queue_facts(branch, self._raised.has_open)
+
+    async def _settle(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any] | None, may_stay: bool
+    ) -> None:
+        """Create the checkpoints that are missing, and wait until one is no longer pending."""
+        call, blocking, table = calls[0], task is None, self._table
+        branch, called_s = task or current_branch(True), self._writer.clock()
+        may_stay = may_stay and not blocking and call.name not in table.stored
+        self._raised.note_call(branch)
+        self._waits.add_in_flight(1)
+        try:
+            if task is not None:
+                await asyncio.sleep(0)  # a cancellation that is due comes before the effect
+                self._waits.add_branch(call, task)
+            await self._raised.store(self._store_error, self._mark_error, blocking)
+            self._queue_interruptions(branch)
+            if task is not None and call.kind != "value":
+                timers = self._interruptions.timers_around(call.name, task)
+                self._interruptions.queue_deadlines(timers)
+            self._decision.raise_if_stopped(blocking)
+            await self._waits.store_facts(call.name, blocking)
+            for each in calls:
+                if each.name not in table.stored:
+                    await self._store(each, blocking)
+                if table.is_settled(each.name):
+                    return
+        finally:
+            self._waits.add_in_flight(-1)
+        if (
+            may_stay
+            and (stored := table.stored.get(call.name))
+            and self._waits.may_stay(call, stored)
+        ):
+            await self._waits.stay(call, stored, called_s)
+        else:
+            await self._waits.until_settled(calls, blocking)
+
+    async def _store(self, call: DurableCall, blocking: bool) -> None:
+        """Create a checkpoint. Without room, a child is polled for, and any other call suspends."""
+        fields = self._table.take_unstored(call) if call.kind == "value" else None
+        if fields is None:
+            while call.kind == "value" and self._should_hand_over(blocking):
+                await self._waits.hand_over(call.name, blocking)
+            fields = await self._create(call, blocking)
+        stored = await self._table.write(call, fields, blocking)
+        if stored is None and call.kind == "value":
+            self._table.keep_unstored(call, fields)
+        if stored is None and call.kind != "call":
+            await self._waits.leave(call.name, blocking)
+
+    def _should_hand_over(self, blocking: bool) -> bool:
+        """A handover must not discard all work so far, an error or an open transaction."""
+        if not (self._table.stored and self._can_resume):
+            return False
+        if not (self._table.is_short or self._writer.is_handing_over()):
+            return False
+        return sys.exception() is None and not (blocking and django_transactions())
+
+    async def _create(self, call: DurableCall, blocking: bool) -> Fields:
+        outer = INSIDE.set((self, call.repeats or call.name))
+        try:
+            fields = await call.create(blocking)
+        except CheckpointError as error:
+            self._decision.fail(error)
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                INSIDE.reset(outer)
+        if call.kind == "value":
+            warn_if_sensitive(self._context, "value", call.name, fields["value"])
+        elif call.kind == "call":
+            warn_if_sensitive(self._context, "call", call.name, fields["job"])
+        return fields
+
+    def _forgotten(self, name: str) -> None:
+        if name in self._unawaited:
+            message = f"the durable call {name!r} was never awaited; add `await`"
+            self._decision.record(CheckpointError(message))
+
+
+def _winner_marker(call: DurableCall) -> str:
+    return f"$first-{digest_of(call.name)}"
+
+
+def _is_error(stored: Checkpoint) -> bool:
+    return stored.kind == "value" and is_raised(stored.value)

@@ -1,0 +1,119 @@
+"""A lease's copy of its execution's checkpoints, and the writes that add to it."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.durable.calls import DurableCall, Fields
+from timeball.client.durable.decision import Decision
+from timeball.client.durable.writers import Writer
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    LeaseLost,
+    Overloaded,
+    QueueDraining,
+    from_problem,
+)
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.outcomes import RENEWED_NOTE
+from timeball.client.messages import Checkpoint, CheckpointWrite
+
+log = logging.getLogger("timeball.worker")
+
+_MAX_UNSTORED = 256
+
+
+class Table:
+    """The checkpoints that were delivered or written. `stored` has them by name, oldest first."""
+
+    def __init__(self, writer: Writer, context: ExecutionContext, decision: Decision) -> None:
+        delivered = context.delivery.durable
+        self.stored = {each.name: each for each in delivered.checkpoints} if delivered else {}
+        self._generation = delivered.generation if delivered else 0
+        self.is_short = False
+        """Whether the cluster has asked the run to suspend before it computes a further value."""
+        self.is_refused = False
+        """Whether the cluster has had no room for a write."""
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+
+    def key_of(self, name: str) -> str:
+        """Return the idempotency key of a checkpoint."""
+        text = f"{self._context.idempotency_key}/{self._generation}/{name}"
+        return str(uuid.uuid5(uuid.NAMESPACE_URL, text))
+
+    def take_unstored(self, call: DurableCall) -> Fields | None:
+        """Return the value that an earlier run in this process computed but could not store."""
+        unstored = self._writer.unstored
+        return unstored.pop(self._key_of_value(call), None) if unstored else None
+
+    def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
+        """Keep a function's value for `take_unstored`."""
+        if (unstored := self._writer.unstored) is not None:
+            copy = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
+            unstored[self._key_of_value(call)] = copy
+            if len(unstored) > _MAX_UNSTORED:
+                unstored.popitem(last=False)
+
+    def _key_of_value(self, call: DurableCall) -> str:
+        return f"{self.key_of(call.name)}/{call.call_hash}"
+
+    def is_settled(self, name: str) -> bool:
+        """Whether a checkpoint exists and is not pending."""
+        return (stored := self.stored.get(name)) is not None and stored.status != "pending"
+
+    async def write(self, call: DurableCall, fields: Fields, blocking: bool) -> Checkpoint | None:
+        """Return the stored checkpoint; None if there is no room for it yet."""
+        context = self._context
+        context.raise_if_lost()
+        head = context.execution_id, context.token, call.name, call.kind
+        item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
+        try:
+            result = self._writer.blocking(item) if blocking else await self._writer.awaited(item)
+        except LeaseLost as error:
+            context.lose(error)
+            raise
+        except (InvalidRequest, Conflict) as error:
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {error}")
+        if (stored := result.checkpoint) is not None:
+            if result.verdict == "accepted" and call.kind == "value":
+                stored = replace(stored, value=item.value)
+            if result.renewed:
+                context.notes[RENEWED_NOTE] = True
+            for name in item.drop or ():
+                self.stored.pop(name, None)
+            self.stored[call.name] = stored
+            self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
+            return stored
+        if result.problem is None or result.verdict != "refused":
+            context.lose(f"writing checkpoint {call.name!r} returned {result.verdict!r}")
+            assert context.error is not None
+            raise context.error
+        refusal = from_problem(result.problem)
+        if not isinstance(refusal, Overloaded | QueueDraining):
+            self._decision.fail(f"the cluster has refused checkpoint {call.name!r}: {refusal}")
+        what = "create its child" if call.kind == "call" else f"store checkpoint {call.name!r}"
+        log.warning("execution %s waits to %s: %s", context.execution_id, what, refusal)
+        self.is_refused = True
+        return None
+
+    async def write_value(
+        self, name: str, value: object, blocking: bool, call_hash: int = 0
+    ) -> Checkpoint | None:
+        """Like `write`, for a value that no function has returned."""
+        call = DurableCall(name)
+        call.name, call.kind, call.call_hash = name, "value", call_hash
+        return await self.write(call, {"value": value}, blocking)
+
+
+def copied(stored: Checkpoint) -> Checkpoint:
+    """Copy a checkpoint: the handler may change its value, and middleware may call it again."""
+    if not isinstance(stored.value, dict | list):
+        return stored
+    return replace(stored, value=msgspec.msgpack.decode(msgspec.msgpack.encode(stored.value)))

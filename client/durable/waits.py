@@ -1,0 +1,473 @@
+"""Waits for pending checkpoints, and decides when a run suspends.
+
+A blocking call that must wait suspends at once. An async one parks, and the run suspends when no
+branch can make progress: the handler's task is then cancelled. Until then, parked calls poll.
+A short async sleep may instead stay in the worker, which times it. A call that an earlier run has
+interrupted is *held*: it parks until that happens again, and keeps the run from suspending.
+In concurrent branches a stored outcome also waits for its *turn*, because it may cancel the others,
+which must first get as far as they had.
+
+In a stopping worker or a queue that is short of room, a checkpoint waits likewise instead of
+starting (a *handover*). The run then suspends as soon as no call is in flight, and is due again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+from msgspec.structs import replace
+
+from timeball.client.durable import branches
+from timeball.client.durable.calls import DurableCall
+from timeball.client.durable.cleanup import WHY, Cleanup
+from timeball.client.durable.decision import Decision
+from timeball.client.durable.errors import CheckpointError
+from timeball.client.durable.facts import Facts
+from timeball.client.durable.interruptions import Interruptions
+from timeball.client.durable.table import Table
+from timeball.client.durable.timers import Timer
+from timeball.client.durable.writers import Writer
+from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.exits import is_observed
+from timeball.client.handlers.suspension import Suspended
+from timeball.client.messages import Checkpoint, Suspension
+
+log = logging.getLogger("timeball.worker")
+
+MAX_STAY_MS = 3_000
+"""The longest sleep that may keep its slot."""
+_FIRST_POLL_MS, _MAX_POLL_MS = 250, 30_000
+_FULL_QUEUE_MS = 1_000
+"""How long a run suspends if there is no room for a write, so that its slot can make room."""
+_PROMPT_CHECKS = 8
+"""Loop iterations in which branches may come to rest before they are checked by a timer."""
+_QUIET_CHECKS = 3
+"""Loop iterations for which several branches must rest: done callbacks may still be queued."""
+_TURN_CHECKS = 32
+"""Loop iterations after which a stored outcome no longer waits for branches that are working."""
+_SAME_TIME_MS = 250
+"""Stored outcomes that are this close take their turn together."""
+_MAX_CHECK_S = 0.25
+_WARN_S = 60.0
+
+
+class _Parked(NamedTuple):
+    names: Sequence[str]
+    task: asyncio.Task[Any]
+    is_held: bool = False
+    turn_ms: int = 0
+    """When the stored outcome that waits for its turn has ended."""
+
+
+class Waits:
+    """The calls of one lease that are in flight or parked."""
+
+    def __init__(
+        self,
+        writer: Writer,
+        context: ExecutionContext,
+        decision: Decision,
+        table: Table,
+        facts: Facts,
+        interruptions: Interruptions,
+    ) -> None:
+        self.before_suspending: Callable[[], None] = lambda: None
+        """Called when the branches are at rest, to queue facts."""
+        self.on_suspending: Callable[[], None] = lambda: None
+        """Called when the run suspends for its waits, so it has replayed all that it can."""
+        self._facts = facts
+        self._interruptions = interruptions
+        self._writer = writer
+        self._context = context
+        self._decision = decision
+        self._table = table
+        self._lock = threading.Condition()
+        self._in_flight = 0
+        """Calls that are running their function or writing."""
+        self._parked: dict[asyncio.Future[None], _Parked] = {}
+        self._held = self._quiet = 0
+        self.replayed_ms = 0
+        """The cluster's time up to which stored outcomes have had their turn."""
+        self._to_cancel: dict[asyncio.Task[Any], Cleanup] = {}
+        """The branches that have come to where their job was cancelled."""
+        self._staying = 0
+        """Parked sleeps that keep the run from suspending."""
+        self._leaving = 0
+        """Checkpoints that wait for a handover."""
+        self._recording: set[asyncio.Task[None]] = set()
+        """The writes that no call waits for. They count as in flight."""
+        self._branches: set[asyncio.Task[Any]] = set()
+        """The tasks that have made calls that were not replayed."""
+        self._watcher: asyncio.Handle | None = None
+        self._warn_at_s: float | None = None
+        self._drained: asyncio.Future[None] | None = None
+
+    @property
+    def has_unfinished_calls(self) -> bool:
+        """Whether any call is in flight or parked."""
+        return self._in_flight > len(self._recording) or bool(self._parked)
+
+    def add_in_flight(self, change: int) -> None:
+        """Count a call that begins (1) or ends (-1) work that a suspension must wait for."""
+        with self._lock:
+            self._in_flight += change
+            if self._in_flight:
+                return
+            self._lock.notify_all()
+        if (drained := self._drained) is not None:
+            post(drained.get_loop(), _resolve, drained)
+        elif (parked := next(iter(self._parked), None)) is not None:
+            post(parked.get_loop(), self._watch_soon, parked.get_loop())
+
+    async def drain(self) -> None:
+        """Wait until no call is in flight."""
+        while self._in_flight and not self._context.is_interrupted:
+            self._drained = asyncio.get_running_loop().create_future()
+            await self._drained
+
+    def wake_parked(self) -> None:
+        """Let the parked calls check whether they must go on waiting; from any thread."""
+        for future in list(self._parked):
+            if not future.done():
+                post(future.get_loop(), _resolve, future)
+
+    def add_branch(self, call: DurableCall, task: asyncio.Task[Any]) -> None:
+        """Note a task whose call is not simply replayed. Fail if it is in a race."""
+        self._branches.add(task)
+        self._fail_if_raced(task, call.name)
+        self._decision.raise_if_stopped(False)
+
+    def _fail_if_raced(self, task: asyncio.Task[Any], name: str) -> None:
+        if race := branches.race_around(task):
+            self._decision.record(
+                CheckpointError(
+                    f"the durable call {name!r} is inside {race}, and a replay could pick another "
+                    "winner. To wait for the first of several messages, children or sleeps, use "
+                    "`await run.first(…)`. To wait for all, use gather or TaskGroup"
+                )
+            )
+
+    async def store_facts(self, name: str, blocking: bool) -> None:
+        """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
+        if self._facts.collect():
+            if not await self._facts.store(blocking):
+                await self.leave(name, blocking)
+            self._decision.raise_if_stopped(blocking)
+
+    # --- pending checkpoints -----------------------------------------------------------------
+
+    async def until_settled(self, calls: Sequence[DurableCall], blocking: bool) -> None:
+        """Wait until the checkpoint of one of these calls exists and is no longer pending."""
+        poll_ms, names = _FIRST_POLL_MS, [call.name for call in calls]
+        while not any(map(self._table.is_settled, names)):
+            if blocking:
+                self._suspend_blocking(names)
+            if wait_ms := min(poll_ms, self._time_left_ms(names)):
+                await self._park(names, wait_ms)
+            poll_ms = min(2 * poll_ms, _MAX_POLL_MS)
+            for call in calls:
+                await self.poll(call, blocking)
+
+    def _time_left_ms(self, names: Sequence[str]) -> float:
+        pending = filter(None, map(self._table.stored.get, names))
+        times_ms = [each.remaining_ms for each in pending if each.remaining_ms is not None]
+        return min(times_ms, default=math.inf)
+
+    async def hold(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+        """Wait for what has interrupted these calls in an earlier run. That may cancel them."""
+        interruptions, names = self._interruptions, [call.name for call in calls]
+        self._branches.add(task)
+        self._held += 1
+        try:
+            while interruptions.is_held(calls, interruptions.timers_around(names[0], task)):
+                await self._park(names, _MAX_POLL_MS, is_held=True)
+        finally:
+            self._held -= 1
+
+    async def until_cancelled(
+        self, calls: Sequence[DurableCall], task: asyncio.Task[Any], cleanup: Cleanup
+    ) -> NoReturn:
+        """Wait until all branches have replayed what they can; the handler is then cancelled."""
+        self._branches.add(task)
+        self._to_cancel[task] = cleanup
+        try:
+            while True:
+                await self._park([call.name for call in calls], _MAX_POLL_MS)
+        finally:
+            del self._to_cancel[task]
+
+    def _cancel(self, roots: set[asyncio.Task[Any]]) -> None:
+        """Cancel the handler's task, and later the branches that this has not reached."""
+        cleanup = next(iter(self._to_cancel.values()))
+        for task in list(self._to_cancel if cleanup.has_begun else roots):
+            task.cancel(WHY)
+        cleanup.has_begun = True
+
+    async def take_turn(self, calls: Sequence[DurableCall], task: asyncio.Task[Any]) -> None:
+        """Wait until the outcomes that came before the first of these have been replayed."""
+        names = [call.name for call in calls if self._table.is_settled(call.name)]
+        end_ms = min(self._table.stored[name].end_ms for name in names)
+        if end_ms <= self.replayed_ms:
+            return
+        if branches.is_alone(task):
+            self.replayed_ms = end_ms + _SAME_TIME_MS
+            return
+        self._branches.add(task)
+        self._held += 1
+        try:
+            while end_ms > self.replayed_ms:
+                await self._park(names, _MAX_POLL_MS, is_held=True, turn_ms=end_ms)
+        finally:
+            self._held -= 1
+
+    async def poll(self, call: DurableCall, blocking: bool) -> Checkpoint | None:
+        """Return the current state of a wait, as `Table.write` does."""
+        self.add_in_flight(1)
+        try:
+            return await self._table.write(call, call.poll(), blocking)
+        finally:
+            self.add_in_flight(-1)
+
+    async def _park(self, names: Sequence[str], wait_ms: float, **how: Any) -> None:
+        self._decision.raise_if_stopped(False)
+        task = asyncio.current_task()
+        assert task is not None
+        loop = asyncio.get_running_loop()
+        woken: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(wait_ms / 1_000, _resolve, woken)
+        self._parked[woken] = _Parked(names, task, **how)
+        self._watch_soon(loop)
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            del self._parked[woken]
+            if self._parked:  # if this call was cancelled, its branch may end without another
+                self._watch_soon(loop)
+        self._decision.raise_if_stopped(False)
+
+    # --- short sleeps ------------------------------------------------------------------------
+
+    def may_stay(self, call: DurableCall, stored: Checkpoint) -> bool:
+        """Whether a new async call is a sleep that keeps its slot."""
+        if call.kind != "sleep" or stored.status != "pending":
+            return False
+        is_short = 0 < call.poll().get("delay_ms", 0) <= MAX_STAY_MS
+        return is_short and self._writer.may_stay(self._context)
+
+    async def stay(self, call: DurableCall, stored: Checkpoint, called_s: float) -> None:
+        """Sleep from the time of the call. The task goes on while the end is being stored."""
+        clock = self._writer.clock
+        ends_s = called_s + call.poll()["delay_ms"] / 1_000
+        due_s = clock() + (stored.remaining_ms or 0) / 1_000
+        self._staying += 1
+        try:
+            while (left_s := ends_s - clock()) > 1e-6:  # a timer may fire early
+                await self._park([call.name], 1_000 * left_s)
+        finally:
+            self._staying -= 1
+        self._record(self._record_end(call, due_s - clock()))
+        self._table.stored[call.name] = replace(stored, status="done", remaining_ms=None)
+
+    async def _record_end(self, call: DurableCall, after_s: float) -> None:
+        """If this fails, the sleep stays pending, and a replay finds it due."""
+        await asyncio.sleep(after_s)
+        with suppress(Exception, Suspended):
+            await self._table.write(call, call.poll(), False)
+
+    def _record(self, writing: Coroutine[Any, Any, None]) -> None:
+        self.add_in_flight(1)
+        task = asyncio.Task(writing)  # `create_task` would make it one of the handler's branches
+        self._recording.add(task)
+        task.add_done_callback(self._recorded)
+
+    def _recorded(self, task: asyncio.Task[None]) -> None:
+        self._recording.discard(task)
+        self.add_in_flight(-1)
+
+    # --- suspending --------------------------------------------------------------------------
+
+    async def leave(self, name: str, blocking: bool) -> NoReturn:
+        """Suspend, because there is no room for a call that is in flight."""
+        while True:
+            await self.hand_over(name, blocking)
+
+    async def hand_over(self, name: str, blocking: bool) -> None:
+        """Suspend instead of starting a call that is in flight. Returns if it is woken first."""
+        self._leaving += 1
+        self.add_in_flight(-1)
+        try:
+            if blocking:
+                self._suspend_blocking([name])
+            await self._park([name], _MAX_POLL_MS)
+        finally:
+            self.add_in_flight(1)
+            self._leaving -= 1
+
+    def _watch_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+        self._quiet = 0
+        self._watcher = loop.call_soon(self._watch, loop, 0)
+
+    def _watch(self, loop: asyncio.AbstractEventLoop, checks: int) -> None:
+        """Repeat an earlier interruption, or suspend, as soon as the branches have come to rest."""
+        decision = self._decision
+        if decision.has_ended or decision.is_made or self._context.is_interrupted:
+            return
+        is_busy = self._in_flight or (self._staying and not self._leaving)
+        if not self._parked or (is_busy and not self._held):
+            return
+        self._branches = {task for task in self._branches if not task.done()}
+        roots = set(map(branches.root_of, self._branches))
+        is_enqueuing = (started := self._context.started_work) is not None and started.in_flight
+        is_overdue = self._leaving > 0 and checks >= _PROMPT_CHECKS and not is_enqueuing
+        is_resting = not is_busy and (is_overdue or not self._is_working(loop, roots))
+        action = self._next_action(roots, is_resting, is_overdue, checks)
+        self._quiet = 0 if action is None else self._quiet + 1
+        if action is not None and (
+            self._quiet > _QUIET_CHECKS or all(map(branches.is_alone, roots))
+        ):
+            self._quiet = checks = 0
+            action()
+        elif action is None and not self._held:
+            self._warn_if_held(loop.time())
+        if checks < (_TURN_CHECKS if self._held else _PROMPT_CHECKS) or self._quiet:
+            self._watcher = loop.call_soon(self._watch, loop, checks + 1)
+        else:
+            delay_s = min(0.001 * (checks - _PROMPT_CHECKS + 1) ** 2, _MAX_CHECK_S)
+            self._watcher = loop.call_later(delay_s, self._watch, loop, checks + 1)
+
+    def _next_action(
+        self, roots: set[asyncio.Task[Any]], is_resting: bool, is_overdue: bool, checks: int
+    ) -> Callable[[], None] | None:
+        """Choose the earliest of the stored events that are left, and else the suspension."""
+        timers = self._timers() if is_resting or self._held else []
+        if is_resting and is_overdue:
+            return partial(self._suspend, roots, timers)
+        turns = [each for each in self._parked.values() if each.turn_ms]
+        turns_ms = sorted(each.turn_ms for each in turns)
+        free = [x for x in timers if not any(branches.encloses(x, each.task) for each in turns)]
+        timer = self._interruptions.next_to_fire(free)
+        if turns and (timer is None or turns_ms[0] <= self._interruptions.end_of(timer)[0]):
+            # A wide fan-out takes its turns in groups, so that a replay stays linear.
+            give = partial(self._give_turn, turns_ms[len(turns) // 8] + _SAME_TIME_MS)
+            return give if is_resting or checks >= _TURN_CHECKS else None
+        if timer is not None:
+            is_ready = is_resting or not self._is_working_within(timer)
+            return partial(self._expire, timer) if is_ready else None
+        if not is_resting:
+            return None
+        if self._to_cancel and not self._leaving:
+            return partial(self._cancel, roots)
+        if not self._held:
+            return partial(self._suspend, roots, timers)
+        may_end_soon = timers or self._time_left_ms(self._waits()) <= MAX_STAY_MS
+        return None if may_end_soon else self._give_up
+
+    def _expire(self, timer: Timer) -> None:
+        timer.expire()
+        self._wake_held()
+
+    def _give_up(self) -> None:
+        held = [name for each in self._parked.values() if each.is_held for name in each.names]
+        if (error := self._interruptions.give_up(held)) is not None:
+            self._decision.record(error)
+        self._wake_held()
+
+    def _is_working(self, loop: asyncio.AbstractEventLoop, roots: set[asyncio.Task[Any]]) -> bool:
+        if any(future.done() for future in self._parked):
+            return True
+        if not is_observed(loop):  # a plain handler's own: any timer but ours may be a deadline
+            live = [each for each in getattr(loop, "_scheduled", ()) if not each.cancelled()]
+            if len(live) > len(self._parked):
+                return True
+        return branches.is_working(roots | self._branches, self._parked)
+
+    def _is_working_within(self, timer: Timer) -> bool:
+        enclosed = {task for task in self._branches if branches.encloses(timer, task)}
+        return branches.is_working(enclosed | {timer.task}, self._parked)
+
+    def _timers(self) -> list[Timer]:
+        """Return the timers around the parked calls."""
+        parked = sorted(self._parked.values(), key=lambda each: min(each.names))
+        around = self._interruptions.timers_around
+        return list({timer: None for x in parked for timer in around(min(x.names), x.task)})
+
+    def _waits(self) -> list[str]:
+        return [name for each in self._parked.values() if not each.is_held for name in each.names]
+
+    def _wake_held(self) -> None:
+        for future, parked in self._parked.items():
+            if parked.is_held and not parked.turn_ms:
+                _resolve(future)
+
+    def _give_turn(self, until_ms: int) -> None:
+        self.replayed_ms = max(self.replayed_ms, until_ms)
+        for future, parked in sorted(self._parked.items(), key=lambda pair: pair[1].turn_ms):
+            if 0 < parked.turn_ms <= until_ms:
+                _resolve(future)
+
+    def _suspend(self, roots: set[asyncio.Task[Any]], timers: list[Timer]) -> None:
+        for parked in self._parked.values():  # a race may have begun after its calls did
+            self._fail_if_raced(parked.task, parked.names[0])
+        if self._decision.error is not None:
+            return
+        deadlines = self._interruptions.queue_deadlines(timers)
+        self.before_suspending()
+        if self._facts.collect() and not self._table.is_refused:
+            self._record(self._store_last_facts())
+            return
+        for future in [*roots, *self._parked]:
+            future.cancel("the execution suspends")
+        self._decision.suspend(self._waiting_for([*self._parked_names(), *deadlines]))
+
+    async def _store_last_facts(self) -> None:
+        with suppress(Exception, Suspended):  # the decision or the context has the error
+            await self._facts.store(False)
+
+    def _warn_if_held(self, now_s: float) -> None:
+        if self._warn_at_s is None:
+            self._warn_at_s = now_s + _WARN_S
+        elif now_s >= self._warn_at_s:
+            self._warn_at_s = math.inf
+            log.warning(
+                "execution %s waits for %r but cannot suspend, because another of its branches is "
+                "still running; it keeps its slot, and the wait counts towards timeout_ms",
+                self._context.execution_id,
+                self._parked_names()[0],
+            )
+
+    def _suspend_blocking(self, names: list[str]) -> NoReturn:
+        decision = self._decision
+        with self._lock:
+            if (earlier := decision.suspension) is not None and earlier.waiting_for:
+                decision.suspend(self._waiting_for([*earlier.waiting_for, *names]), earlier)
+            decision.suspend(self._waiting_for([*names, *self._parked_names()]))
+            while self._in_flight and not self._context.is_interrupted:  # those of other threads
+                self._lock.wait(_MAX_CHECK_S)
+        decision.raise_if_made()
+        raise AssertionError("a suspension or an error is recorded")
+
+    def _parked_names(self) -> list[str]:
+        return [name for each in list(self._parked.values()) for name in each.names]
+
+    def _waiting_for(self, names: list[str]) -> Suspension:
+        if self._leaving:
+            return self._decision.report(delay_ms=_FULL_QUEUE_MS if self._table.is_refused else 0)
+        if all(name in self._table.stored for name in names):
+            self.on_suspending()
+            return self._decision.report(waiting_for=names)
+        return self._decision.report(delay_ms=_FULL_QUEUE_MS)
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

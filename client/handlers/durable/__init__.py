@@ -1,1 +1,0 @@
-"""What a handler sees of durable tasks. `tasks.durable` implements it."""

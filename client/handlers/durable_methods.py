@@ -1,0 +1,245 @@
+"""The durable calls of an `ExecutionContext`, in their async and blocking forms."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from datetime import datetime
+from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
+
+from timeball.client.handlers.suspension import Snooze
+from timeball.client.messages import CheckpointKind, Delivery, NewJob, Suspension
+from timeball.client.times import Duration
+from timeball.client.workflows.steps import Step
+
+P = ParamSpec("P")
+T = TypeVar("T")
+D = TypeVar("D")
+
+INSIDE: ContextVar[tuple[Durable, str] | None] = ContextVar("timeball_checkpoint", default=None)
+"""The run and the name of the checkpoint whose function is running."""
+UNCHECKED: ContextVar[bool] = ContextVar("timeball_unchecked", default=False)
+"""Whether calls are made without a hash."""
+COLLECTING: ContextVar[bool] = ContextVar("timeball_collecting", default=False)
+"""Whether a plain function is making the async calls that it passes to `first`."""
+
+
+class Durable(Protocol):
+    """The durable state of one lease; see `durable.run.DurableRun`."""
+
+    execution_id: str
+
+    @property
+    def suspension(self) -> Suspension | None: ...
+    def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
+    def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
+    def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
+    def key_of(self, name: str) -> str: ...
+    def restart(self, value: Any, value_type: Any) -> NoReturn: ...
+    def restart_value(self, value_type: Any, default: Any) -> Any: ...
+    def expect(self, snooze: Snooze) -> None: ...
+    def suspend(self, suspension: Suspension) -> None: ...
+    def refuse_in_checkpoint(self, what: str) -> None: ...
+    def check(self) -> None: ...
+    async def drain(self) -> None: ...
+    def end(self, outcome: T) -> T | BaseException: ...
+    def rewind(self) -> None: ...
+
+
+class DurableMethods:
+    """The methods of `ExecutionContext` for durable tasks."""
+
+    __slots__ = ()
+
+    durable: Durable | None
+    delivery: Delivery
+
+    def start_durable(self) -> Durable:
+        """Return `durable`, which is created on first use (for the worker)."""
+        raise NotImplementedError
+
+    @overload
+    def checkpoint(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def checkpoint(
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    def checkpoint(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call a function and store its value, or return the value that is stored under `name`.
+
+        The function may be async or plain; a plain one runs in a thread. Its return annotation is
+        the value's type. Its error is stored only if the task goes on to another durable call. It
+        may run again until its outcome is stored, so give its side effects the `checkpoint_key`.
+
+        Raises:
+            CheckpointError: The value cannot be stored, or the call could not be replayed.
+            CheckpointMismatch: The stored value does not fit the annotation, or `name` repeats and
+                its value was stored for other arguments.
+        """
+        return self.start_durable().start("value", False, name, function, args, kwargs)
+
+    def sleep(self, name: str, duration_ms: Duration | datetime, /) -> Coroutine[Any, Any, None]:
+        """Suspend for milliseconds or a timedelta from the first call, or until a datetime."""
+        call: Coroutine[Any, Any, None] = self.start_durable().start(
+            "sleep", False, name, duration_ms
+        )
+        return call
+
+    @overload
+    def receive(
+        self, name: str, value_type: type[T], /, *, timeout_ms: Duration | None = None
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def receive(
+        self, name: str, value_type: Any = ..., /, *, timeout_ms: Duration | None = None
+    ) -> Coroutine[Any, Any, Any]: ...
+    def receive(
+        self, name: str, value_type: Any = Any, /, *, timeout_ms: Duration | None = None
+    ) -> Any:
+        """Return the value of the next message of this name. Suspend until there is one.
+
+        Raises:
+            ReceiveTimeout: None arrived within `timeout_ms` of the first call.
+            CheckpointMismatch: The message does not fit `value_type`. It counts as received.
+        """
+        return self.start_durable().start("receive", False, name, value_type, timeout_ms)
+
+    @overload
+    def call(
+        self, name: str, job: Step[T], /, *, inherit: bool = False
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self, name: str, job: NewJob, /, *, inherit: bool = False
+    ) -> Coroutine[Any, Any, Any]: ...
+    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
+        """Create a child job exactly once, suspend until it ends, and return its result.
+
+        `job` is ``task.step(…)`` or a `NewJob`. Raises `ChildFailed` if it does not succeed.
+        With `inherit`, the child gets this job's key and priority, unless it has its own.
+        """
+        return self.start_durable().start("call", False, name, job, inherit)
+
+    def first(self, *waits: Awaitable[Any]) -> Coroutine[Any, Any, tuple[str, Any]]:
+        """Wait for the first of several `receive`, `call` or `sleep`. Return its name and outcome.
+
+        Pass the calls without `await`. The winner is stored, and raises as it would alone. The
+        others are withdrawn: their messages stay unread, and their children are cancelled.
+        """
+        winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
+        return winner
+
+    def unchecked(self) -> AbstractContextManager[None]:
+        """In a `with` block, calls get their stored outcome even if their arguments differ."""
+        return _setting(UNCHECKED)
+
+    def restart(self, value: Any = None, *, value_type: Any = None) -> NoReturn:
+        """Drop all checkpoints and run the handler again from the top, for an endless loop.
+
+        Unread messages are kept. `value` and `value_type` are as in `Client.send_message`, and the
+        next run reads the value with `restart_value`. This never returns, and needs no `await`.
+        """
+        self.start_durable().restart(value, value_type)
+
+    @overload
+    def restart_value(self, value_type: type[T], default: D, /) -> T | D: ...
+    @overload
+    def restart_value(self, value_type: Any, default: Any, /) -> Any: ...
+    def restart_value(self, value_type: Any, default: Any, /) -> Any:
+        """Return the value of the last `restart`, or `default` if there has been none."""
+        return self.start_durable().restart_value(value_type, default)
+
+    @property
+    def sync(self) -> BlockingCalls:
+        """The durable calls for a plain function: ``run.sync.sleep("pause", 60_000)``."""
+        return BlockingCalls(self.start_durable())
+
+    @property
+    def suspending(self) -> bool:
+        """Whether the handler is unwinding because its execution suspends."""
+        return self.durable is not None and self.durable.suspension is not None
+
+    @property
+    def cleaning_up(self) -> bool:
+        """Whether the job is cancelled, and this run replays only to clean up."""
+        return self.delivery.durable is not None and self.delivery.durable.cancelled
+
+    @property
+    def checkpoint_key(self) -> str:
+        """In a checkpoint's function: a UUID that is the same each time that function runs."""
+        inside = INSIDE.get()
+        if inside is None or inside[0] is not self.durable:
+            raise RuntimeError("checkpoint_key exists only inside the function of a checkpoint")
+        return inside[0].key_of(inside[1])
+
+
+class BlockingCalls:
+    """`ExecutionContext.sync`: the durable calls of a handler in a thread or process."""
+
+    __slots__ = ("_durable",)
+
+    def __init__(self, durable: Durable) -> None:
+        self._durable = durable
+
+    @overload
+    def checkpoint(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    def checkpoint(
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    def checkpoint(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Like `ExecutionContext.checkpoint`. A plain function runs in this thread."""
+        return self._durable.start("value", True, name, function, args, kwargs)
+
+    def sleep(self, name: str, duration_ms: Duration | datetime, /) -> None:
+        """Like `ExecutionContext.sleep`."""
+        self._durable.start("sleep", True, name, duration_ms)
+
+    @overload
+    def receive(
+        self, name: str, value_type: type[T], /, *, timeout_ms: Duration | None = None
+    ) -> T: ...
+    @overload
+    def receive(
+        self, name: str, value_type: Any = ..., /, *, timeout_ms: Duration | None = None
+    ) -> Any: ...
+    def receive(
+        self, name: str, value_type: Any = Any, /, *, timeout_ms: Duration | None = None
+    ) -> Any:
+        """Like `ExecutionContext.receive`."""
+        return self._durable.start("receive", True, name, value_type, timeout_ms)
+
+    @overload
+    def call(self, name: str, job: Step[T], /, *, inherit: bool = False) -> T: ...
+    @overload
+    def call(self, name: str, job: NewJob, /, *, inherit: bool = False) -> Any: ...
+    def call(self, name: str, job: Step[Any] | NewJob, /, *, inherit: bool = False) -> Any:
+        """Like `ExecutionContext.call`."""
+        return self._durable.start("call", True, name, job, inherit)
+
+    def first(self, waits: Callable[[], Iterable[Awaitable[Any]]], /) -> tuple[str, Any]:
+        """Like `ExecutionContext.first`, with a function that returns the async calls."""
+        if not callable(waits):
+            raise TypeError('write run.sync.first(lambda: [run.receive("a"), run.receive("b")])')
+        with _setting(COLLECTING):
+            calls = list(waits())
+        winner: tuple[str, Any] = self._durable.first(calls, True)
+        return winner
+
+
+@contextmanager
+def _setting(flag: ContextVar[bool]) -> Iterator[None]:
+    outer = flag.set(True)
+    try:
+        yield
+    finally:
+        flag.reset(outer)

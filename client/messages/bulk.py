@@ -1,0 +1,121 @@
+"""Requests that preview and start bulk actions, and the responses that show them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from timeball.client.messages.base import MAX_INDEX, Answer, Instant, QueueName, Request
+from timeball.client.messages.executions import UnfinishedFilterState
+
+BulkKind = Literal["cancel", "empty", "run_now", "retry", "move"]
+"""What a bulk action does. `empty` cancels all waiting executions of one queue."""
+BulkFilterState = Literal[UnfinishedFilterState, "dead"]
+BulkState = Literal["running", "finished", "stopped", "failed"]
+
+
+class BulkFilter(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """The conditions of a search, and ranges of creation and due times. All of them must match.
+
+    `state` defaults to "dead" for a retry, and otherwise to "unfinished". A time range includes its
+    start and excludes its end.
+    """
+
+    q: str | None = None
+    text: str | None = None
+    arg: str | None = None
+    queue: QueueName | None = None
+    task: str | None = None
+    job: str | None = None
+    workflow: str | None = None
+    state: BulkFilterState | None = None
+    tag: str | None = None
+    worker: str | None = None
+    error_type: str | None = None
+    idempotency_key: str | None = None
+    partition_key: str | None = None
+    concurrency_key: str | None = None
+    finished_after: Instant | None = None
+    finished_before: Instant | None = None
+    created_after: Instant | None = None
+    created_before: Instant | None = None
+    due_after: Instant | None = None
+    due_before: Instant | None = None
+
+
+class BulkSelection(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """An action and the executions that it applies to. Only a move has `to_queue`.
+
+    Only a cancel has `force`, which skips or ends clean-ups.
+    """
+
+    action: BulkKind
+    filter: BulkFilter
+    to_queue: QueueName | None = None
+    force: bool = False
+
+
+class PreviewBulk(BulkSelection, frozen=True, kw_only=True):
+    """Body of `POST /v1/bulk/preview`."""
+
+    cursor: str | None = None
+
+
+class StartBulk(BulkSelection, frozen=True, kw_only=True):
+    """Body of `POST /v1/bulk`. `expected` is the preview's `matched`, to show progress against."""
+
+    expected: Annotated[int, Meta(ge=0, le=MAX_INDEX)] | None = None
+
+
+class LeftAlone(Answer, frozen=True):
+    """How many matches a bulk action leaves unchanged for one reason. `detail` explains it."""
+
+    reason: str
+    count: int
+    detail: str
+
+
+class BulkCounts(Answer, frozen=True, kw_only=True):
+    """Each match is counted in `changed` or in `left_alone`.
+
+    `asked_to_stop` is the part of `changed` that is running or cleans up: it may still succeed.
+    """
+
+    matched: int
+    changed: int
+    asked_to_stop: int
+    left_alone: list[LeftAlone]
+
+
+class BulkPreview(BulkCounts, frozen=True, kw_only=True):
+    """What a bulk action would do now, given enough room. With a `cursor`, only a part of it."""
+
+    cursor: str | None = None
+
+
+class BulkAction(BulkCounts, frozen=True, kw_only=True):
+    """A bulk action, with its counts so far.
+
+    `detail` says what it waits for, who stopped it or why it failed. `key_name` is the API key that
+    started it, and `expected` the number of matches in that client's preview.
+    """
+
+    bulk_id: str
+    action: BulkKind
+    filter: dict[str, Any]
+    to_queue: str | None
+    state: BulkState
+    detail: str
+    key_name: str | None
+    started_at: str
+    finished_at: str | None
+    expected: int | None
+    force: bool = False
+
+
+class BulkActionList(Answer, frozen=True, kw_only=True):
+    """The bulk actions that the cluster remembers, newest first."""
+
+    actions: list[BulkAction]
+    applied_index: int

@@ -1,0 +1,274 @@
+"""Messages of durable tasks: checkpoints, suspensions, and messages to executions."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    MAX_DELAY_MS,
+    MAX_INSTANT_MS,
+    Answer,
+    ExecutionStateName,
+    Key,
+    NamedQueue,
+    Problem,
+    Request,
+    Token,
+)
+from timeball.client.messages.jobs import NewJob
+
+MAX_CHECKPOINTS = 10_000
+"""Maximum number of checkpoints of one execution."""
+MAX_CHECKPOINT_BYTES = 4 * 1024 * 1024
+"""Maximum size of the checkpoints of one execution, and also of its unread messages."""
+MAX_CHECKPOINT_NAME = 255
+"""Maximum length of the name of a checkpoint or a message."""
+RESTART_CHECKPOINT = "$restart"
+"""The name of the checkpoint that holds the value of a restart."""
+INTERRUPTED = "$cancelled"
+"""The error type of the checkpoints that were pending when their execution was cancelled."""
+
+CheckpointName = Annotated[str, Meta(min_length=1, max_length=MAX_CHECKPOINT_NAME)]
+CheckpointKind = Literal["value", "sleep", "receive", "call"]
+"""A stored value, or a wait for a time, a message or a child job."""
+CheckpointStatus = Literal["pending", "done", "timed_out", "failed"]
+"""Only a receive times out. Only a call or an interrupted wait fails. Only "pending" changes."""
+_DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
+_Names = Annotated[list[CheckpointName], Meta(max_length=MAX_CHECKPOINTS)]
+_TimeMs = Annotated[int, Meta(ge=0, le=MAX_INSTANT_MS)]
+MAX_UNREAD_MESSAGES = 1_000
+"""Maximum number of messages that wait for one execution to receive them."""
+
+
+RANDOM_ID_PREFIX = "random:"
+"""Starts a message id that a client has made up, and repeats only in its own retries."""
+
+
+class CheckpointWrite(Request, frozen=True, omit_defaults=True):
+    """Creates a checkpoint, or returns the one that has this name. A repeat serves as a poll.
+
+    - `value` stores `value`
+    - `sleep` is done after `delay_ms`, or at `until_ms`
+    - `receive` takes a message named `message` (default: `name`), or times out after `timeout_ms`
+    - `call` creates `job`, and ends with it; with `inherit`, the child gets its parent's
+      concurrency key and priority
+
+    `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
+    checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
+    """
+
+    execution_id: str
+    token: Token
+    name: CheckpointName
+    kind: CheckpointKind = "value"
+    value: Any = None
+    delay_ms: _DelayMs | None = None
+    until_ms: _TimeMs | None = None
+    message: CheckpointName | None = None
+    timeout_ms: _DelayMs | None = None
+    job: NewJob | None = None
+    call_hash: Annotated[int, Meta(ge=0, le=2**53 - 1)] = 0
+    drop: _Names | None = None
+    inherit: bool = False
+
+
+class CheckpointWrites(Request, frozen=True):
+    """A batch of checkpoints to write, in order."""
+
+    items: Annotated[list[CheckpointWrite], Meta(min_length=1, max_length=MAX_BATCH)]
+
+
+class ChildError(Answer, frozen=True, omit_defaults=True):
+    """How the child of a failed call ended, and the error of its last attempt."""
+
+    state: ExecutionStateName
+    reason: str = ""
+    error_type: str = ""
+    message: str = ""
+    backtrace: str = ""
+    other_queue: bool = False
+    """Tells a worker that the child's queue is not the parent's, whose error must not repeat it."""
+
+
+class Checkpoint(Answer, frozen=True, omit_defaults=True):
+    """A stored checkpoint, as a worker gets it.
+
+    `value` is the stored value, the message's value or the child's result, exactly as it was sent;
+    see `split_result`. `remaining_ms` is the time until a pending checkpoint's deadline, if it has
+    one. Measure it from the arrival of the response.
+    """
+
+    name: str
+    kind: CheckpointKind
+    status: CheckpointStatus
+    value: Any = None
+    remaining_ms: int | None = None
+    message: str = ""
+    """The name of the message that a receive takes."""
+    child_id: str = ""
+    """The execution id of a call's child."""
+    error: ChildError | None = None
+    call_hash: int = 0
+    end_ms: int = 0
+    """The cluster's time at which it has ended, or its deadline while it is pending."""
+
+
+class Durable(Answer, frozen=True):
+    """The checkpoints of a delivered execution, in the order in which they were created.
+
+    `generation` increases with each restart, and with each replay from a checkpoint.
+    """
+
+    generation: int
+    checkpoints: list[Checkpoint]
+    warnings: tuple[str, ...] = ()
+    """Those that the execution already has, which a worker need not log again."""
+    cancelled: bool = False
+    """It resumes only to clean up. Its waits have failed with the error type `INTERRUPTED`."""
+
+
+class CheckpointResult(Answer, frozen=True, omit_defaults=True):
+    """The result of one write. `status` is the HTTP status that it would have had on its own.
+
+    - `accepted` (200): `checkpoint` was created; one of the kind `value` omits its value
+    - `duplicate` (200): `checkpoint` existed already; use it, whatever was sent
+    - `refused`: nothing was stored, and `problem` says why; the lease continues
+    - `stale`, `finished`, `unknown`: as in `Report`
+    """
+
+    execution_id: str
+    verdict: Literal["accepted", "duplicate", "refused", "stale", "finished", "unknown"]
+    status: int
+    checkpoint: Checkpoint | None = None
+    problem: Problem | None = None
+    suspend: bool = False
+    """Suspend instead of computing a further value: room is short, or a clean-up is to follow."""
+    renewed: bool = False
+    """The execution has made progress, so this attempt now counts as its first."""
+
+
+class CheckpointResults(Answer, frozen=True):
+    """The results of a batch of writes, in request order.
+
+    If their values are too large for one response, the last results are missing. Send those items
+    again.
+    """
+
+    results: list[CheckpointResult]
+
+
+class Suspension(Request, frozen=True, omit_defaults=True):
+    """Ends a lease without using an attempt. Exactly one of four fields says when to resume.
+
+    - `waiting_for`: when any of these checkpoints is no longer pending
+    - `delay_ms`: after this long; `drop` is then as in `CheckpointWrite`
+    - `restart`: at once, in a new generation whose only checkpoint, "$restart", holds `value`
+    - `cleaned_up`: never, because a cancelled execution has finished its clean-up
+
+    `started_ms`, `output`, `progress` and `warnings` are as in `Success`.
+    """
+
+    execution_id: str
+    token: Token
+    waiting_for: _Names | None = None
+    delay_ms: _DelayMs | None = None
+    restart: bool = False
+    value: Any = None
+    started_ms: _TimeMs | None = None
+    output: str = ""
+    progress: Any = None
+    warnings: tuple[str, ...] | None = None
+    drop: _Names | None = None
+    cleaned_up: bool = False
+
+
+class Suspensions(Request, frozen=True):
+    """A batch of suspensions."""
+
+    items: Annotated[list[Suspension], Meta(min_length=1, max_length=MAX_BATCH)]
+
+
+class NewMessage(Request, frozen=True, kw_only=True, omit_defaults=True):
+    """A message to an execution, named by `execution_id` or by its job's `idempotency_key`.
+
+    `queue` is needed for a key whose scope is its queue. An execution accepts each `message_id`
+    once, and so do the jobs of one key together. That makes the request safe to repeat.
+    """
+
+    execution_id: str | None = None
+    idempotency_key: Key | None = None
+    queue: NamedQueue | None = None
+    name: CheckpointName
+    value: Any = None
+    message_id: Annotated[str, Meta(min_length=1, max_length=64)] | None = None
+
+
+class MessageSent(Answer, frozen=True, kw_only=True):
+    """A message is stored. `duplicate` means that an earlier request had stored it."""
+
+    execution_id: str
+    message_id: str
+    duplicate: bool
+    applied_index: int
+
+
+class EndSleep(Request, frozen=True, omit_defaults=True):
+    """Ends the sleep with this name. Without one, it ends every pending sleep, or a snooze."""
+
+    name: CheckpointName | None = None
+
+
+class SleepEnded(Answer, frozen=True, kw_only=True):
+    """A sleep was ended, and its execution resumes."""
+
+    execution_id: str
+    applied_index: int
+
+
+class CheckpointView(Answer, frozen=True, kw_only=True):
+    """A checkpoint with its times. `value` is as in `Checkpoint`, but without a task's types."""
+
+    name: str
+    kind: CheckpointKind
+    status: CheckpointStatus
+    value: Any = None
+    created_at: str
+    finished_at: str | None = None
+    until_at: str | None = None
+    """When a sleep ends or a receive times out."""
+    message: str = ""
+    """The name of the message that a receive takes."""
+    child_id: str = ""
+    """The execution id of a call's child."""
+    error: ChildError | None = None
+
+
+class CheckpointList(Answer, frozen=True, kw_only=True):
+    """One page of an execution's checkpoints. `total` counts all of them, whatever the filter."""
+
+    checkpoints: list[CheckpointView]
+    total: int
+    generation: int
+    cursor: str | None
+    applied_index: int
+
+
+class MessageView(Answer, frozen=True, kw_only=True):
+    """A message that its execution has not received."""
+
+    message_id: str
+    name: str
+    value: Any = None
+    sent_at: str
+
+
+class MessageList(Answer, frozen=True, kw_only=True):
+    """One page of an execution's unread messages, oldest first."""
+
+    messages: list[MessageView]
+    total: int
+    cursor: str | None
+    applied_index: int

@@ -1,1 +1,0 @@
-"""Messages of durable tasks: checkpoints, suspensions, and messages to executions."""

@@ -1,1 +1,0 @@
-"""The typed values of durable tasks."""
