@@ -35,7 +35,7 @@ from timeball.cluster.state.apply import (
     workers,
 )
 from timeball.cluster.state.apply.annotations import annotate
-from timeball.cluster.state.apply.declarations import declare_job
+from timeball.cluster.state.apply.declarations import declare_job, declare_queue
 from timeball.cluster.state.apply.durable import checkpoints, children, room, suspension
 from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
@@ -191,6 +191,8 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.Suspend: suspension.suspend,
     operations.EndSleep: suspension.end_sleep,
     operations.Annotate: annotate,
+    operations.DeclareQueue: declare_queue,
+    operations.ServeQueues: workers.serve_queues,
 }
 
 
@@ -310,6 +312,11 @@ class StateMachine:
     def instructions(self) -> Mapping[str, tuple[str, int]]:
         """Each worker's instruction and the log time at which it was given, by worker name."""
         return self._store.instructions
+
+    @property
+    def served(self) -> Collection[str]:
+        """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
+        return self._store.served
 
     @property
     def pending(self) -> TimeBuckets[Execution]:
@@ -463,7 +470,7 @@ class StateMachine:
 
     @property
     def declarations(self) -> Declarations:
-        """What is known about the jobs that are declared in code."""
+        """What is known about the jobs and queues that are declared in code."""
         return self._store.declarations
 
     @property
@@ -565,9 +572,9 @@ class StateMachine:
         for _ in loading.finish():
             pass
 
-    def loading(self) -> Loading:
+    def loading(self) -> loader.Loading:
         """Start loading a snapshot incrementally. The current state stays in use meanwhile."""
-        return Loading(self._replace_store, self.supported_level)
+        return loader.Loading(self._replace_store, self.supported_level)
 
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""
@@ -578,22 +585,3 @@ class StateMachine:
     def digest(self) -> str:
         """Return the BLAKE2b hash of a snapshot, in hex. Equal states have equal digests."""
         return writer.digest(self._store)
-
-
-class Loading:
-    """A snapshot that is being loaded, one chunk at a time."""
-
-    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
-        self._replace_store = replace_store
-        self._loader = loader.SnapshotLoader(supported_level)
-
-    def add(self, chunk: bytes) -> None:
-        """Add the next chunk. Raises `ValueError` or `LevelTooHigh`, like `StateMachine.load`."""
-        self._loader.add(chunk)
-
-    def finish(self) -> Iterator[None]:
-        """Switch to the loaded state. Raises `ValueError`, changing nothing, if it is incomplete.
-
-        Iterate over the result to free the previous state in small steps.
-        """
-        return loader.dismantle(self._replace_store(self._loader.store()))

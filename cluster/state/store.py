@@ -56,6 +56,8 @@ _QUEUE_BYTES: Final = 2_000
 """Includes what the leader and the metrics keep for a queue."""
 _SETTING_BYTES: Final = 600
 """The settings of a queue, or the instruction for a worker."""
+_DECLARED_QUEUE_BYTES: Final = 4_000
+_SERVED_QUEUE_BYTES: Final = 200
 _DEAD: Final = ExecutionState.DEAD
 
 
@@ -124,6 +126,8 @@ class Store:
         """The queues whose settings are not the default."""
         self.instructions: OrderedDict[str, tuple[str, int]] = OrderedDict()
         """Each worker's instruction and the log time at which it was given, oldest first."""
+        self.served: dict[str, None] = {}
+        """The queues that have ever had a worker; see `apply.workers`."""
         self.api_keys = ApiKeys()
         self.declarations = Declarations()
         self.outbox = RowReceipts()
@@ -260,6 +264,8 @@ class Store:
             + self.claims.size
             + self.receipts.size
             + self.declarations.size
+            + _DECLARED_QUEUE_BYTES * len(self.declarations.queues)
+            + _SERVED_QUEUE_BYTES * len(self.served)
             + self.outbox.size
             + self.api_keys.size
             + self.bulk_actions.size

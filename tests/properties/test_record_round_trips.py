@@ -38,14 +38,16 @@ from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
+    DeclareQueue,
     InstructWorker,
     RewindLogTime,
+    ServeQueues,
     SetBudget,
     StageLetter,
     WriteCheckpoints,
     encode_entry,
 )
-from timeball.cluster.state.schema.settings import QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import QueueChange, QueueSettings, RateLimit
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 pytestmark = pytest.mark.slow
@@ -350,6 +352,8 @@ def states():
     busy.upload(steps("x", "y"), size=1)
     busy.apply(ConfigureQueue("q", -1, QueueChange(rate_limit=RateLimit(1, 1_000, 5))))
     busy.apply(InstructWorker("w", "quiet"))
+    busy.apply(DeclareQueue("r", "shop", QueueSettings(max_concurrency=2), QueueSettings()))
+    busy.apply(ServeQueues(["r"]))
     return [*machines, driver.machine, busy.machine, durable_state()]
 
 

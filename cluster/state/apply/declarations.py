@@ -1,7 +1,7 @@
-"""Puts or removes a job that is declared in code, and records the declaration with it.
+"""Applies a job or a queue that is declared in code, and records the declaration with it.
 
-The leader decides which declaration wins, because that depends on which workers are alive. This
-rule only makes sure that the decision was based on the current state.
+The leader decides which declaration wins, because that depends on which workers are alive. These
+rules only make sure that the decision was based on the current state.
 """
 
 from __future__ import annotations
@@ -10,9 +10,19 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.job_updates import put_job
 from timeball.cluster.state.apply.jobs import cancel_jobs
-from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, MAX_SUPERSEDED, REMOVED
-from timeball.cluster.state.schema.operations import CancelJobs, DeclareJob, PutJob
+from timeball.cluster.state.apply.queues import replace_settings
+from timeball.cluster.state.schema.declarations import (
+    MAX_DECLARATIONS,
+    MAX_SUPERSEDED,
+    MAX_SUPERSEDED_LIMITS,
+    REMOVED,
+    QueueDeclaration,
+)
+from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
+from timeball.cluster.state.schema.operations import CancelJobs, DeclareJob, DeclareQueue, PutJob
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.state.schema.settings import ACTIVE, DEFAULT_QUEUE_SETTINGS, LIMITS
+from timeball.cluster.state.schema.validation import is_valid_queue
 from timeball.cluster.state.store import Store
 
 _APPLIED = (ChangeStatus.CREATED, ChangeStatus.CHANGED, ChangeStatus.UNCHANGED)
@@ -45,3 +55,42 @@ def declare_job(store: Store, operation: DeclareJob) -> Changed:
         store.declarations.discard(evicted)
         store.declarations.put(replace(new, superseded=superseded[:MAX_SUPERSEDED]))
     return changed
+
+
+def declare_queue(store: Store, operation: DeclareQueue) -> ChangeStatus:
+    """Change a queue's limits and its declaration together, or neither. Its state never changes."""
+    name, limits, declared = operation.queue, operation.limits, store.declarations.queues
+    before = declared.get(name) or QueueDeclaration(name)
+    if before.limits != operation.expected:
+        return ChangeStatus.UNCHANGED if before.limits == limits else ChangeStatus.OTHER_VERSION
+    superseded = tuple(each for each in (before.limits, *before.superseded) if each != limits)
+    new = QueueDeclaration(name, operation.app, limits, superseded[:MAX_SUPERSEDED_LIMITS])
+    if not is_valid_queue_declaration(new):
+        return ChangeStatus.INVALID
+    evicted = ""
+    if name not in declared and len(declared) >= MAX_DECLARATIONS:
+        evicted = next((old.queue for old in declared.values() if not old.has_limits), "")
+        if not evicted:
+            return ChangeStatus.FULL
+    configured = store.configured.get(name)
+    settings = DEFAULT_QUEUE_SETTINGS if configured is None else configured.settings
+    for field in LIMITS:
+        old, wanted, actual = (getattr(each, field) for each in (before.limits, limits, settings))
+        # An operator's value stays, unless the code now asks for another one.
+        if actual == old or (wanted and (operation.force or wanted != old)):
+            settings = replace(settings, **{field: wanted})
+    if replace_settings(store, name, settings).status is ChangeStatus.FULL:
+        return ChangeStatus.FULL
+    declared.pop(evicted, None)
+    declared[name] = new
+    return ChangeStatus.CHANGED
+
+
+def is_valid_queue_declaration(declaration: QueueDeclaration) -> bool:
+    """Check the names and the limits."""
+    return (
+        len(declaration.app) <= MAX_QUEUE_CHARS
+        and len(declaration.superseded) <= MAX_SUPERSEDED_LIMITS
+        and declaration.limits.state == ACTIVE
+        and is_valid_queue(declaration.queue, declaration.limits)
+    )

@@ -232,7 +232,7 @@ def _touch_first_in_line(store: Store, job: Job) -> None:
 def request_cancel(store: Store, execution: Execution, why: str = "") -> None:
     """Ask the worker or the workflow that holds an execution to stop."""
     execution.cancel_requested = True
-    store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+    store.events.of_cancel_request(execution, why)
     store.touched.append(execution)
     if execution.job.options.workflow is not None:
         store.workflows.stopping.append((execution, store.scope))

@@ -42,7 +42,14 @@ def configure_queue(store: Store, operation: ConfigureQueue) -> QueueConfigured:
     before = DEFAULT_QUEUE_SETTINGS if known is None else known.settings
     if operation.version not in (-1, version):
         return QueueConfigured(ChangeStatus.OTHER_VERSION, version, before)
-    settings = _changed(before, operation.change)
+    return replace_settings(store, name, _changed(before, operation.change))
+
+
+def replace_settings(store: Store, name: str, settings: QueueSettings) -> QueueConfigured:
+    """Give a queue other settings, unless they are invalid or too many queues have any."""
+    known = store.configured.get(name)
+    version = 0 if known is None else known.version
+    before = DEFAULT_QUEUE_SETTINGS if known is None else known.settings
     if settings == before:
         return QueueConfigured(ChangeStatus.UNCHANGED, version, before)
     if not is_valid_queue(name, settings):

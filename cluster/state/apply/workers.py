@@ -1,4 +1,4 @@
-"""Instructions for workers: stop claiming, or exit.
+"""Instructions for workers (stop claiming, or exit), and the queues that have had a worker.
 
 A worker is identified only by the name that it claims with. An instruction is removed
 `limits.INSTRUCTION_KEPT_MS` of log time after it was last given, so workers that exited long ago
@@ -10,7 +10,7 @@ leave nothing behind.
 from __future__ import annotations
 
 from timeball.cluster.state.schema import limits
-from timeball.cluster.state.schema.operations import INSTRUCTIONS, InstructWorker
+from timeball.cluster.state.schema.operations import INSTRUCTIONS, InstructWorker, ServeQueues
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.store import Store
 
@@ -35,3 +35,10 @@ def instruct_worker(store: Store, operation: InstructWorker) -> ChangeStatus:
 def is_valid_instruction(worker: str, instruction: str) -> bool:
     """Check a worker name and an instruction."""
     return 0 < len(worker) <= limits.MAX_WORKER_CHARS and instruction in INSTRUCTIONS
+
+
+def serve_queues(store: Store, operation: ServeQueues) -> None:
+    """Remember queues for good, until the limit is reached."""
+    for queue in operation.queues:
+        if len(store.served) < limits.MAX_SERVED_QUEUES and len(queue) <= limits.MAX_QUEUE_CHARS:
+            store.served[queue] = None

@@ -1,11 +1,11 @@
-"""What the cluster remembers about the recurring jobs that are declared in code."""
+"""What the cluster remembers about the recurring jobs and queues that are declared in code."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from timeball.cluster.state.model.sizes import string_bytes
-from timeball.cluster.state.schema.declarations import Declaration
+from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
 
 _RECORD_BYTES = 400
 
@@ -18,6 +18,8 @@ class Declarations:
         self._by_module: dict[str, set[str]] = {}
         self.size = 0
         """Their bytes in the memory budget."""
+        self.queues: dict[str, QueueDeclaration] = {}
+        """Those of queues, by name. The store counts their bytes."""
 
     def __len__(self) -> int:
         return len(self._by_name)

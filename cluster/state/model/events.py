@@ -121,6 +121,7 @@ class EventBatch:
         "_who",
         "_who_place",
         "_written",
+        "cancelled_leases",
         "task_transitions",
         "transitions",
     )
@@ -140,6 +141,8 @@ class EventBatch:
         self._queue_place: i64 = 0
         self._who = ""
         self._who_place: i64 = 0
+        self.cancelled_leases: list[tuple[str, str, int]] = []
+        """The worker, queue and token of each. Not part of the packed form."""
         self.task_transitions: TaskTransitions = {}
         self.transitions: Transitions = {}
         """Not part of the packed form."""
@@ -255,6 +258,13 @@ class EventBatch:
         self.add(what, state, job.queue, job.id, nominal_ms, token, number, due_ms, who, why)
         if job.options is not NO_OPTIONS:
             self.note_task(job)
+
+    def of_cancel_request(self, execution: Execution, why: str) -> None:
+        """Record that an execution is asked to stop."""
+        self.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+        if execution.state is not _SCHEDULED and execution.job.options.workflow is None:
+            lease = (execution.latest.worker, execution.job.queue, execution.token)
+            self.cancelled_leases.append(lease)
 
     def of_job(self, job: Job, what: EventKind, why: str = "") -> None:
         """Record an event of a job. Call it after the change."""

@@ -1,15 +1,17 @@
-"""The stored form of a job's declaration in code (decision 0033)."""
+"""The stored forms of jobs and queues that are declared in code (decision 0033)."""
 
 from __future__ import annotations
 
 import msgspec
 
 from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings
 
 REMOVED = ""
 """The fingerprint of a declaration whose job was pruned."""
 MAX_DECLARATIONS = 10_000
 MAX_SUPERSEDED = 32
+MAX_SUPERSEDED_LIMITS = 8
 MAX_FINGERPRINT_CHARS = 32
 MAX_MODULE_CHARS = 255
 
@@ -34,3 +36,19 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
             and len(self.superseded) <= MAX_SUPERSEDED
             and all(0 < len(each) <= MAX_FINGERPRINT_CHARS for each in self.superseded)
         )
+
+
+class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The limits that an app's code gives a queue. An operator may have changed them since."""
+
+    queue: str
+    app: str = ""
+    limits: QueueSettings = DEFAULT_QUEUE_SETTINGS
+    """The defaults after a removal."""
+    superseded: tuple[QueueSettings, ...] = ()
+    """The limits that were declared before, newest first."""
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether it sets any limit."""
+        return self.limits != DEFAULT_QUEUE_SETTINGS

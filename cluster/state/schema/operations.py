@@ -30,7 +30,7 @@ from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Time
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.outbox import NamedChange
-from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange
+from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, QueueSettings
 from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096
@@ -947,6 +947,26 @@ class Scoped(Operation, frozen=True, tag=70):
     def is_new_work(self) -> bool:
         """Return whether the wrapped operation adds work."""
         return self.operation.is_new_work()
+
+
+class DeclareQueue(AdminOperation, frozen=True, tag=71):
+    """Set the limits whose declared value changes; with `force`, all. Result: `ChangeStatus`."""
+
+    LEVEL = feature_levels.DECLARED_QUEUES
+
+    queue: str
+    app: str
+    limits: QueueSettings
+    expected: QueueSettings  # the declared limits that the leader saw
+    force: bool = False
+
+
+class ServeQueues(Operation, frozen=True, tag=72):
+    """Remember that these queues have had a worker. Result: None."""
+
+    LEVEL = feature_levels.SERVED_QUEUES
+
+    queues: Sequence[str]
 
 
 def _tagged(base: type[Operation]) -> Iterator[type[Operation]]:

@@ -79,6 +79,8 @@ class QueueSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings()
 """Nothing is stored for a queue with these settings."""
+LIMITS: Final = QueueSettings.__struct_fields__[1:]
+"""The names of a queue's settings, except its state."""
 
 
 class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -15,7 +15,7 @@ from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
-from timeball.cluster.state.schema.declarations import Declaration
+from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
 from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.outbox import RowReceipt
@@ -152,6 +152,8 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
         (sections.BULK_ACTIONS, list[BulkAction]),
         (sections.NOTIFICATION_RULES, list[NotificationRule]),
         (sections.STAGED_LETTER, list[bytes]),
+        (sections.DECLARED_QUEUES, list[QueueDeclaration]),
+        (sections.SERVED_QUEUES, list[str]),
         (sections.END, list[int]),
     )
 }

@@ -4,13 +4,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import fields
 from typing import Any, Final
 
 import msgspec
 from mypy_extensions import mypyc_attr
 
+from timeball.cluster.state.apply.declarations import is_valid_queue_declaration
 from timeball.cluster.state.apply.notifications.rules import is_valid_rule
 from timeball.cluster.state.apply.queues import has_valid_charge
 from timeball.cluster.state.apply.workers import is_valid_instruction
@@ -160,6 +161,13 @@ class SnapshotLoader(JobLoader):
                 if not declaration.is_valid() or store.declarations.get(declaration.name):
                     refuse(f"the declaration {declaration.name!r} is invalid or appears twice")
                 store.declarations.put(declaration)
+        elif kind == sections.DECLARED_QUEUES:
+            for declared in content:
+                if not is_valid_queue_declaration(declared):
+                    refuse(f"the declaration of queue {declared.queue!r} is invalid")
+                store.declarations.queues[declared.queue] = declared
+        elif kind == sections.SERVED_QUEUES:
+            store.served.update(dict.fromkeys(content))
         elif kind == sections.OUTBOX:
             for row in content:
                 if store.outbox.find(row.key) or not 0 <= row.released_index <= store.applied_index:
@@ -396,3 +404,22 @@ def dismantle(store: Store) -> Iterator[None]:
         while len(cache):
             cache.trim(0, 0, -1, _DISMANTLED_AT_ONCE)
             yield
+
+
+class Loading:
+    """A snapshot that is being loaded, one chunk at a time."""
+
+    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
+        self._replace_store = replace_store
+        self._loader = SnapshotLoader(supported_level)
+
+    def add(self, chunk: bytes) -> None:
+        """Add the next chunk. Raises `ValueError` or `LevelTooHigh`, like `StateMachine.load`."""
+        self._loader.add(chunk)
+
+    def finish(self) -> Iterator[None]:
+        """Switch to the loaded state. Raises `ValueError`, changing nothing, if it is incomplete.
+
+        Iterate over the result to free the previous state in small steps.
+        """
+        return dismantle(self._replace_store(self._loader.store()))

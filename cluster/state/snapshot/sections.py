@@ -26,6 +26,8 @@ OUTBOX = 16
 BULK_ACTIONS = 17
 NOTIFICATION_RULES = 18
 STAGED_LETTER = 19
+DECLARED_QUEUES = 20
+SERVED_QUEUES = 21
 
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
@@ -37,6 +39,8 @@ LEVELS: Final[dict[int, int]] = {
     BULK_ACTIONS: feature_levels.BULK_ACTIONS,
     NOTIFICATION_RULES: feature_levels.NOTIFICATIONS,
     STAGED_LETTER: feature_levels.DURABLE_TASKS,
+    DECLARED_QUEUES: feature_levels.DECLARED_QUEUES,
+    SERVED_QUEUES: feature_levels.SERVED_QUEUES,
 }
 """The feature level that introduced each kind of record, in stream order.
 

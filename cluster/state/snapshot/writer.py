@@ -154,6 +154,8 @@ class SnapshotWriter(ChangeListener):
         self._bulk_actions = iter(store.bulk_actions)
         self._notification_rules = list(store.notification_rules.values())
         self._staged_letter = store.staged_letter
+        self._declared_queues = list(store.declarations.queues.values())
+        self._served = list(store.served)
         self._workflows = WorkflowsView(store.workflows, self._end)
 
     def __iter__(self) -> Iterator[bytes]:
@@ -284,6 +286,10 @@ class SnapshotWriter(ChangeListener):
             yield sections.NOTIFICATION_RULES, _encode(rule.stored())
         for letter_part in self._staged_letter:
             yield sections.STAGED_LETTER, _encode(letter_part)
+        for declared in self._declared_queues:
+            yield sections.DECLARED_QUEUES, _encode(declared)
+        for queue in self._served:
+            yield sections.SERVED_QUEUES, _encode(queue)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

@@ -97,7 +97,12 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.outbox import NamedChange
-from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, RateLimit
+from timeball.cluster.state.schema.settings import (
+    ClusterSettings,
+    QueueChange,
+    QueueSettings,
+    RateLimit,
+)
 from timeball.cluster.state.schema.workflows import WHENS, GraphPart, StepDefinition, encode_steps
 from timeball.cluster.state.snapshot import writer
 from timeball.cluster.state.snapshot.dead_letter import encode_letter
@@ -258,6 +263,20 @@ class Recorder:
             model, *jobs = [self.job() for _ in range(4)]
             batch = CreateJobs("", jobs, shared=(model.retry, model.options))
             self.apply(self.entries[-1][0] + 1, [batch])
+
+    def record_declared_queues(self, count: int) -> None:
+        """Append entries in which code and operators change the same queues."""
+        rng, rate = self.rng, RateLimit(5, 1_000, 3)
+        for _ in range(count):
+            queue = rng.choice(["é", "mail", "none yet"])
+            known = self.machine.declarations.queues.get(queue)
+            limits = QueueSettings(
+                "active", rng.choice([0, 5]), rng.randint(0, 2), rng.choice([None, rate])
+            )
+            expected = known.limits if known and rng.random() < 0.8 else QueueSettings()
+            declare = operations.DeclareQueue(queue, "shop", limits, expected, rng.random() < 0.2)
+            chosen = [self.with_id(declare), self.configure(), operations.ServeQueues([queue])]
+            self.apply(self.entries[-1][0] + 1, chosen)
 
     def record_durable_tasks(self, count: int) -> None:
         """Append entries in which the executions write checkpoints, wait and call children."""
@@ -772,6 +791,7 @@ def main() -> None:
     recorder.record_bulk_actions(BULK_ENTRIES)
     recorder.record_durable_tasks(DURABLE_ENTRIES)
     recorder.record_shared_settings(20)
+    recorder.record_declared_queues(30)
     content = zlib.compress(msgspec.msgpack.encode(recorder.entries), 9)
     journal.write_text(base64.encodebytes(content).decode("ascii"), "ascii")
     text = json.dumps(outcome(recorder.machine), indent=2)

@@ -128,7 +128,7 @@ RATES = (
     Mutant(
         "a-change-fills-the-bucket",
         "Changing the settings does not refill the rate limit.",
-        f"{QUEUES}::configure_queue",
+        f"{QUEUES}::replace_settings",
         "if known is not None:",
         "if False:",
         ["test_changing_queue_settings_does_not_refill_the_rate_limit"],
@@ -147,7 +147,7 @@ CHANGES = (
     Mutant(
         "default-settings-are-stored",
         "Default queue settings are not stored.",
-        f"{QUEUES}::configure_queue",
+        f"{QUEUES}::replace_settings",
         "if settings == DEFAULT_QUEUE_SETTINGS:",
         "if False:",
         ["test_default_queue_settings_are_not_stored_and_versions_are_never_reused"],
@@ -155,7 +155,7 @@ CHANGES = (
     Mutant(
         "configured-queues-are-unbounded",
         "The number of configured queues is limited.",
-        f"{QUEUES}::configure_queue",
+        f"{QUEUES}::replace_settings",
         "if known is None and len(store.configured) >= limits.max_configured_queues(store.level):",
         "if False:",
         ["test_number_of_configured_queues_is_limited"],
@@ -163,7 +163,7 @@ CHANGES = (
     Mutant(
         "invalid-settings-are-stored",
         "The state machine rejects out-of-range settings, even if the API accepts them.",
-        f"{QUEUES}::configure_queue",
+        f"{QUEUES}::replace_settings",
         "if not is_valid_queue(name, settings):",
         "if False:",
         ["test_out_of_range_queue_settings_are_rejected"],

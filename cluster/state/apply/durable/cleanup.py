@@ -19,7 +19,6 @@ from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import endings, tables
 from timeball.cluster.state.apply.executions import finish_cancelled, request_cancel, reschedule
 from timeball.cluster.state.model.durable import Table
-from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema.definitions import AttemptError
@@ -64,7 +63,7 @@ def _allow_cleanup(store: Store, execution: Execution, timeout_ms: int, why: str
     table.cleanup = Cleanup(store.log_time_ms, timeout_ms, execution.token)
     table.scope = store.scope
     execution.cancel_requested = True
-    store.events.of_execution(execution, EventKind.CANCEL_REQUESTED, why=why)
+    store.events.of_cancel_request(execution, why)
     if execution.state is ExecutionState.SCHEDULED:
         _interrupt(store, execution, table)
         tables.wake(store, execution)
