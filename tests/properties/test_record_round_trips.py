@@ -34,7 +34,6 @@ from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
-from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     CancelJobs,
     ConfigureQueue,
@@ -60,6 +59,7 @@ CONTENTS = {
     IdempotencyKeys: lambda keys: [*keys, keys._of_jobs],
 }
 """Collections whose internals depend on their past, and how to read their items."""
+SAMPLED_LEVEL = 10  # a released one, so that its entries stay as they are
 SAMPLED_ENTRIES = (1_181, 1_050, 880, 800, 390, 200)
 DAY_MS = 86_400_000
 PRESENT_MS = golden.EPOCH_MS - DAY_MS
@@ -336,8 +336,8 @@ def archive_and_rebuild(state, record, repaired_to_ms):
 
 @pytest.fixture(scope="module")
 def states():
-    """The state at several points of the newest golden journal."""
-    entries = golden.load(golden.HERE / f"level-{SUPPORTED_LEVEL}.journal")
+    """The state at several points of a golden journal."""
+    entries = golden.load(golden.HERE / f"level-{SAMPLED_LEVEL}.journal")
     machines = [StateMachine() for _ in SAMPLED_ENTRIES]
     for machine, count in zip(machines, SAMPLED_ENTRIES, strict=True):
         golden.replay(entries[:count], machine)
