@@ -150,7 +150,7 @@ lint: $(TOOLS) $(NODE_TOOLS)
 	$(NODE_BIN)/biome ci --error-on-warnings
 	$(SCRIPT) tests/ui/vendor.py --check
 
-types: $(TOOLS) $(NODE_TOOLS) build/types/timeball
+types: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/mypy
 	for example in django fastapi flask; do MYPYPATH=examples/$$example $(BIN)/mypy examples/$$example || exit; done
 	$(SCRIPT) tests/ui/api_types.py > build/types/api.d.ts
@@ -243,10 +243,11 @@ $(COMPILED_STAMP): $(BUILT_STAMP)
 	cp -R build/core/timeball/* .
 	@touch $@
 
-# mypy reads directories, not import hooks: show it the namespace as links.
+# The links through which the editable install imports (setup.py), in case `build` was deleted.
+$(SERVER) $(TOOLS): | build/types/timeball
 build/types/timeball:
 	mkdir -p $@
-	for layer in client wheel cluster bench; do ln -sfn ../../../$$layer $@/$$layer; done
+	for source in client wheel cluster bench client/toplevel/*.*; do ln -sf ../../../$$source $@/; done
 
 clean:
 	$(REMOVE_COMPILED)

@@ -15,15 +15,19 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import suppress
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.editable_wheel import editable_wheel
 
 ROOT = Path(__file__).parent
 LAYERS = ("client", "wheel", "cluster", "bench")
+TOP_LEVEL = Path("client/toplevel")
+"""The files of the package `timeball` itself."""
 MARKER = "# Compiled with mypyc."
 GROUP = "timeball.client.compiled"
 """The one shared library that holds all compiled modules, so that they call each other directly.
@@ -33,7 +37,7 @@ It is in the client's package, because importing that needs none of the server's
 COMPILE_REQUIRES = ["msgspec>=0.23,<1", "mypy[mypyc]>=2.4,<3", "mypy-extensions>=1.2"]
 
 TYPES = Path("build/types/timeball")
-"""Links to the layers under their import name, because mypy reads directories."""
+"""The package as it is installed, made of links. Type checkers read only directories."""
 GENERATED = Path("build/c")
 MAIN_SOURCE = GENERATED / "timeball/client/__native_compiled.c"
 TYPE_DECLARATIONS = GENERATED / "timeball/client/__native_compiled.h"
@@ -54,11 +58,33 @@ def compiled_modules() -> list[Path]:
 
 def packages() -> list[str]:
     """Return the import name of every package."""
-    return [
-        ".".join(("timeball", *path.parent.relative_to(ROOT).parts))
+    folders = [
+        path.parent.relative_to(ROOT)
         for layer in LAYERS
         for path in sorted((ROOT / layer).rglob("__init__.py"))
     ]
+    return ["timeball", *(".".join(("timeball", *x.parts)) for x in folders if x != TOP_LEVEL)]
+
+
+def link_package() -> None:
+    """Create the links in `TYPES`."""
+    TYPES.mkdir(parents=True, exist_ok=True)
+    for source in (*map(Path, LAYERS), *TOP_LEVEL.glob("*.*")):
+        with suppress(FileExistsError):
+            (TYPES / source.name).symlink_to("../../.." / source)
+
+
+class LinkedInstall(editable_wheel):
+    """An editable install that puts the links on the import path.
+
+    The default for this layout is an import hook. Type checkers do not see one, and a directory
+    named `timeball` in the current directory, such as a clone, would hide the package.
+    """
+
+    def run(self) -> None:
+        link_package()
+        self.package_dir = {"": str(TYPES.parent)}
+        super().run()
 
 
 def report(message: str) -> None:
@@ -71,10 +97,7 @@ def generate_c() -> list[Extension]:
     """Translate the marked modules to C, one file each, and return the extensions to build."""
     from mypyc.build import mypycify
 
-    TYPES.mkdir(parents=True, exist_ok=True)
-    for layer in LAYERS:
-        if not (TYPES / layer).is_symlink():
-            (TYPES / layer).symlink_to(Path("../../..") / layer)
+    link_package()
     shutil.rmtree(GENERATED, ignore_errors=True)
     sources = [str(TYPES / path) for path in compiled_modules()]
     report(f"translating {len(sources)} modules to C")
@@ -220,12 +243,12 @@ def main() -> None:
     """Run setuptools."""
     wanted = os.environ.get("TIMEBALL_COMPILE") or "0"
     if wanted == "0":
-        setup(packages=packages())
+        setup(packages=packages(), cmdclass={"editable_wheel": LinkedInstall})
     elif wanted == "1":
         setup(
             packages=packages(),
             ext_modules=[Extension(GROUP, sources=[])],  # replaced by `BuildCore.run`
-            cmdclass={"build_ext": BuildCore},
+            cmdclass={"build_ext": BuildCore, "editable_wheel": LinkedInstall},
             setup_requires=[] if find_spec("mypyc") else COMPILE_REQUIRES,
         )
     else:

@@ -69,7 +69,7 @@ class Copy:
             shutil.copytree(ROOT / name, self.root / name, ignore=unwanted)
         shutil.copy(ROOT / "pyproject.toml", self.root)
         packages = directory / "packages" / "timeball"
-        packages.mkdir(parents=True)
+        shutil.copytree(self.root / "client/toplevel", packages)
         for layer in LAYERS:
             (packages / layer).symlink_to(self.root / layer)
         self._stale_names = directory / "stale-names"

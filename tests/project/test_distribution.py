@@ -28,7 +28,8 @@ def modules_in_the_tree() -> set[str]:
     found = set()
     for layer in LAYERS:
         for path in (ROOT / layer).rglob("*.py"):
-            parts = ("timeball", *path.relative_to(ROOT).with_suffix("").parts)
+            module = path.relative_to(ROOT).with_suffix("").as_posix()
+            parts = ("timeball", *module.removeprefix("client/toplevel/").split("/"))
             found.add(".".join(part for part in parts if part != "__init__"))
     return found
 
@@ -80,7 +81,6 @@ def test_built_wheel_contains_exactly_the_modules_of_the_source_tree(built: Path
         for name in names
     }
     assert inside == modules_in_the_tree()
-    assert not any(name == "timeball/__init__.py" for name in names)
 
 
 def test_every_module_imports_in_a_clean_environment(installed: Path, tmp_path: Path) -> None:

@@ -4,11 +4,9 @@ import graphlib
 
 import grimp
 
-PACKAGES = ("timeball.client", "timeball.wheel", "timeball.cluster", "timeball.bench")
-
 
 def test_there_is_no_import_cycle():
-    graph = grimp.build_graph(*PACKAGES, cache_dir=None)
+    graph = grimp.build_graph("timeball", cache_dir=None)
     imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
     assert len(imports) > 300
     graphlib.TopologicalSorter(imports).prepare()  # raises CycleError, which names the modules

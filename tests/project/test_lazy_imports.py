@@ -26,17 +26,38 @@ assert client.messages.dead is client.messages.dead_letters
             "from timeball.client import Client, SyncClient, Workflow, task" + OLD_NAMES,
             [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
         ),
+        (
+            "from timeball import App, NotFound, Outbox, Retry, Workflow, configure, task",
+            [*WORKER, *SERVER, "timeball.client.handlers.process_pool", "click"],
+        ),
         ("from timeball.client.cli import main; main.get_command(None, 'job')", WORKER + SERVER),
         ("from timeball.client.cli import main; main.get_command(None, 'worker')", SERVER),
         ("import timeball.cluster.cli", [*WORKER, "timeball.client.api", "cryptography.x509"]),
     ],
-    ids=["submitter", "job command", "worker command", "node"],
+    ids=["submitter", "application", "job command", "worker command", "node"],
 )
 def test_a_program_does_not_import_what_it_does_not_use(program, forbidden):
     command = [sys.executable, "-P", "-c", f"{program}\nimport sys; print(*sys.modules)"]
     loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
     assert "timeball.client.messages" in loaded
     assert [name for name in forbidden if name in loaded] == []
+
+
+@pytest.mark.slow
+def test_the_top_level_package_imports_nothing_until_a_name_is_used():
+    program = "import sys; from timeball import wheel; print(*sys.modules)"
+    command = [sys.executable, "-P", "-c", program]
+    loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
+    assert "timeball.wheel" in loaded
+    assert "timeball.client" not in loaded
+
+
+def test_the_top_level_package_has_at_most_25_names_of_the_client():
+    assert len(timeball.__all__) <= 25
+    assert set(timeball.__all__) <= set(dir(timeball))
+    for name in timeball.__all__:
+        assert getattr(timeball, name) is getattr(timeball.client, name)
+    assert not hasattr(timeball, "Client")
 
 
 def test_every_exported_name_is_listed_and_can_be_imported():

@@ -68,7 +68,7 @@ def python_with_django_6(directory, with_server=False):
     needs = [each.partition(";") for each in distribution("timeball").requires]
     server = [name for name, _, marker in needs if with_server and '"server"' in marker]
     install(python, "--target", site, "--constraint", constraints, *DJANGO_6, *server)
-    (site / "timeball").mkdir()
+    shutil.copytree(ROOT / "client/toplevel", site / "timeball")
     for package in ("client", "cluster", "wheel") if with_server else ("client",):
         (site / "timeball" / package).symlink_to(ROOT / package)
     (site / "timeball-0.dist-info").mkdir()
