@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, TypeVar
 
-import click
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
+from timeball.client.cli.options import flag
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.headers import headers_in, is_call
 from timeball.client.messages import ExecutionView, FoundExecution, JobView, ScheduleView
@@ -17,9 +17,7 @@ from timeball.client.sensitive import arguments_in, masked_payload
 
 View = TypeVar("View", JobView, ScheduleView, FoundExecution)
 
-show_sensitive_option = click.option(
-    "--show-sensitive", is_flag=True, help="Show sensitive arguments instead of ***."
-)
+show_sensitive_option = flag("--show-sensitive", "Show sensitive arguments instead of ***.")
 
 
 def masked(view: View) -> View:

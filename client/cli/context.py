@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 import functools
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast, get_args
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
 
 import click
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
+from timeball.client.cli.options import Decorator, combined, flag, option
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.duration import Milliseconds
-from timeball.client.cli.options.groups import Decorator, combined
 from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
@@ -39,14 +39,11 @@ class CliContext(NamedTuple):
             async with Client(self.connection, timeout_ms=self.timeout_ms) as client:
                 return await request(client)
 
-        try:
-            with warnings.catch_warnings():
-                warnings.simplefilter("always", ScheduleWarning)
-                warnings.simplefilter("always", IncompleteHistoryWarning)
-                warnings.showwarning = _show_warning
-                return asyncio.run(run())
-        except TimeballError as error:
-            raise click.ClickException(format_error(error)) from error
+        with exit_on_error(), warnings.catch_warnings():
+            warnings.simplefilter("always", ScheduleWarning)
+            warnings.simplefilter("always", IncompleteHistoryWarning)
+            warnings.showwarning = lambda message, *_source, **_stream: output.warn(message)
+            return asyncio.run(run())
 
     def run(self, request: Callable[[Client], Awaitable[T]], render: Callable[[T], str]) -> T:
         """Call `request`, and print its response as `show` does."""
@@ -58,31 +55,39 @@ class CliContext(NamedTuple):
         self, listing: Callable[..., AsyncIterator[T]], limit: int, /, **filters: Any
     ) -> list[T]:
         """Return the first `limit` items of `listing`, a method of `Client` such as `jobs`."""
-
-        async def take(client: Client) -> list[T]:
-            items: list[T] = []
-            generator = cast("Any", listing(client, page_size=min(limit, MAX_BATCH), **filters))
-            async with aclosing(generator) as pages:
-                async for item in pages:
-                    items.append(item)
-                    if len(items) >= limit:
-                        break
-            return items
-
-        return self.call(take)
+        filters["page_size"] = min(limit, MAX_BATCH)
+        return self.call(lambda client: take(listing(client, **filters), limit))
 
     def warn_about(self, history: HistoryStatus | None) -> None:
         """Say on standard error what a response's history lacks, if anything."""
         if history is not None and history.state != "complete":
-            _show_warning(history.detail)
+            output.warn(history.detail)
 
     def show(self, response: object, text: Callable[[], str]) -> None:
         """Print `response` as JSON if --json was given, and the result of `text` otherwise."""
         click.echo(output.as_json(response) if self.as_json else text())
 
 
-def _show_warning(message: Warning | str, *_source: Any, **_stream: Any) -> None:
-    click.echo(f"Warning: {message}", err=True)
+async def take(listing: AsyncIterator[T], limit: int) -> list[T]:
+    """Return the first `limit` items of a client's list, and close it."""
+    items: list[T] = []
+    async with aclosing(cast("Any", listing)):
+        async for item in listing:
+            items.append(item)
+            if len(items) >= limit:
+                break
+    return items
+
+
+@contextmanager
+def exit_on_error(*expected: type[Exception]) -> Iterator[None]:
+    """End the command with exit code 1 if the block raises an API error or an `expected` one."""
+    try:
+        yield
+    except expected as error:
+        raise click.ClickException(str(error)) from error
+    except TimeballError as error:
+        raise click.ClickException(format_error(error)) from error
 
 
 def format_error(error: TimeballError) -> str:
@@ -98,15 +103,13 @@ def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable
     """Add the connection options and --json, and pass the command a `CliContext`."""
 
     @connection_options
-    @click.option(
+    @option(
         "--timeout-ms",
-        type=Milliseconds(1, 3_600_000),
+        "Time limit for each request, including retries: milliseconds, or a duration such as 5s.",
+        Milliseconds(1, 3_600_000),
         default=10_000,
-        show_default=True,
-        help="Time limit for each request, including retries: milliseconds, or a duration such "
-        "as 5s.",
     )
-    @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+    @flag("--json", "Print JSON instead of text.", to="as_json")
     @functools.wraps(command)
     def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
         connection = cast("ConnectionSettings", kwargs.pop("connection"))
@@ -130,19 +133,18 @@ def require_utf8(parameters: Mapping[str, object]) -> None:
 
 
 consistency_options = combined(
-    click.option(
+    option(
         "--consistency",
-        type=click.Choice(get_args(Consistency)),
-        default="applied",
-        show_default=True,
-        help="applied: read the node's local state, which may lag. strong: include every "
+        "applied: read the node's local state, which may lag. strong: include every "
         "acknowledged write.",
+        Consistency,
+        default="applied",
     ),
-    click.option(
+    option(
         "--min-index",
-        type=click.IntRange(0, MAX_INDEX),
+        "Wait until the node has applied the log up to this index before reading.",
+        click.IntRange(0, MAX_INDEX),
         default=0,
-        help="Wait until the node has applied the log up to this index before reading.",
     ),
 )
 """Adds --consistency and --min-index, named like the client's keyword arguments."""
@@ -152,5 +154,6 @@ def limit_option(
     default: int = 50, of: str = "rows. The newest come first", maximum: int = 100_000
 ) -> Decorator:
     """Return the --limit option of a list command."""
-    kind, text = click.IntRange(1, maximum), f"Maximum number of {of}."
-    return click.option("--limit", type=kind, default=default, show_default=True, help=text)
+    return option(
+        "--limit", f"Maximum number of {of}.", click.IntRange(1, maximum), default=default
+    )

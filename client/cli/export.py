@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from timeball.client.cli.attempts import attempts_begun
+from timeball.client.cli.execution_views import attempts_begun
 from timeball.client.cli.output import compact
 from timeball.client.logs import printable
 from timeball.client.messages import FoundExecution

@@ -5,14 +5,31 @@ from __future__ import annotations
 import shutil
 import sys
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
+import click
 import msgspec
 
 from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, fit
 from timeball.client.logs import printable
 
+T = TypeVar("T")
+
+Row = dict[str, Any]
+"""The cells of a row by heading. Under the key `NOTES` it may have lines to show below it."""
+NOTES = "notes"
 _INDENT = "    "
+
+
+def note(text: str) -> None:
+    """Print a line on standard error."""
+    click.echo(text, err=True)
+
+
+def warn(text: object) -> None:
+    """Print a warning on standard error."""
+    note(f"Warning: {printable(str(text))}")
 
 
 def as_json(response: object) -> str:
@@ -45,9 +62,27 @@ def table(
     rendered: list[str] = []
     for line in zip(*map(_aligned, columns), strict=True):
         rendered.append(GAP.join(line).rstrip())
-        for note in next(notes_below, ()):
-            rendered += _indented(printable(note), width)
+        for text in next(notes_below, ()):
+            rendered += _indented(printable(text), width)
     return "\n".join(rendered)
+
+
+def table_of(
+    *, optional: Sequence[str] = (), unless_zero: Sequence[str] = ()
+) -> Callable[[Callable[[T], Row]], Callable[[Iterable[T]], str]]:
+    """Turn a function that returns the row of one item into one that renders a `table` of items.
+
+    The columns in `unless_zero` are left out if they are 0 in every row.
+    """
+
+    def render(rows: list[Row]) -> str:
+        notes = [row.pop(NOTES, ()) for row in rows]
+        unused = [heading for heading in unless_zero if not any(row[heading] for row in rows)]
+        headings = [heading for row in rows[:1] for heading in row if heading not in unused]
+        cells = [[row[heading] for heading in headings] for row in rows]
+        return table(headings, cells, notes=notes, optional=optional)
+
+    return lambda row_of: lambda items: render([row_of(item) for item in items])
 
 
 def _aligned(column: Column) -> list[str]:
@@ -62,7 +97,7 @@ def _indented(note: str, width: int | None) -> list[str]:
     return [_INDENT + line for line in textwrap.wrap(note, max(room, 1), break_on_hyphens=False)]
 
 
-def key_values(pairs: Iterable[tuple[str, object]]) -> str:
+def key_values(*pairs: tuple[str, object]) -> str:
     """Render one aligned name and value per line, omitting None and empty values."""
     shown = [(name, value) for name, value in pairs if value not in (None, "", [], {})]
     width = max((display_width(name) for name, _ in shown), default=0)

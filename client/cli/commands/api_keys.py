@@ -5,18 +5,18 @@ from __future__ import annotations
 import re
 import sys
 from datetime import UTC, date, datetime, time
-from typing import Any, get_args
+from typing import Any
 
 import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.options import option, repeatable
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, ApiKeyRole, ApiKeyView
 from timeball.client.messages.key_secrets import generate_key, key_digest
 
-_ROLE = click.Choice(get_args(ApiKeyRole))
 _SHOWN_ONCE = "Store the key now: it cannot be shown again."
 
 
@@ -38,29 +38,25 @@ def _parse_expiry(ctx: click.Context, param: click.Parameter, text: str | None) 
 
 
 @apikey.command()
-@click.option("--name", required=True, help="Identifies the key in lists and events.")
-@click.option(
+@option("--name", "Identifies the key in lists and events.", required=True)
+@repeatable(
     "--role",
-    "roles",
+    "What the key may do: submit jobs, work on them, read, or everything.",
+    ApiKeyRole,
+    to="roles",
     required=True,
-    multiple=True,
-    type=_ROLE,
-    help="What the key may do: submit jobs, work on them, read, or everything. Repeatable.",
 )
-@click.option(
-    "--queue",
-    "queues",
-    multiple=True,
-    metavar="PATTERN",
-    help="Limit the key to this queue, or to a prefix such as 'billing-*'. Repeatable."
+@repeatable(
+    "--queue PATTERN",
+    "Limit the key to this queue, or to a prefix such as 'billing-*'. Repeatable."
     " Default: all queues.",
+    to="queues",
 )
-@click.option(
-    "--expires",
-    callback=_parse_expiry,
-    metavar="WHEN",
-    help="A duration (90d), a date (2030-01-01, at 00:00 UTC) or a timestamp with an offset."
+@option(
+    "--expires WHEN",
+    "A duration (90d), a date (2030-01-01, at 00:00 UTC) or a timestamp with an offset."
     " Default: never.",
+    callback=_parse_expiry,
 )
 @with_client
 def create(
@@ -75,7 +71,7 @@ def create(
     created = cli.call(lambda client: client.create_api_key(name, roles, queues=queues, **expires))
     cli.show(created, lambda: str(created.key))
     if not cli.as_json:
-        click.echo(f"{_format_details(created)}\n{_SHOWN_ONCE}", err=True)
+        output.note(f"{_format_details(created)}\n{_SHOWN_ONCE}")
 
 
 @apikey.command("list")
@@ -84,19 +80,19 @@ def create(
 def list_keys(cli: CliContext, /, **read_options: Any) -> None:
     """List API keys, including revoked and expired ones. Secrets are never shown."""
     keys = cli.collect(Client.api_keys, sys.maxsize, **read_options)
-    rows = [
-        (
-            key.name,
-            ",".join(key.roles),
-            ",".join(key.queues) or "*",
-            key.state,
-            "config file" if key.static else key.created_at,
-            key.expires_at,
-        )
-        for key in keys
-    ]
-    headings = ("name", "roles", "queues", "state", "created", "expires")
-    cli.show(keys, lambda: output.table(headings, rows) if rows else "No API keys.")
+    cli.show(keys, lambda: _table(keys) if keys else "No API keys.")
+
+
+@output.table_of()
+def _table(key: ApiKeyView) -> output.Row:
+    return {
+        "name": key.name,
+        "roles": ",".join(key.roles),
+        "queues": ",".join(key.queues) or "*",
+        "state": key.state,
+        "created": "config file" if key.static else key.created_at,
+        "expires": key.expires_at,
+    }
 
 
 @apikey.command()
@@ -108,8 +104,8 @@ def revoke(cli: CliContext, name: str) -> None:
 
 
 @apikey.command()
-@click.option("--name", required=True, help="Identifies the key in lists and events.")
-@click.option("--role", type=_ROLE, default="admin", show_default=True, help="What the key may do.")
+@option("--name", "Identifies the key in lists and events.", required=True)
+@option("--role", "What the key may do.", ApiKeyRole, default="admin")
 def generate(name: str, role: str) -> None:
     """Generate a key for the configuration file, without contacting a cluster.
 
@@ -120,22 +116,19 @@ def generate(name: str, role: str) -> None:
         raise click.BadParameter(f"expected {NAME_RULE}", param_hint="--name")
     key = generate_key()
     click.echo(key)
-    click.echo(
+    output.note(
         f"# {_SHOWN_ONCE}\n"
         "# Add this to the configuration of every node, then restart them one at a time.\n"
-        f'[[auth.keys]]\nname = "{name}"\nrole = "{role}"\nsha256 = "{key_digest(key).hex()}"',
-        err=True,
+        f'[[auth.keys]]\nname = "{name}"\nrole = "{role}"\nsha256 = "{key_digest(key).hex()}"'
     )
 
 
 def _format_details(key: ApiKeyView) -> str:
     return output.key_values(
-        [
-            ("name", key.name),
-            ("roles", ", ".join(key.roles)),
-            ("queues", ", ".join(key.queues) or "all"),
-            ("state", key.state),
-            ("expires", key.expires_at or "never"),
-            ("revoked", key.revoked_at),
-        ]
+        ("name", key.name),
+        ("roles", ", ".join(key.roles)),
+        ("queues", ", ".join(key.queues) or "all"),
+        ("state", key.state),
+        ("expires", key.expires_at or "never"),
+        ("revoked", key.revoked_at),
     )

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import Any
 
 import click
 
-from timeball.client.api.bulk import BulkFilterKeywords
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
-from timeball.client.cli.hints import warn_of_short_tasks
-from timeball.client.cli.options import execution_filters
-from timeball.client.cli.options.groups import combined, option_group
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.cli.options import (
+    combined,
+    execution_filters,
+    flag,
+    option,
+    option_group,
+    yes_option,
+)
+from timeball.client.cli.options.execution_filters import warn_of_short_tasks
+from timeball.client.cli.options.timestamps import FORMS, PAST_TIME
 from timeball.client.logs import printable
 from timeball.client.messages import BulkAction, BulkCounts, BulkFilterState, BulkKind
 
@@ -24,52 +29,21 @@ _VERBS: dict[BulkKind, tuple[str, str]] = {
     "move": ("Move", "moved"),
 }
 _FILTERS = (
-    execution_filters.QUEUE,
-    execution_filters.TASK,
-    *execution_filters.CONTENT,
-    click.option("--query", help="Only executions that `execution search QUERY` finds."),
-    *execution_filters.IDS,
-    click.option(
-        "--state",
-        type=click.Choice(get_args(BulkFilterState)),
-        help="Only executions in this state.",
-    ),
-    *execution_filters.DETAILS,
-    click.option(
-        "--created-after", type=PAST_TIME, help=f"Only jobs created at or after this time: {FORMS}."
-    ),
-    click.option("--created-before", type=PAST_TIME, help="Only jobs created before this time."),
-    click.option("--due-after", type=PAST_TIME, help="Only executions due at or after this time."),
-    click.option("--due-before", type=PAST_TIME, help="Only executions due before this time."),
+    *execution_filters.COMMON,
+    option("--query", "Only executions that `execution search QUERY` finds."),
+    option("--state", "Only executions in this state.", BulkFilterState),
+    option("--created-after", f"Only jobs created at or after this time: {FORMS}.", PAST_TIME),
+    option("--created-before", "Only jobs created before this time.", PAST_TIME),
+    option("--due-after", "Only executions due at or after this time.", PAST_TIME),
+    option("--due-before", "Only executions due before this time.", PAST_TIME),
 )
-_DEATH_FILTERS = (
-    click.option(
-        "--since",
-        "finished_after",
-        type=PAST_TIME,
-        help="Only executions that died at or after this time.",
-    ),
-    click.option(
-        "--until",
-        "finished_before",
-        type=PAST_TIME,
-        help="Only executions that died before this time.",
-    ),
+_RUN_FLAGS = (
+    flag("--dry-run", "Only show how many executions match."),
+    yes_option,
+    flag("--no-wait", "Return as soon as the action has started."),
 )
-_NAMES = list(BulkFilterKeywords.__annotations__)
-_run_options = option_group(
-    (
-        click.option("--dry-run", is_flag=True, help="Only show how many executions match."),
-        click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
-        click.option("--no-wait", is_flag=True, help="Return as soon as the action has started."),
-    ),
-    ("dry_run", "yes", "no_wait"),
-    "flags",
-)
-bulk_options = combined(
-    option_group(_FILTERS, [one for one in _NAMES if not one.startswith("finished")], "filters"),
-    _run_options,
-)
+_run_options = option_group("flags", _RUN_FLAGS, set)
+bulk_options = combined(option_group("filters", _FILTERS), _run_options)
 """Passes a command the `filters` and `flags` for `run_bulk`."""
 
 
@@ -77,7 +51,7 @@ def run_bulk(
     cli: CliContext,
     action: BulkKind,
     filters: dict[str, Any],
-    flags: dict[str, bool],
+    flags: set[str],
     to_queue: str | None = None,
     *,
     force: bool = False,
@@ -93,11 +67,11 @@ def run_bulk(
         warn_of_short_tasks(cli, [filters.get("task")])
     verb, done = _VERBS[action]
     report = _report(preview, f"would be {done}")
-    if flags["dry_run"] or not (preview.changed or flags["yes"]):
+    if "dry_run" in flags or not (preview.changed or "yes" in flags):
         cli.show(preview, lambda: report)
         return
-    click.echo(report, err=True)
-    if not flags["yes"]:
+    output.note(report)
+    if "yes" not in flags:
         where = f" to queue {to_queue}" if to_queue else " now" if action == "run_now" else ""
         click.confirm(f"{verb} {preview.changed} executions{where}?", abort=True, err=True)
     started = cli.call(
@@ -105,7 +79,7 @@ def run_bulk(
             action, to_queue=to_queue, force=force, expected=preview.matched, **filters
         )
     )
-    if flags["no_wait"]:
+    if "no_wait" in flags:
         cli.show(started, lambda: _details(started))
     else:
         _follow(cli, started.bulk_id)
@@ -113,12 +87,11 @@ def run_bulk(
 
 def _follow(cli: CliContext, bulk_id: str) -> None:
     def show_progress(action: BulkAction) -> None:
-        click.echo(f"{_progress(action)} {printable(action.detail)}".rstrip(), err=True)
+        output.note(f"{_progress(action)} {printable(action.detail)}".rstrip())
 
-    click.echo(
+    output.note(
         f"Bulk action {bulk_id} continues if this command ends. "
-        f"To stop it: timeball bulk stop {bulk_id}",
-        err=True,
+        f"To stop it: timeball bulk stop {bulk_id}"
     )
     ended = cli.run(
         lambda client: client.wait_for_bulk(bulk_id, on_progress=show_progress), _outcome
@@ -127,7 +100,7 @@ def _follow(cli: CliContext, bulk_id: str) -> None:
         why = f" ({printable(ended.detail)})" if ended.detail else ""
         raise click.ClickException(f"bulk action {bulk_id} did not finish: {ended.state}{why}")
     if ended.detail:
-        click.echo(f"warning: {printable(ended.detail)}", err=True)
+        output.note(f"warning: {printable(ended.detail)}")
     if any(one.reason == "no_room" for one in ended.left_alone):
         raise click.ClickException("there was no room for some executions")
 
@@ -152,18 +125,16 @@ def _report(counts: BulkCounts, done: str) -> str:
 
 def _details(action: BulkAction) -> str:
     head = output.key_values(
-        [
-            ("bulk action", action.bulk_id),
-            ("action", action.action),
-            ("filter", action.filter),
-            ("to queue", action.to_queue),
-            ("state", action.state),
-            ("detail", action.detail),
-            ("progress", _progress(action)),
-            ("started by", action.key_name),
-            ("started", action.started_at),
-            ("finished", action.finished_at),
-        ]
+        ("bulk action", action.bulk_id),
+        ("action", action.action),
+        ("filter", action.filter),
+        ("to queue", action.to_queue),
+        ("state", action.state),
+        ("detail", action.detail),
+        ("progress", _progress(action)),
+        ("started by", action.key_name),
+        ("started", action.started_at),
+        ("finished", action.finished_at),
     )
     return f"{head}\n{_outcome(action)}"
 
@@ -171,27 +142,25 @@ def _details(action: BulkAction) -> str:
 @click.command(name="run-now")
 @bulk_options
 @with_client
-def run_now(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool]) -> None:
+def run_now(cli: CliContext, /, filters: dict[str, Any], flags: set[str]) -> None:
     """Make the matching delayed jobs, and those that wait for a retry, due now."""
     run_bulk(cli, "run_now", filters, flags)
 
 
 @click.command()
-@option_group((*_FILTERS, *_DEATH_FILTERS), _NAMES, "filters")
+@option_group("filters", (*_FILTERS, *execution_filters.finished("died")))
 @_run_options
 @with_client
-def retry(cli: CliContext, /, filters: dict[str, Any], flags: dict[str, bool]) -> None:
+def retry(cli: CliContext, /, filters: dict[str, Any], flags: set[str]) -> None:
     """Run the matching dead letters again, with a fresh set of attempts."""
     run_bulk(cli, "retry", filters, flags)
 
 
 @click.command()
-@click.option("--to", "to_queue", required=True, help="Queue to move the jobs to.")
+@option("--to", "Queue to move the jobs to.", to="to_queue", required=True)
 @bulk_options
 @with_client
-def move(
-    cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: dict[str, bool]
-) -> None:
+def move(cli: CliContext, /, to_queue: str, filters: dict[str, Any], flags: set[str]) -> None:
     """Move the matching waiting jobs to another queue. They keep their ids and due times."""
     run_bulk(cli, "move", filters, flags, to_queue)
 
@@ -200,7 +169,7 @@ def move(
 @click.argument("name")
 @_run_options
 @with_client
-def empty(cli: CliContext, /, name: str, flags: dict[str, bool]) -> None:
+def empty(cli: CliContext, /, name: str, flags: set[str]) -> None:
     """Cancel everything that waits in a queue. Running jobs, schedules and dead letters stay."""
     run_bulk(cli, "empty", {"queue": name}, flags)
 
@@ -221,24 +190,18 @@ def list_actions(cli: CliContext, /, **read_options: Any) -> None:
     cli.run(lambda client: client.bulk_actions(**read_options), _table)
 
 
-def _table(actions: list[BulkAction]) -> str:
-    return output.table(
-        ["id", "action", "filter", "state", "matched", "changed", "by", "started"],
-        [
-            (
-                one.bulk_id,
-                f"move to {one.to_queue}" if one.to_queue else one.action,
-                one.filter,
-                one.state,
-                _progress(one),
-                one.changed,
-                one.key_name,
-                one.started_at,
-            )
-            for one in actions
-        ],
-        optional=("by", "started"),
-    )
+@output.table_of(optional=("by", "started"))
+def _table(one: BulkAction) -> output.Row:
+    return {
+        "id": one.bulk_id,
+        "action": f"move to {one.to_queue}" if one.to_queue else one.action,
+        "filter": one.filter,
+        "state": one.state,
+        "matched": _progress(one),
+        "changed": one.changed,
+        "by": one.key_name,
+        "started": one.started_at,
+    }
 
 
 @bulk.command()

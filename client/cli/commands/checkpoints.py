@@ -9,15 +9,9 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options import flag, option
 from timeball.client.cli.options.documents import read_json
-from timeball.client.messages import (
-    MAX_BATCH,
-    CheckpointView,
-    ExecutionView,
-    MessageView,
-    Wait,
-    WaitKind,
-)
+from timeball.client.messages import MAX_BATCH, CheckpointView, ExecutionView, MessageView
 
 _MAX_ROWS = 100
 """The text form shows only the latest checkpoints, and the oldest unread messages."""
@@ -33,30 +27,11 @@ class Stored(NamedTuple):
 
 async def read_stored(client: Client, view: ExecutionView, **read_options: Any) -> Stored:
     """Read what a durable task has stored. Other executions need no request."""
-    stored, options = Stored([], []), {"page_size": MAX_BATCH, **read_options}
-    if view.checkpoints:
-        async for checkpoint in client.checkpoints(view.execution_id, **options):
-            stored.checkpoints.append(checkpoint)
-    if view.unread_messages:
-        async for message in client.unread_messages(view.execution_id, **options):
-            stored.messages.append(message)
-    return stored
-
-
-def describe_waits(waits: list[Wait] | None) -> str | None:
-    """Say what a suspended execution waits for, and until when."""
-    return "; or ".join(map(_describe_wait, waits or ())) or None
-
-
-def _describe_wait(wait: Wait) -> str:
-    texts: dict[WaitKind, str] = {
-        "sleep": f"sleep {wait.name!r}",
-        "receive": f"message {wait.message!r}",
-        "call": f"call {wait.name!r} ({wait.child_id})",
-        "snooze": "snooze",
-    }
-    what = texts[wait.kind]
-    return f"{what} until {wait.until_at}" if wait.until_at else what
+    options = {"execution_id": view.execution_id, "page_size": MAX_BATCH, **read_options}
+    return Stored(
+        [one async for one in client.checkpoints(**options)] if view.checkpoints else [],
+        [one async for one in client.unread_messages(**options)] if view.unread_messages else [],
+    )
 
 
 def format_stored(stored: Stored) -> list[str]:
@@ -103,10 +78,10 @@ def _short(value: Any) -> str:
 @click.command()
 @click.argument("execution")
 @click.argument("name")
-@click.option("--value", help="The message's value: JSON, @FILE, or @- for standard input.")
-@click.option("--by-key", is_flag=True, help="EXECUTION is the idempotency key of its job.")
-@click.option("--queue", help="With --by-key: the job's queue, if the key's scope is the queue.")
-@click.option("--message-id", help="An execution accepts each id once. Default: random.")
+@option("--value", "The message's value: JSON, @FILE, or @- for standard input.")
+@flag("--by-key", "EXECUTION is the idempotency key of its job.")
+@option("--queue", "With --by-key: the job's queue, if the key's scope is the queue.")
+@option("--message-id", "An execution accepts each id once. Default: random.")
 @with_client
 def send(
     cli: CliContext, /, execution: str, name: str, value: str | None, by_key: bool, **options: Any

@@ -1,8 +1,10 @@
-"""`timeball cluster`: cluster status, snapshots and log-time repair."""
+"""`timeball cluster`: cluster status, snapshots, backups and log-time repair."""
 
 from __future__ import annotations
 
+import sys
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import click
@@ -13,18 +15,17 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.commands import members
-from timeball.client.cli.commands.backup import backup
 from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.options import flag, option
 from timeball.client.logs import printable
-from timeball.client.messages import ArchiveView, ClusterView, QueueDetails, QueueView
+from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
 
 COUNTS_TIMEOUT_MS = 2_000
 MAX_QUEUES = 100_000
 
 
-_digest_option = click.option(
-    "--digest", is_flag=True, help="Also show a hash of the node's state, to compare replicas."
-)
+_digest_option = flag("--digest", "Also show a hash of the node's state, to compare replicas.")
+_BAR_STEPS = 1_000
 
 
 @click.group(invoke_without_command=True)
@@ -70,7 +71,7 @@ def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) ->
     ]
     if problems := health.problems(view) + full:
         for problem in problems:
-            _report(f"Degraded: {printable(problem)}")
+            output.note(f"Degraded: {printable(problem)}")
         raise click.exceptions.Exit(health.EXIT_DEGRADED)
 
 
@@ -101,7 +102,7 @@ def _leader_counts(
     return {queue.name: queue for queue in queues}
 
 
-for command in (backup, *members.COMMANDS):
+for command in members.COMMANDS:
     cluster.add_command(command)
 
 
@@ -116,6 +117,56 @@ def snapshot(cli: CliContext) -> None:
     cli.show(begun, lambda: f"node {begun.node} started a snapshot at log index {begun.index}")
 
 
+@cluster.command()
+@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
+@flag("--force", "Replace FILE if it exists.")
+@option(
+    "--archive/--no-archive",
+    "Include the archive: older dead letters, results and statistics. Default: if the node "
+    "keeps one.",
+    default=None,
+)
+@with_client
+def backup(cli: CliContext, /, file: Path, force: bool, archive: bool | None) -> None:
+    """Save all jobs, schedules, history, queue settings and API keys to FILE.
+
+    The cluster keeps running. The backup contains every write acknowledged before the command
+    started. FILE appears only when it is complete and verified, and only its owner can read it.
+    Needs an admin key if authentication is on. --timeout-ms limits the search for a node, not the
+    download. Use `timeball restore` to start a new cluster from FILE.
+    """
+    if str(file) == "-":
+        raise click.BadParameter("standard output is not supported; name a file", param_hint="FILE")
+    hidden = not sys.stderr.isatty()
+    try:
+        with click.progressbar(
+            length=_BAR_STEPS, label="backing up", file=sys.stderr, hidden=hidden
+        ) as bar:
+
+            def show(done: int, total: int) -> None:
+                bar.update((_BAR_STEPS * done // total if total else _BAR_STEPS) - bar.pos)
+
+            info = cli.call(
+                lambda client: client.backup(file, overwrite=force, progress=show, archive=archive)
+            )
+    except FileExistsError as error:
+        raise click.ClickException(f"{file} exists; pass --force to replace it") from error
+    except OSError as error:
+        raise click.ClickException(f"cannot write {file}: {error.strerror or error}") from error
+    if archive is None and not info.archive:
+        output.warn(
+            f"node {info.node} keeps no archive, so the backup has only the dead letters "
+            "and results that are in memory."
+        )
+    cli.show(
+        info,
+        lambda: (
+            f"saved {info.jobs:,} jobs to {file} ({file.stat().st_size:,} bytes, verified), "
+            f"from node {info.node} at log index {info.index}"
+        ),
+    )
+
+
 @cluster.command("repair-time")
 @with_client
 def repair_time(cli: CliContext) -> None:
@@ -127,10 +178,6 @@ def repair_time(cli: CliContext) -> None:
     repaired = cli.call(Client.repair_time)
     text = f"log time was set back by {timedelta(seconds=repaired.rewound_ms // 1000)}"
     cli.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
-
-
-def _report(line: str) -> None:
-    click.echo(line, err=True)
 
 
 def _archive_text(archive: ArchiveView) -> str:
@@ -151,73 +198,54 @@ def _memory_text(view: ClusterView) -> str | None:
 def _text(view: ClusterView, counts: dict[str, QueueDetails]) -> str:
     core = f", {view.core} core" if view.core else ""
     head = output.key_values(
-        [
-            ("cluster", view.cluster),
-            ("cluster id", view.cluster_id),
-            ("leader", view.leader or "none"),
-            ("term", view.term),
-            ("responding node", f"{view.node} ({view.role}), version {view.version}{core}"),
-            ("committed", view.commit_index),
-            ("applied", view.applied_index),
-            ("feature level", view.feature_level),
-            ("state digest", None if view.state_digest is UNSET else view.state_digest),
-            ("totals", view.totals),
-            ("archive", view.archive and _archive_text(view.archive)),
-            ("memory", _memory_text(view)),
-            ("attention", view.obstacle),
-            ("clocks", view.clock_warning),
-            ("warning", view.security_warning),
-            *(("members", warning) for warning in view.membership_warnings),
-            ("configuration", view.config_warning),
-            *((f"node {problem.node}", problem.text) for problem in view.problems),
-        ]
+        ("cluster", view.cluster),
+        ("cluster id", view.cluster_id),
+        ("leader", view.leader or "none"),
+        ("term", view.term),
+        ("responding node", f"{view.node} ({view.role}), version {view.version}{core}"),
+        ("committed", view.commit_index),
+        ("applied", view.applied_index),
+        ("feature level", view.feature_level),
+        ("state digest", None if view.state_digest is UNSET else view.state_digest),
+        ("totals", view.totals),
+        ("archive", view.archive and _archive_text(view.archive)),
+        ("memory", _memory_text(view)),
+        ("attention", view.obstacle),
+        ("clocks", view.clock_warning),
+        ("warning", view.security_warning),
+        *(("members", warning) for warning in view.membership_warnings),
+        ("configuration", view.config_warning),
+        *((f"node {problem.node}", problem.text) for problem in view.problems),
     )
-    nodes = output.table(
-        [
-            "node",
-            "url",
-            "role",
-            "status",
-            "votes",
-            "connected",
-            "log index",
-            "last contact ms",
-            "level",
-            "skew ms",
-            "progress",
-        ],
-        [
-            (
-                node.name,
-                node.http_url,
-                node.role,
-                node.standing,
-                node.votes and node.standing not in ("blank", "joining"),
-                node.connected,
-                node.match_index,
-                node.last_contact_ms,
-                node.supported_level,
-                node.clock_skew_ms,
-                health.progress_text(node.progress),
-            )
-            for node in view.nodes
-        ],
-        optional=("level", "skew ms", "last contact ms", "log index"),
-    )
+    nodes = _nodes_table(view.nodes)
     shown: list[QueueView | QueueDetails] = [counts.get(own.name, own) for own in view.queues]
-    any_suspended = any(queue.suspended for queue in shown)
-    queues = output.table(
-        ["queue", "waiting", "due", "running", "open claims", *["suspended"] * any_suspended],
-        [
-            (
-                queue.name,
-                queue.scheduled - queue.suspended,
-                queue.ready,
-                queue.leased,
-                queue.waiting_claims,
-                *[queue.suspended] * any_suspended,
-            )
-            for queue in shown
-        ],
-    )
-    return f"{head}\n\n{nodes}" + (f"\n\n{queues}" if shown else "")
+    return f"{head}\n\n{nodes}" + (f"\n\n{_queues_table(shown)}" if shown else "")
+
+
+@output.table_of(optional=("level", "skew ms", "last contact ms", "log index"))
+def _nodes_table(node: NodeView) -> output.Row:
+    return {
+        "node": node.name,
+        "url": node.http_url,
+        "role": node.role,
+        "status": node.standing,
+        "votes": node.votes and node.standing not in ("blank", "joining"),
+        "connected": node.connected,
+        "log index": node.match_index,
+        "last contact ms": node.last_contact_ms,
+        "level": node.supported_level,
+        "skew ms": node.clock_skew_ms,
+        "progress": health.progress_text(node.progress),
+    }
+
+
+@output.table_of(unless_zero=("suspended",))
+def _queues_table(queue: QueueView | QueueDetails) -> output.Row:
+    return {
+        "queue": queue.name,
+        "waiting": queue.scheduled - queue.suspended,
+        "due": queue.ready,
+        "running": queue.leased,
+        "open claims": queue.waiting_claims,
+        "suspended": queue.suspended,
+    }

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, get_args
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.commands.history import last_error
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.options.groups import combined, option_group
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME
+from timeball.client.cli.execution_views import last_error
+from timeball.client.cli.options import combined, flag, option, option_group, yes_option
+from timeball.client.cli.options.timestamps import FORMS, PAST_TIME
 from timeball.client.errors import TimeballError
 from timeball.client.messages import (
     MAX_BATCH,
@@ -25,43 +25,32 @@ from timeball.client.messages import (
 from timeball.client.older_servers import lacks_route
 
 _FILTERS = (
-    click.option("--queue", help="Only dead letters in this queue."),
-    click.option("--task", help='Only dead letters of this task ("" for no task).'),
-    click.option("--job", help="Only dead letters of the job with this id."),
-    click.option(
+    option("--queue", "Only dead letters in this queue."),
+    option("--task", 'Only dead letters of this task ("" for no task).'),
+    option("--job", "Only dead letters of the job with this id."),
+    option(
         "--error-type",
-        help='Only dead letters whose last attempt had this error type ("" for no error type).',
+        'Only dead letters whose last attempt had this error type ("" for no error type).',
     ),
-    click.option(
-        "--reason",
-        type=click.Choice(get_args(DeadReason)),
-        help="Only executions that died for this reason.",
+    option("--reason", "Only executions that died for this reason.", DeadReason),
+    option(
+        "--died-after, --since",
+        f"Only executions that died at or after this time: {FORMS}.",
+        PAST_TIME,
     ),
-    click.option(
-        "--died-after",
-        "--since",
-        type=PAST_TIME,
-        help=f"Only executions that died at or after this time: {FORMS}.",
-    ),
-    click.option(
-        "--died-before",
-        "--until",
-        type=PAST_TIME,
-        help="Only executions that died before this time.",
-    ),
+    option("--died-before, --until", "Only executions that died before this time.", PAST_TIME),
 )
-_FILTER_NAMES = ("queue", "task", "job", "error_type", "reason", "died_after", "died_before")
-_filter_options = option_group(_FILTERS, _FILTER_NAMES, "filters")
+_filter_options = option_group("filters", _FILTERS)
 _selection_options = combined(
     click.argument("execution_ids", nargs=-1),
     _filter_options,
-    click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
-    click.option(
+    flag("--all", "Select all dead letters.", to="everything"),
+    option(
         "--limit",
-        type=click.IntRange(1),
-        help="Act on at most this many matching dead letters, newest first.",
+        "Act on at most this many matching dead letters, newest first.",
+        click.IntRange(1),
     ),
-    click.option("--yes", is_flag=True, help="Do not prompt for confirmation."),
+    yes_option,
 )
 
 
@@ -81,25 +70,19 @@ def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_op
     cli.show(views, lambda: _dead_table(views))
 
 
-def _dead_table(views: Sequence[ExecutionView]) -> str:
-    return output.table(
-        ["execution", "queue", "task", "arguments", "state", "died", "attempts", "reason", "error"],
-        [
-            (
-                view.execution_id,
-                view.queue,
-                view.task,
-                view.summary,
-                view.state,
-                view.finished_at,
-                f"{view.attempts_used}/{view.max_attempts}",
-                view.reason,
-                last_error(view) or view.reason,  # a narrow table has only this column
-            )
-            for view in views
-        ],
-        optional=("state", "attempts", "reason", "queue", "died"),
-    )
+@output.table_of(optional=("state", "attempts", "reason", "queue", "died"))
+def _dead_table(view: ExecutionView) -> output.Row:
+    return {
+        "execution": view.execution_id,
+        "queue": view.queue,
+        "task": view.task,
+        "arguments": view.summary,
+        "state": view.state,
+        "died": view.finished_at,
+        "attempts": f"{view.attempts_used}/{view.max_attempts}",
+        "reason": view.reason,
+        "error": last_error(view) or view.reason,  # a narrow table has only this column
+    }
 
 
 @dead.command()
@@ -137,10 +120,9 @@ def _groups_table(response: DeadGroups) -> str:
 
 @dead.command()
 @_selection_options
-@click.option(
-    "--from-checkpoint",
-    metavar="NAME",
-    help="With EXECUTION_IDS: discard this checkpoint and all later ones, so that they run again.",
+@option(
+    "--from-checkpoint NAME",
+    "With EXECUTION_IDS: discard this checkpoint and all later ones, so that they run again.",
 )
 @with_client
 def replay(
@@ -160,22 +142,17 @@ def replay(
         return
     if from_checkpoint is not None:
         raise click.UsageError("--from-checkpoint needs execution ids")
-    _confirm(cli, "Replay", **options)
-    filters, limit = options["filters"], options["limit"]
-    count = cli.call(lambda client: client.replay_matching(limit=limit, **filters))
-    cli.show({"replayed": count}, lambda: f"{count} replayed")
-    if count != limit:
-        _mention_steps(cli, filters)
+    if _change_matches(cli, "Replay", "replayed", Client.replay_matching, **options):
+        _mention_steps(cli, options["filters"])
 
 
 def _mention_steps(cli: CliContext, filters: dict[str, Any]) -> None:
     """Explain why a replay by filter has left the steps of workflows."""
     left = cli.collect(Client.dead, 100, **filters)
     if step := next((view for view in left if view.step), None):
-        click.echo(
+        output.note(
             "Steps of workflows are not replayed. Retry their workflows instead, for example with "
-            f"`timeball workflow retry {step.workflow_id}`.",
-            err=True,
+            f"`timeball workflow retry {step.workflow_id}`."
         )
 
 
@@ -191,11 +168,8 @@ def purge(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) ->
     if execution_ids:
         _reject_filters(**options)
         _show_results(cli, cli.call(lambda client: client.purge(execution_ids)), "purged")
-        return
-    _confirm(cli, "Purge", **options)
-    filters, limit = options["filters"], options["limit"]
-    count = cli.call(lambda client: client.purge_matching(limit=limit, **filters))
-    cli.show({"purged": count}, lambda: f"{count} purged")
+    else:
+        _change_matches(cli, "Purge", "purged", Client.purge_matching, **options)
 
 
 def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done: str) -> None:
@@ -211,32 +185,36 @@ def _reject_filters(filters: dict[str, Any], everything: bool, limit: int | None
         raise click.UsageError("execution ids cannot be combined with filters, --all or --limit")
 
 
-def _confirm(
+def _change_matches(
     cli: CliContext,
     verb: str,
+    done: str,
+    change: Callable[..., Awaitable[int]],
     filters: dict[str, Any],
     everything: bool,
     limit: int | None,
     yes: bool,
-) -> None:
-    """Confirm a bulk operation. Selecting everything requires an explicit --all."""
+) -> bool:
+    """Confirm and make a change. Return whether it has ended before its limit.
+
+    Selecting everything requires an explicit --all.
+    """
     if bool(filters) is everything:
         raise click.UsageError(
             "select dead letters in exactly one way: execution ids, filters such as --queue, or "
             "--all"
         )
-    which = ", ".join(
-        f"{name.replace('_', ' ')} {value or 'none'}" for name, value in filters.items()
-    )
-    which = f" ({which})" if which else ""
-    if yes:
-        return
-    total = cli.call(lambda client: _count(client, filters))
-    if limit is not None and (total is None or limit < total):
-        count = f"the newest {limit} dead letters" + ("" if total is None else f" of {total}")
-    else:
-        count = "all dead letters" if total is None else f"all {total} dead letters"
-    click.confirm(f"{verb} {count}{which}?", abort=True, err=True)
+    if not yes:
+        total = cli.call(lambda client: _count(client, filters))
+        if limit is not None and (total is None or limit < total):
+            what = f"the newest {limit} dead letters" + ("" if total is None else f" of {total}")
+        else:
+            what = "all dead letters" if total is None else f"all {total} dead letters"
+        which = ", ".join(f"{k.replace('_', ' ')} {v or 'none'}" for k, v in filters.items())
+        click.confirm(f"{verb} {what}{which and f' ({which})'}?", abort=True, err=True)
+    count = cli.call(lambda client: change(client, limit=limit, **filters))
+    cli.show({done: count}, lambda: f"{count} {done}")
+    return count != limit
 
 
 async def _count(client: Client, filters: dict[str, Any]) -> int | None:

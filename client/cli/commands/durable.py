@@ -15,6 +15,7 @@ from typing import Any, NoReturn
 import click
 import msgspec
 
+from timeball.client.cli.options import duration_option, flag, option, repeatable
 from timeball.client.cli.options.documents import read_assignment, read_json
 from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.retry import apply_retry_options, retry_options
@@ -54,9 +55,7 @@ def durable() -> None:
     """
 
 
-_unchecked = click.option(
-    "--unchecked", is_flag=True, help="Use what is stored under NAME even if the arguments differ."
-)
+_unchecked = flag("--unchecked", "Use what is stored under NAME even if the arguments differ.")
 
 
 @durable.command(context_settings={"allow_interspersed_args": False})
@@ -77,7 +76,7 @@ def checkpoint(name: str, command: tuple[str, ...], unchecked: bool) -> None:
 @durable.command()
 @click.argument("name")
 @click.argument("duration", type=DURATION, required=False)
-@click.option("--until", help="Instead of DURATION: an ISO 8601 timestamp with an offset.")
+@option("--until", "Instead of DURATION: an ISO 8601 timestamp with an offset.")
 def sleep(name: str, duration: int | None, until: str | None) -> None:
     """Suspend for DURATION, such as 90s or 3d, from the first time that this is reached."""
     if (duration is None) == (not until):
@@ -89,19 +88,19 @@ def sleep(name: str, duration: int | None, until: str | None) -> None:
 
 @durable.command()
 @click.argument("name")
-@click.option("--timeout", type=DURATION, help="Exit with 65 if none arrives within this time.")
-def receive(name: str, timeout: int | None) -> None:
+@duration_option("--timeout", "Exit with 65 if none arrives within this time.")
+def receive(name: str, timeout_ms: int | None) -> None:
     """Print the next message of this NAME. Suspend until there is one."""
-    _request(channel.Receive(name, timeout))
+    _request(channel.Receive(name, timeout_ms))
 
 
 @durable.command()
 @click.argument("name")
-@click.option("--queue", default="default", show_default=True, help="The child's queue.")
-@click.option("--task", help="The name of the task to call.")
-@click.option("--arg", "arguments", multiple=True, help="With --task: NAME=VALUE. Repeatable.")
-@click.option("--payload", help="Instead of --task: JSON, @FILE, or @- for standard input.")
-@click.option("--attempt-timeout", type=DURATION, help="Time limit for each attempt.")
+@option("--queue", "The child's queue.", default="default")
+@option("--task", "The name of the task to call.")
+@repeatable("--arg", "With --task: NAME=VALUE.", to="arguments")
+@option("--payload", "Instead of --task: JSON, @FILE, or @- for standard input.")
+@duration_option("--attempt-timeout", "Time limit for each attempt.")
 @_unchecked
 @retry_options
 def call(
@@ -110,7 +109,7 @@ def call(
     task: str | None,
     arguments: tuple[str, ...],
     payload: str | None,
-    attempt_timeout: int | None,
+    attempt_timeout_ms: int | None,
     unchecked: bool,
     retry_changes: dict[str, Any],
 ) -> None:
@@ -125,7 +124,7 @@ def call(
     else:
         data = read_json("null" if payload is None else payload, "--payload")
     retry = apply_retry_options(Retry(), retry_changes)
-    job = NewJob(queue, data, retry=retry, timeout_ms=attempt_timeout)
+    job = NewJob(queue, data, retry=retry, timeout_ms=attempt_timeout_ms)
     _request(channel.Call(name, msgspec.msgpack.encode(job), unchecked))
 
 

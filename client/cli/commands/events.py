@@ -10,6 +10,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options import flag, option, repeatable
 from timeball.client.logs import printable
 from timeball.client.messages import OLDEST, Event, EventType
 
@@ -17,22 +18,18 @@ _CATEGORIES = ("execution", "job", "admin")
 
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Keep printing new events as they occur.")
-@click.option("--after", help='Start after this event id or log index, or at "oldest".')
-@click.option("--queue", help="Only events in this queue.")
-@click.option("--job", help="Only events of the job with this id and its executions.")
-@click.option("--task", help="Only events of this task's jobs.")
-@click.option(
-    "--type",
-    "types",
-    multiple=True,
-    type=click.Choice([*_CATEGORIES, *get_args(EventType)]),
-    metavar="TYPE",
-    help="Only this event type (execution.failed) or category (job, execution, admin). Repeatable.",
+@flag("--follow", "Keep printing new events as they occur.")
+@option("--after", 'Start after this event id or log index, or at "oldest".')
+@option("--queue", "Only events in this queue.")
+@option("--job", "Only events of the job with this id and its executions.")
+@option("--task", "Only events of this task's jobs.")
+@repeatable(
+    "--type TYPE",
+    "Only this event type (execution.failed) or category (job, execution, admin).",
+    click.Choice([*_CATEGORIES, *get_args(EventType)]),
+    to="types",
 )
-@click.option(
-    "--state", "states", multiple=True, help="Only events that led to this state. Repeatable."
-)
+@repeatable("--state", "Only events that led to this state.", to="states")
 @with_client
 def events(cli: CliContext, /, follow: bool, after: str | None, **filters: Any) -> None:
     """Print job, execution and admin events, one per line (with --json, one object per line).

@@ -10,18 +10,18 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
-from timeball.client.cli.attempts import (
-    attempt_number,
-    attempts_begun,
-    describe_attempts,
-    describe_dropped,
-    lease_name,
-)
 from timeball.client.cli.commands import checkpoints
 from timeball.client.cli.commands.history import export, search
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.options.schedule import parse_timestamp
-from timeball.client.cli.progress import running_progress
+from timeball.client.cli.execution_views import (
+    attempt_number,
+    attempts_begun,
+    describe_waits,
+    error_text,
+    running_progress,
+)
+from timeball.client.cli.options import option
+from timeball.client.cli.options.timestamps import TIMESTAMP
 from timeball.client.logs import printable
 from timeball.client.messages import AttemptView, ExecutionView
 from timeball.client.sensitive import masked_payload
@@ -62,7 +62,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
 
 @execution.command()
 @click.argument("execution_id")
-@click.option("--attempt", type=click.IntRange(1), help="Only this attempt, with its resumptions.")
+@option("--attempt", "Only this attempt, with its resumptions.", click.IntRange(1))
 @consistency_options
 @with_client
 def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_options: Any) -> None:
@@ -82,7 +82,7 @@ def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_opti
 
 def _format_output(attempt: AttemptView) -> str:
     outcome = "suspended" if attempt.suspended else attempt.outcome
-    heading = printable(f"{lease_name(attempt)} on {attempt.worker}: {outcome}")
+    heading = printable(f"{_lease_name(attempt)} on {attempt.worker}: {outcome}")
     if not attempt.output:
         return f"{heading}, no output" + (" yet" if attempt.outcome == "open" else "")
     lines = attempt.output.replace("\r\n", "\n").removesuffix("\n").split("\n")
@@ -90,76 +90,63 @@ def _format_output(attempt: AttemptView) -> str:
 
 
 @execution.command(name="list")
-@click.option("--queue", help="Only executions in this queue.")
-@click.option("--job", help="Only executions of the job with this id.")
-@click.option(
-    "--state",
-    help="Only executions in this state, such as scheduled, suspended, running or dead.",
+@option("--queue", "Only executions in this queue.")
+@option("--job", "Only executions of the job with this id.")
+@option("--state", "Only executions in this state, such as scheduled, suspended, running or dead.")
+@option("--tag", "Only executions of jobs with this tag.")
+@option("--task", "Only executions of this task.")
+@option(
+    "--due-after", "Only executions due at or after this time (ISO 8601 or epoch ms).", TIMESTAMP
 )
-@click.option("--tag", help="Only executions of jobs with this tag.")
-@click.option("--task", help="Only executions of this task.")
-@click.option(
-    "--due-after", help="Only executions due at or after this time (ISO 8601 or epoch ms)."
-)
-@click.option("--due-before", help="Only executions due before this time (ISO 8601 or epoch ms).")
+@option("--due-before", "Only executions due before this time (ISO 8601 or epoch ms).", TIMESTAMP)
 @limit_option()
 @consistency_options
 @with_client
 def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List the executions in memory, newest first. `search` also finds older ones."""
-    for name in ("due_after", "due_before"):
-        filters[name] = filters[name] and parse_timestamp(filters[name])
     views = cli.collect(Client.executions, limit, **filters)
     cli.show(views, lambda: executions_table(views))
 
 
-def executions_table(views: list[ExecutionView]) -> str:
+@output.table_of(optional=("attempts", "queue", "reason", "due"))
+def executions_table(view: ExecutionView) -> output.Row:
     """Render executions as a table."""
-    return output.table(
-        ["execution", "queue", "task", "arguments", "state", "due", "attempts", "reason"],
-        [
-            (
-                view.execution_id,
-                view.queue,
-                view.task,
-                view.summary,
-                _state(view),
-                _due_at(view),
-                f"{attempts_begun(view)}/{view.max_attempts}",
-                view.reason
-                or checkpoints.describe_waits(view.waiting_for)
-                or running_progress(view)
-                or (view.attempts[-1].message if view.attempts else None),
-            )
-            for view in views
-        ],
-        optional=("attempts", "queue", "reason", "due"),
-    )
+    return {
+        "execution": view.execution_id,
+        "queue": view.queue,
+        "task": view.task,
+        "arguments": view.summary,
+        "state": _state(view),
+        "due": _due_at(view),
+        "attempts": f"{attempts_begun(view)}/{view.max_attempts}",
+        "reason": view.reason
+        or describe_waits(view.waiting_for)
+        or running_progress(view)
+        or (view.attempts[-1].message if view.attempts else None),
+    }
 
 
 def _format_details(view: ExecutionView, payload: Any) -> str:
     head = output.key_values(
-        [
-            ("execution", view.execution_id),
-            ("job", view.job_id),
-            ("queue", view.queue),
-            ("task", view.task),
-            *describe_payload(payload),
-            ("state", _state(view)),
-            ("waiting for", checkpoints.describe_waits(view.waiting_for)),
-            ("called by", view.parent_id),
-            ("cleans up until", view.cleanup_until_at),
-            ("progress", running_progress(view)),
-            ("reason", view.reason),
-            ("origin", view.origin),
-            ("nominal", view.nominal_at),
-            ("due", _due_at(view)),
-            ("expires", view.expires_at),
-            ("finished", view.finished_at),
-            ("attempts", describe_attempts(view)),
-            ("result", None if view.result is None else output.compact(view.result)),
-            *(("warning", text) for text in view.warnings),
-        ]
+        ("execution", view.execution_id),
+        ("job", view.job_id),
+        ("queue", view.queue),
+        ("task", view.task),
+        *describe_payload(payload),
+        ("state", _state(view)),
+        ("waiting for", describe_waits(view.waiting_for)),
+        ("called by", view.parent_id),
+        ("cleans up until", view.cleanup_until_at),
+        ("progress", running_progress(view)),
+        ("reason", view.reason),
+        ("origin", view.origin),
+        ("nominal", view.nominal_at),
+        ("due", _due_at(view)),
+        ("expires", view.expires_at),
+        ("finished", view.finished_at),
+        ("attempts", _describe_attempts(view)),
+        ("result", None if view.result is None else output.compact(view.result)),
+        *(("warning", text) for text in view.warnings),
     )
     if not view.attempts:
         return head
@@ -169,27 +156,27 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         [first, "worker", "token", "outcome", "claimed", "finished", "progress", "error"],
         [
             (
-                lease_name(attempt) if resumed else attempt_number(attempt),
+                _lease_name(attempt) if resumed else attempt_number(attempt),
                 attempt.worker,
                 attempt.token,
                 "suspended" if attempt.suspended else attempt.outcome,
                 attempt.claimed_at,
                 attempt.finished_at,
                 None if attempt.progress is None else output.compact(attempt.progress),
-                ": ".join(part for part in (attempt.error_type, attempt.message) if part),
+                error_text(attempt),
             )
             for attempt in view.attempts
         ],
         optional=("token", "claimed", "finished"),
     )
-    return "\n\n".join([head, attempts, *describe_dropped(view), *_backtrace(view)])
+    return "\n\n".join([head, attempts, *_describe_dropped(view), *_backtrace(view)])
 
 
 def _backtrace(view: ExecutionView) -> list[str]:
     """Render the backtrace of the latest attempt that has one."""
     for attempt in reversed(view.attempts):
         if attempt.backtrace:
-            return [output.block(f"backtrace of {lease_name(attempt)}", attempt.backtrace)]
+            return [output.block(f"backtrace of {_lease_name(attempt)}", attempt.backtrace)]
     return []
 
 
@@ -203,3 +190,34 @@ def _state(view: ExecutionView) -> str:
         return f"{view.state} (cancel requested)"
     state = "suspended" if view.waiting_for else view.state
     return f"{state} (due)" if view.due else state
+
+
+def _describe_dropped(view: ExecutionView) -> list[str]:
+    """Explain why the list of leases does not begin with the first, if it does not."""
+    dropped = view.attempts[0].number - 1 if view.attempts else 0
+    if dropped <= 0:
+        return []
+    return [
+        f"{dropped} earlier {'row is' if dropped == 1 else 'rows are'} not kept. An execution keeps"
+        " its latest 25, and only the last when it waits in a full queue."
+    ]
+
+
+def _describe_attempts(view: ExecutionView) -> str:
+    """Say how many attempts count, and account for the other leases."""
+    begun = attempts_begun(view)
+    parts = [f"{begun} of {view.max_attempts}"]
+    if view.attempts:
+        latest = view.attempts[-1]
+        if (uncounted := attempt_number(latest) - begun) > 0:
+            parts.append(f"{uncounted} more not counted")
+        if resumed := latest.number - attempt_number(latest):
+            parts.append(f"{resumed} resumption{'' if resumed == 1 else 's'}")
+    return ", ".join(parts)
+
+
+def _lease_name(lease: AttemptView) -> str:
+    """Return a name such as "attempt 2" or "resumption 3"."""
+    if lease.resumption:
+        return f"resumption {lease.resumption}"
+    return f"attempt {attempt_number(lease)}"

@@ -7,7 +7,7 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any, get_args
+from typing import Any
 
 import click
 
@@ -15,18 +15,15 @@ from timeball.client.api.client import Client
 from timeball.client.cli import export as formats
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
-from timeball.client.cli.attempts import attempts_begun
-from timeball.client.cli.commands.checkpoints import describe_waits
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.hints import warn_of_short_tasks
-from timeball.client.cli.options import execution_filters
-from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.groups import combined
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME, require_order
+from timeball.client.cli.execution_views import attempts_begun, describe_waits, last_error
+from timeball.client.cli.options import combined, duration_option, execution_filters, option
+from timeball.client.cli.options.duration import format_duration
+from timeball.client.cli.options.execution_filters import warn_of_short_tasks
+from timeball.client.cli.options.timestamps import FORMS, PAST_TIME, require_order
 from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
-    ExecutionView,
     FoundExecution,
     Percentiles,
     SearchPage,
@@ -45,28 +42,13 @@ def _join_query(
 
 _search_options = combined(
     click.argument("query", nargs=-1, callback=_join_query),
-    *execution_filters.CONTENT,
-    execution_filters.QUEUE,
-    execution_filters.TASK,
-    *execution_filters.IDS,
-    click.option(
+    *execution_filters.COMMON,
+    option(
         "--state",
-        type=click.Choice(get_args(SearchState)),
-        help="Only executions in this state. Default: any in a search by content, else finished.",
+        "Only executions in this state. Default: any in a search by content, else finished.",
+        SearchState,
     ),
-    *execution_filters.DETAILS,
-    click.option(
-        "--since",
-        "finished_after",
-        type=PAST_TIME,
-        help=f"Only executions that ended at or after this time: {FORMS}.",
-    ),
-    click.option(
-        "--until",
-        "finished_before",
-        type=PAST_TIME,
-        help="Only executions that ended before this time.",
-    ),
+    *execution_filters.finished("ended"),
 )
 """The filters, named like the keyword arguments of `Client.search_executions`."""
 _FIGURES = [
@@ -79,15 +61,10 @@ _MINOR_FIGURES = ("skipped", "cancelled", "lag p50", "duration p50", "failed att
 @click.command()
 @_search_options
 @limit_option()
-@click.option(
-    "--max-time",
-    "max_ms",
-    type=DURATION,
-    default="30s",
-    show_default=True,
-    help="Stop after this long, and say how to continue.",
+@duration_option(
+    "--max-time", "Stop after this long, and say how to continue.", to="max_ms", default="30s"
 )
-@click.option("--cursor", help="Continue the search that printed this cursor.")
+@option("--cursor", "Continue the search that printed this cursor.")
 @consistency_options
 @with_client
 def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **filters: Any) -> None:
@@ -107,9 +84,7 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
             found.extend(map(masked, page.executions))
             if not warned and page.history.state != "complete":
                 warned = True
-                click.echo(
-                    f"Warning: some executions may be missing: {page.history.detail}", err=True
-                )
+                output.warn(f"some executions may be missing: {page.history.detail}")
             after = page.cursor
             if after is None or len(found) >= limit or time.monotonic() >= ends_s:
                 return page
@@ -119,61 +94,34 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
     if not found:
         warn_of_short_tasks(cli, [filters["task"]])
         if last.suggestion:
-            click.echo(f"Did you mean: {printable(shlex.quote(last.suggestion))}", err=True)
+            output.note(f"Did you mean: {printable(shlex.quote(last.suggestion))}")
     if last.cursor is not None and (len(found) < limit or not cli.as_json):
         so_far = f": it {last.progress.detail}" if last.progress else ""
-        click.echo(
-            f"The search is not complete{so_far}. To continue, add --cursor {last.cursor}", err=True
-        )
+        output.note(f"The search is not complete{so_far}. To continue, add --cursor {last.cursor}")
 
 
-def _found_table(found: Sequence[FoundExecution]) -> str:
-    return output.table(
-        [
-            "execution",
-            "queue",
-            "task",
-            "arguments",
-            "state",
-            "finished",
-            "attempts",
-            "worker",
-            "error",
-        ],
-        [
-            (
-                one.execution_id,
-                one.queue,
-                one.task or one.job_name,
-                one.summary,
-                "suspended" if one.waiting_for else one.state,
-                one.finished_at,
-                f"{attempts_begun(one)}/{one.max_attempts}",
-                one.attempts[-1].worker if one.attempts else None,
-                describe_waits(one.waiting_for) or last_error(one) or one.reason,
-            )
-            for one in found
-        ],
-        optional=("worker", "attempts", "queue", "finished"),
-    )
-
-
-def last_error(execution: ExecutionView) -> str:
-    """Return the type and message of the last attempt's error; "" if it has none."""
-    if not execution.attempts:
-        return ""
-    last = execution.attempts[-1]
-    return ": ".join(part for part in (last.error_type, last.message) if part)
+@output.table_of(optional=("worker", "attempts", "queue", "finished"))
+def _found_table(one: FoundExecution) -> output.Row:
+    return {
+        "execution": one.execution_id,
+        "queue": one.queue,
+        "task": one.task or one.job_name,
+        "arguments": one.summary,
+        "state": "suspended" if one.waiting_for else one.state,
+        "finished": one.finished_at,
+        "attempts": f"{attempts_begun(one)}/{one.max_attempts}",
+        "worker": one.attempts[-1].worker if one.attempts else None,
+        "error": describe_waits(one.waiting_for) or last_error(one) or one.reason,
+    }
 
 
 @click.command()
-@click.option(
+@option(
     "--format",
-    "form",
-    type=click.Choice(["jsonl", "csv", "excel"]),
+    "jsonl: every field. csv: a summary, in UTF-8. excel: the same summary as an .xlsx file.",
+    click.Choice(["jsonl", "csv", "excel"]),
+    to="form",
     default="jsonl",
-    show_default=True,
-    help="jsonl: every field. csv: a summary, in UTF-8. excel: the same summary as an .xlsx file.",
 )
 @_search_options
 @consistency_options
@@ -217,19 +165,15 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 @click.command()
 @execution_filters.QUEUE
 @execution_filters.TASK
-@click.option(
-    "--since", "after", type=PAST_TIME, help=f"Start of the range: {FORMS}. Default: one hour."
-)
-@click.option("--until", "before", type=PAST_TIME, help="End of the range. Default: now.")
-@click.option(
+@option("--since", f"Start of the range: {FORMS}. Default: one hour.", PAST_TIME, to="after")
+@option("--until", "End of the range. Default: now.", PAST_TIME, to="before")
+@option(
     "--by",
-    "group_by",
-    type=click.Choice(get_args(StatisticsGroup)),
-    help="Show each queue or each task. Default: each queue, unless --step is given.",
+    "Show each queue or each task. Default: each queue, unless --step is given.",
+    StatisticsGroup,
+    to="group_by",
 )
-@click.option(
-    "--step", "step_ms", type=DURATION, help="Show one row per interval of this length, such as 1h."
-)
+@duration_option("--step", "Show one row per interval of this length, such as 1h.")
 @limit_option()
 @consistency_options
 @with_client

@@ -22,23 +22,29 @@ from timeball.client.cli.commands.timetables import (
     trigger,
 )
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.options.debounce import debounce_options, describe_debounce
+from timeball.client.cli.options import (
+    duration_option,
+    flag,
+    only_given,
+    option,
+    option_group,
+    repeatable,
+)
 from timeball.client.cli.options.documents import read_assignment, read_json
-from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.idempotency import describe_key, key_options
 from timeball.client.cli.options.job import (
+    debounce_options,
+    describe_debounce,
     describe_job_options,
+    describe_key,
     job_options,
+    job_selector,
+    key_options,
     select_job,
     with_job_id,
 )
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
-from timeball.client.cli.options.schedule import (
-    describe,
-    details,
-    parse_timestamp,
-    schedule_options,
-)
+from timeball.client.cli.options.schedule import describe, details, schedule_options
+from timeball.client.cli.options.timestamps import TIMESTAMP
 from timeball.client.messages import (
     CancelStatusName,
     Debounce,
@@ -50,9 +56,19 @@ from timeball.client.messages import (
     Timetable,
 )
 
-_attempt_timeout = click.option(
-    "--attempt-timeout", "attempt_timeout_ms", type=DURATION, help="Time limit for each attempt."
+_PAYLOAD = "Data passed to the worker: JSON, @FILE, or @- for standard input."
+_PRIORITY = "Among due jobs in a queue, higher priorities are delivered first."
+_CLEARING_FLAGS = (
+    flag("--no-requires", "Remove all worker requirements."),
+    flag("--no-tags", "Remove all tags."),
+    flag("--no-expiry", "Remove --expires-at and --expires-after."),
 )
+_CLEARED: dict[str, dict[str, Any]] = {
+    "no_requires": {"requires": ()},
+    "no_tags": {"tags": ()},
+    "no_expiry": {"expires_at": None, "expires_after_ms": None},
+}
+_attempt_timeout = duration_option("--attempt-timeout", "Time limit for each attempt.")
 
 
 @click.group()
@@ -61,37 +77,27 @@ def job() -> None:
 
 
 @job.command()
-@click.option("--queue", default="default", show_default=True, help="Queue to submit the job to.")
-@click.option(
-    "--payload",
-    default="null",
-    help="Data passed to the worker: JSON, @FILE, or @- for standard input.",
-)
+@option("--queue", "Queue to submit the job to.", default="default")
+@option("--payload", _PAYLOAD, default="null", show_default=False)
 @schedule_options
-@click.option(
+@option(
     "--name",
-    help="Unique name of a recurring job. Creates the job, or updates the job that has this name.",
+    "Unique name of a recurring job. Creates the job, or updates the job that has this name.",
 )
-@click.option(
-    "--priority",
-    type=click.IntRange(0, 9),
-    default=5,
-    show_default=True,
-    help="Among due jobs in a queue, higher priorities are delivered first.",
-)
-@click.option(
+@option("--priority", _PRIORITY, click.IntRange(0, 9), default=5)
+@option(
     "--partition-key",
+    "Partitions of a queue take turns, so one key's backlog does not delay other keys.",
     default="",
-    help="Partitions of a queue take turns, so one key's backlog does not delay other keys.",
 )
 @retry_options
 @_attempt_timeout
 @key_options
 @debounce_options
-@click.option(
+@option(
     "--concurrency-key",
+    "Jobs with the same key share the queue's --max-concurrency-per-key limit.",
     default="",
-    help="Jobs with the same key share the queue's --max-concurrency-per-key limit.",
 )
 @job_options
 @with_client
@@ -142,23 +148,15 @@ def _put(
 
 
 @job.command()
-@click.option("--payload", help="Data passed to the worker: JSON, @FILE, or @- for standard input.")
+@option("--payload", _PAYLOAD)
 @schedule_options
-@click.option(
-    "--priority",
-    type=click.IntRange(0, 9),
-    help="Among due jobs in a queue, higher priorities are delivered first.",
-)
+@option("--priority", _PRIORITY, click.IntRange(0, 9))
 @retry_options
 @_attempt_timeout
-@click.option("--no-attempt-timeout", is_flag=True, help="Remove the time limit for attempts.")
+@flag("--no-attempt-timeout", "Remove the time limit for attempts.")
 @job_options
-@click.option("--no-requires", is_flag=True, help="Remove all worker requirements.")
-@click.option("--no-tags", is_flag=True, help="Remove all tags.")
-@click.option("--no-expiry", is_flag=True, help="Remove --expires-at and --expires-after.")
-@click.option(
-    "--if-version", type=click.IntRange(1), help="Update only if the job is still at this version."
-)
+@option_group("clear", _CLEARING_FLAGS)
+@option("--if-version", "Update only if the job is still at this version.", click.IntRange(1))
 @with_client
 @with_job_id
 def update(
@@ -172,21 +170,24 @@ def update(
     attempt_timeout_ms: int | None,
     no_attempt_timeout: bool,
     options: dict[str, Any],
-    no_requires: bool,
-    no_tags: bool,
-    no_expiry: bool,
+    clear: dict[str, bool],
     if_version: int | None,
 ) -> None:
     """Update a job. Omitted settings are unchanged; a new schedule replaces the old one."""
     if no_attempt_timeout and attempt_timeout_ms is not None:
         raise click.UsageError("--attempt-timeout and --no-attempt-timeout are mutually exclusive")
-    given = {"schedule": schedule, "priority": priority, "timeout_ms": attempt_timeout_ms}
-    fields: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    fields = only_given(
+        {"schedule": schedule, "priority": priority, "timeout_ms": attempt_timeout_ms}
+    )
     if payload is not None:
         fields["payload"] = read_json(payload, "--payload")
     if no_attempt_timeout:
         fields["timeout_ms"] = None
-    fields |= _updated_options(options, no_requires, no_tags, no_expiry)
+    cleared = {field: value for name in clear for field, value in _CLEARED[name].items()}
+    if both := sorted(cleared.keys() & options.keys()):
+        name = both[0].removesuffix("_ms").replace("_", "-").replace("tags", "tag")
+        raise click.UsageError(f"--{name} cannot be combined with the --no-* flag that clears it")
+    fields |= options | cleared
     if not (retry_changes or fields):
         raise click.UsageError("nothing to update: specify an option such as --payload or --cron")
 
@@ -202,23 +203,6 @@ def update(
     cli.run(change, format_change)
 
 
-def _updated_options(
-    options: dict[str, Any], no_requires: bool, no_tags: bool, no_expiry: bool
-) -> dict[str, Any]:
-    """Combine the given options with those that a --no-* flag clears."""
-    cleared: dict[str, Any] = {}
-    if no_requires:
-        cleared["requires"] = ()
-    if no_tags:
-        cleared["tags"] = ()
-    if no_expiry:
-        cleared.update(expires_at=None, expires_after_ms=None)
-    if both := sorted(cleared.keys() & options.keys()):
-        option = both[0].removesuffix("_ms").replace("_", "-").replace("tags", "tag")
-        raise click.UsageError(f"--{option} cannot be combined with the --no-* flag that clears it")
-    return {**options, **cleared}
-
-
 @job.command()
 @show_sensitive_option
 @consistency_options
@@ -232,15 +216,11 @@ def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: A
 
 
 @job.command()
-@click.option(
-    "--arg",
-    "changes",
-    multiple=True,
-    metavar="NAME=VALUE",
-    help="Add or replace an argument. VALUE is JSON, or else text. Repeatable.",
+@repeatable(
+    "--arg NAME=VALUE", "Add or replace an argument. VALUE is JSON, or else text.", to="changes"
 )
-@click.option("--remove", multiple=True, metavar="NAME", help="Leave out an argument. Repeatable.")
-@click.option("--payload", help="A whole new payload: JSON, @FILE, or @- for standard input.")
+@repeatable("--remove NAME", "Leave out an argument.")
+@option("--payload", "A whole new payload: JSON, @FILE, or @- for standard input.")
 @with_client
 @with_job_id
 def rerun(
@@ -263,39 +243,34 @@ def rerun(
 
 
 @job.command(name="list")
-@click.option("--queue", help="Only jobs in this queue.")
-@click.option("--state", help="Only jobs in this state: active, completed or cancelled.")
-@click.option("--tag", help="Only jobs with this tag.")
-@click.option("--task", help="Only jobs of this task.")
-@click.option(
-    "--created-after", help="Only jobs created at or after this time (ISO 8601 or epoch ms)."
+@option("--queue", "Only jobs in this queue.")
+@option("--state", "Only jobs in this state: active, completed or cancelled.")
+@option("--tag", "Only jobs with this tag.")
+@option("--task", "Only jobs of this task.")
+@option(
+    "--created-after", "Only jobs created at or after this time (ISO 8601 or epoch ms).", TIMESTAMP
 )
-@click.option("--created-before", help="Only jobs created before this time (ISO 8601 or epoch ms).")
+@option("--created-before", "Only jobs created before this time (ISO 8601 or epoch ms).", TIMESTAMP)
 @limit_option()
 @consistency_options
 @with_client
 def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
-    for name in ("created_after", "created_before"):
-        filters[name] = filters[name] and parse_timestamp(filters[name])
     views = [masked(view) for view in cli.collect(Client.jobs, limit, **filters)]
     cli.show(views, lambda: _jobs_table(views))
 
 
 @job.command()
-@click.argument("job_id", required=False)
-@click.option("--name", "job_name", help="Select the job by name instead of JOB_ID.")
-@click.option("--force", is_flag=True, help="Skip or end the clean-up of durable tasks.")
-@click.option(
-    "--children", is_flag=True, help="If the job has ended, cancel its unfinished children."
-)
+@job_selector
+@flag("--force", "Skip or end the clean-up of durable tasks.")
+@flag("--children", "If the job has ended, cancel its unfinished children.")
 @bulk.bulk_options
 @with_client
 def cancel(
     cli: CliContext,
     /,
     filters: dict[str, Any],
-    flags: dict[str, bool],
+    flags: set[str],
     force: bool,
     children: bool,
     **job: Any,
@@ -305,7 +280,7 @@ def cancel(
     No further attempt starts, and workers that are running them are notified. A schedule ends only
     if it is selected by JOB_ID or --name. Exits with 1 if the job has ended and its children go on.
     """
-    if not filters and not flags["dry_run"]:
+    if not filters and "dry_run" not in flags:
         _cancel_one(cli, select_job(cli, **job), force, children)
     elif children:
         raise click.UsageError("--children cannot be combined with filters or --dry-run")
@@ -337,39 +312,35 @@ def _cancel_one(cli: CliContext, job_id: str, force: bool, children: bool) -> No
 
 def _created(created: JobCreated) -> str:
     return output.key_values(
-        [
-            ("job", created.job_id),
-            ("status", "merged" if created.merged else created.status),
-            ("execution", created.execution_id),
-            ("next fires", created.next_fires),
-        ]
+        ("job", created.job_id),
+        ("status", "merged" if created.merged else created.status),
+        ("execution", created.execution_id),
+        ("next fires", created.next_fires),
     )
 
 
 def _format_details(view: JobView) -> str:
     return output.key_values(
-        [
-            ("job", view.job_id),
-            ("queue", view.queue),
-            ("task", view.task),
-            ("state", _outcome(view)),
-            ("name", view.timetable.name if view.timetable else None),
-            ("schedule", describe(view.schedule)),
-            *details(view.schedule),
-            ("version", view.version),
-            ("payload", output.compact(view.payload)),
-            ("priority", view.priority),
-            ("partition key", view.partition_key),
-            *describe_retry(view.retry),
-            ("attempt timeout", f"{view.timeout_ms} ms" if view.timeout_ms else None),
-            *describe_key(view),
-            *describe_debounce(view),
-            *describe_job_options(view),
-            ("created", view.created_at),
-            ("next fires", view.next_fires),
-            ("executions", _execution_counts(view)),
-            *(describe_timetable(view.timetable, view.execution_counts) if view.timetable else ()),
-        ]
+        ("job", view.job_id),
+        ("queue", view.queue),
+        ("task", view.task),
+        ("state", _outcome(view)),
+        ("name", view.timetable.name if view.timetable else None),
+        ("schedule", describe(view.schedule)),
+        *details(view.schedule),
+        ("version", view.version),
+        ("payload", output.compact(view.payload)),
+        ("priority", view.priority),
+        ("partition key", view.partition_key),
+        *describe_retry(view.retry),
+        ("attempt timeout", f"{view.timeout_ms} ms" if view.timeout_ms else None),
+        *describe_key(view),
+        *describe_debounce(view),
+        *describe_job_options(view),
+        ("created", view.created_at),
+        ("next fires", view.next_fires),
+        ("executions", _execution_counts(view)),
+        *(describe_timetable(view.timetable, view.execution_counts) if view.timetable else ()),
     )
 
 
@@ -398,25 +369,19 @@ def _outcome(view: JobView) -> str:
     return f"{view.state} ({counts['dead']} dead)" if "dead" in counts else view.state
 
 
-def _jobs_table(views: list[JobView]) -> str:
-    return output.table(
-        ["job", "name", "queue", "task", "arguments", "state", "schedule", "created", "next fire"],
-        [
-            (
-                view.job_id,
-                view.timetable.name if view.timetable else None,
-                view.queue,
-                view.task,
-                view.summary,
-                _state(view),
-                describe(view.schedule),
-                view.created_at,
-                view.next_fires[0] if view.next_fires else None,
-            )
-            for view in views
-        ],
-        optional=("created", "schedule", "queue", "name"),
-    )
+@output.table_of(optional=("created", "schedule", "queue", "name"))
+def _jobs_table(view: JobView) -> output.Row:
+    return {
+        "job": view.job_id,
+        "name": view.timetable.name if view.timetable else None,
+        "queue": view.queue,
+        "task": view.task,
+        "arguments": view.summary,
+        "state": _state(view),
+        "schedule": describe(view.schedule),
+        "created": view.created_at,
+        "next fire": view.next_fires[0] if view.next_fires else None,
+    }
 
 
 for _command in (pause, resume, trigger, backfill, explain, bulk.run_now, bulk.retry, bulk.move):

@@ -18,9 +18,8 @@ from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.app import NotInstalled, server_command
 from timeball.client.cli.context import CliContext, with_client
-from timeball.client.cli.options.groups import combined
+from timeball.client.cli.options import combined, flag, option, repeatable
 from timeball.client.errors import NotFound, TimeballError
-from timeball.client.logs import printable
 from timeball.client.messages import Membership, MemberView, Replacement
 
 T = TypeVar("T")
@@ -29,53 +28,49 @@ POLL_S = 0.5
 CONFIG_FILE = "timeball.toml"
 _VOTES = "is a voter"
 
-_config_option = click.option(
+_config_option = option(
     "--config",
-    type=click.Path(path_type=Path, dir_okay=False),
+    "The cluster's configuration file, which the command updates. "
+    f"Default: {CONFIG_FILE} beside the CA file.",
+    click.Path(path_type=Path, dir_okay=False),
     envvar="TIMEBALL_CONFIG",
     show_envvar=True,
-    help="The cluster's configuration file, which the command updates. "
-    f"Default: {CONFIG_FILE} beside the CA file.",
 )
 _file_options = combined(
     _config_option,
-    click.option(
+    flag(
         "--no-files",
-        is_flag=True,
-        help="Only change the cluster. You write the configuration and certificates yourself.",
+        "Only change the cluster. You write the configuration and certificates yourself.",
     ),
 )
 _node_options = combined(
     click.argument("name"),
-    click.option("--raft", metavar="HOST:PORT", help="Where other nodes reach it for replication."),
-    click.option("--http", metavar="HOST:PORT", help="Where clients and nodes reach its API."),
+    option("--raft HOST:PORT", "Where other nodes reach it for replication."),
+    option("--http HOST:PORT", "Where clients and nodes reach its API."),
     _file_options,
-    click.option(
-        "--host",
-        "hosts",
-        multiple=True,
-        metavar="HOST",
-        help="Another DNS name or IP address for its certificate. Repeatable. A new certificate "
+    repeatable(
+        "--host HOST",
+        "Another DNS name or IP address for its certificate. Repeatable. A new certificate "
         "also gets those that all other nodes' certificates share, such as a load balancer's.",
+        to="hosts",
     ),
-    click.option(
+    option(
         "--ca-key",
-        type=click.Path(path_type=Path, dir_okay=False),
-        help="The CA's private key. Default: tls.ca_file with the extension .key.",
+        "The CA's private key. Default: tls.ca_file with the extension .key.",
+        click.Path(path_type=Path, dir_okay=False),
     ),
 )
-_wait_s_option = click.option(
+_wait_s_option = option(
     "--wait-s",
-    type=click.IntRange(1, 86_400),
+    "Seconds to wait for the node to become a voter.",
+    click.IntRange(1, 86_400),
     default=900,
-    show_default=True,
-    help="Seconds to wait for the node to become a voter.",
 )
 
 
 @click.command()
 @_node_options
-@click.option("--wait", is_flag=True, help="Show the node's progress until it votes.")
+@flag("--wait", "Show the node's progress until it votes.")
 @_wait_s_option
 @with_client
 def add(
@@ -112,23 +107,19 @@ def add(
     steps = files.update(after, name)
     if not _require(after, name).votes:
         if known is None or not wait:
-            _report(f"Added node {name}. It gets its vote once it runs and has caught up.")
-            _report(f"Start it:\n{steps}")
+            output.note(f"Added node {name}. It gets its vote once it runs and has caught up.")
+            output.note(f"Start it:\n{steps}")
         if wait:
             after = _follow(cli, name, wait_s, Client.members, lambda now: _join_status(now, name))
         else:
-            _report(f"To follow its progress: timeball cluster add {name} --wait")
+            output.note(f"To follow its progress: timeball cluster add {name} --wait")
     _show(cli, after)
 
 
 @click.command()
 @click.argument("name")
 @_file_options
-@click.option(
-    "--lose-history",
-    is_flag=True,
-    help="Remove it even if the other nodes lack part of the history.",
-)
+@flag("--lose-history", "Remove it even if the other nodes lack part of the history.")
 @with_client
 def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: Any) -> None:
     """Remove node NAME from the cluster, whether it is running, dead or the leader.
@@ -145,8 +136,8 @@ def remove(cli: CliContext, /, name: str, lose_history: bool, **file_options: An
         raise click.UsageError(f"{error.message}; {hint}") from error
     after = cli.call(lambda client: client.remove_member(name, lose_history=lose_history))
     files.update(after)
-    _report(f"Removed node {name}. Disable its service, and delete its key.")
-    _report("Delete its data directory too, unless a warning below says to keep it.")
+    output.note(f"Removed node {name}. Disable its service, and delete its key.")
+    output.note("Delete its data directory too, unless a warning below says to keep it.")
     _show(cli, after)
 
 
@@ -169,9 +160,11 @@ def move(
     files.prepare(before, with_fields(old, raft=raft or old.raft, http=http or old.http))
     after = cli.call(lambda client: client.move_member(name, raft=raft, http=http))
     steps = files.update(after, name)
-    _report(f"Moved node {name}. Restart it with the new files and its data directory:\n{steps}")
+    output.note(
+        f"Moved node {name}. Restart it with the new files and its data directory:\n{steps}"
+    )
     if http not in (None, old.http):
-        _report(f"After that, clients reach it at {http}.")
+        output.note(f"After that, clients reach it at {http}.")
     _show(cli, after)
 
 
@@ -218,10 +211,10 @@ def replace(cli: CliContext, name: str, wait_s: int) -> None:
             "their existing disks first"
         )
     if before.standing in ("blank", "joining"):
-        _report(f"node {name} already has a new disk")
+        output.note(f"node {name} already has a new disk")
     else:
         stop = f"stop {name}, " if before.connected else ""
-        _report(
+        output.note(
             f"nodes {voters} form a quorum without {name}. Now {stop}replace its data directory "
             f"with an empty one, and start {name} with the same configuration"
         )
@@ -281,7 +274,7 @@ class _Files:
         old = self._path.read_bytes()
         steps = str(self._invoke(prepare=False, membership=members, node=name))
         if self._path.read_bytes() != old:
-            _report(f"Updated {self._path}. Copy it to the other nodes; they need no restart.")
+            output.note(f"Updated {self._path}. Copy it to the other nodes; they need no restart.")
         return steps
 
     def _invoke(self, **arguments: Any) -> object:
@@ -314,11 +307,7 @@ def _show(cli: CliContext, members: Membership) -> None:
     headers = ["node", "raft", "http", "votes", "progress"]
     cli.show(members, lambda: output.table(headers, rows, optional=("progress",)))
     for warning in members.warnings:
-        _report(f"Warning: {printable(warning)}")
-
-
-def _report(line: str) -> None:
-    click.echo(line, err=True)
+        output.warn(warning)
 
 
 def _follow(
@@ -344,7 +333,7 @@ def _follow(
                     except TimeballError as error:
                         line = f"no response: {error.detail or error.title}"
                     if line != previous:
-                        _report(previous := line)
+                        output.note(previous := line)
                     if line == f"{name} {_VOTES}":
                         return view
                     await asyncio.sleep(POLL_S)

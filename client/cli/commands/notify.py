@@ -10,24 +10,26 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, format_error, with_client
-from timeball.client.cli.hints import warn_of_short_tasks
+from timeball.client.cli.context import CliContext, consistency_options, exit_on_error, with_client
+from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_json
-from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.groups import combined
-from timeball.client.errors import TimeballError
+from timeball.client.cli.options.execution_filters import warn_of_short_tasks
 from timeball.client.logs import LogFormat, log_format_option, printable
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
 
 _KINDS = [kind.replace("_", "-") for kind in get_args(messages.ConditionKind)]
-_FILTERS = {
+_FILTER_TEXTS = {
     "queue": "Only this queue",
     "task": "Only jobs of this task",
     "tag": "Only jobs with this tag",
     "schedule": "Only the schedule with this name",
     "workflow": "Only workflows with this name",
 }
+_FILTERS = [
+    repeatable(f"--{name} PATTERN", f"{text}, or a prefix such as 'a*'.", to=f"{name}s")
+    for name, text in _FILTER_TEXTS.items()
+]
 
 
 @click.group()
@@ -48,85 +50,50 @@ def worker_command(job: messages.NotificationJob) -> str:
 
 @notify.command()
 @click.argument("name")
-@click.option("--on", "kind", required=True, type=click.Choice(_KINDS), help="What to watch for.")
-@combined(
-    *(
-        click.option(
-            f"--{name}",
-            f"{name}s",
-            multiple=True,
-            metavar="PATTERN",
-            help=f"{text}, or a prefix such as 'a*'. Repeatable.",
-        )
-        for name, text in _FILTERS.items()
-    )
-)
-@click.option(
+@option("--on", "What to watch for.", click.Choice(_KINDS), to="kind", required=True)
+@option_group("filters", _FILTERS)
+@duration_option(
     "--for",
-    "for_ms",
-    type=DURATION,
-    help="How long a schedule may have no success, or a stuck queue's job may wait. "
+    "How long a schedule may have no success, or a stuck queue's job may wait. "
     "[default: 1h and 5m]",
 )
-@click.option("--mail", multiple=True, metavar="ADDRESS", help="Send mail to it. Repeatable.")
-@click.option("--slack", is_flag=True, help="Post to the worker's TIMEBALL_SLACK_URL.")
-@click.option("--slack-to", metavar="NAME", help="Post to the worker's TIMEBALL_SLACK_URL_NAME.")
-@click.option("--call", metavar="TASK", help="Call your own task with the argument `notification`.")
-@click.option("--runner", is_flag=True, help="Create jobs for `timeball worker --exec` or --http.")
-@click.option("--args", metavar="JSON", help="Further arguments of the task, as an object.")
-@click.option(
-    "--via",
-    default=NOTIFICATION_QUEUE,
-    show_default=True,
-    metavar="QUEUE",
-    help="Queue of the jobs that deliver the notifications.",
+@repeatable("--mail ADDRESS", "Send mail to it.")
+@flag("--slack", "Post to the worker's TIMEBALL_SLACK_URL.")
+@option("--slack-to NAME", "Post to the worker's TIMEBALL_SLACK_URL_NAME.")
+@option("--call TASK", "Call your own task with the argument `notification`.")
+@flag("--runner", "Create jobs for `timeball worker --exec` or --http.")
+@option("--args JSON", "Further arguments of the task, as an object.")
+@option(
+    "--via QUEUE", "Queue of the jobs that deliver the notifications.", default=NOTIFICATION_QUEUE
 )
-@click.option(
+@duration_option(
     "--group",
-    "group_ms",
-    type=DURATION,
+    "Shortest time between two notifications. It grows while the condition lasts.",
     default="1m",
-    show_default=True,
-    help="Shortest time between two notifications. It grows while the condition lasts.",
 )
-@click.option("--no-cleared", is_flag=True, help="Do not notify when the condition has cleared.")
-@click.option(
-    "--output", "include_output", is_flag=True, help="Add the end of a dead job's output."
-)
-@click.option(
-    "--ui-url", default="", help="Address of the web UI, for links. [default: the leader's]"
-)
+@flag("--no-cleared", "Do not notify when the condition has cleared.")
+@flag("--output", "Add the end of a dead job's output.", to="include_output")
+@option("--ui-url", "Address of the web UI, for links. [default: the leader's]", default="")
 @with_client
-def put(
-    cli: CliContext,
-    /,
-    name: str,
-    kind: str,
-    for_ms: int | None,
-    no_cleared: bool,
-    **options: Any,
-) -> None:
+def put(cli: CliContext, /, name: str, kind: Any, filters: dict[str, Any], **options: Any) -> None:
     """Create or replace the notification rule NAME.
 
     \b
         timeball notify put failures --on job-died --mail ops@example.com
     """
-    fields = {f"{each}s": options.pop(f"{each}s") for each in _FILTERS}
-    condition = messages.NotificationCondition(
-        **{"kind": kind.replace("-", "_"), "for_ms": for_ms, **fields}
-    )
+    kind, for_ms = kind.replace("-", "_"), options.pop("for_ms")
+    condition = messages.NotificationCondition(kind, for_ms=for_ms, **filters)
     rule = {key: options.pop(key) for key in ("group_ms", "include_output", "ui_url")}
+    rule["send_cleared"] = not options.pop("no_cleared")
     job = _job(**options)
     cli.run(
-        lambda client: client.put_notification_rule(
-            name, condition, job, send_cleared=not no_cleared, **rule
-        ),
+        lambda client: client.put_notification_rule(name, condition, job, **rule),
         lambda changed: (
             f"{changed.status} {name}\nIts notifications need: {worker_command(job)}\n"
             f"Try it with: timeball notify test {name}"
         ),
     )
-    warn_of_short_tasks(cli, fields["tasks"])
+    warn_of_short_tasks(cli, condition.tasks)
 
 
 def _job(
@@ -185,14 +152,7 @@ def delete(cli: CliContext, name: str) -> None:
 
 @notify.command("test")
 @click.argument("name")
-@click.option(
-    "--wait",
-    "wait_ms",
-    type=DURATION,
-    default="30s",
-    show_default=True,
-    help="How long to wait for the delivery.",
-)
+@duration_option("--wait", "How long to wait for the delivery.", default="30s")
 @with_client
 def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
     """Send a test notification through the rule NAME. Exits with 1 unless it is delivered."""
@@ -217,15 +177,10 @@ def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
 
 
 @notify.command("worker")
-@click.option(
-    "--queue",
-    "queues",
-    multiple=True,
-    default=[NOTIFICATION_QUEUE],
-    show_default=True,
-    help="Queue to take notifications from. Repeatable.",
+@repeatable(
+    "--queue", "Queue to take notifications from.", to="queues", default=[NOTIFICATION_QUEUE]
 )
-@click.option("--health", metavar="HOST:PORT", help="Serve /healthz, /readyz and /metrics here.")
+@option("--health HOST:PORT", "Serve /healthz, /readyz and /metrics here.")
 @log_format_option
 @connection_options
 def deliver(
@@ -247,9 +202,5 @@ def deliver(
         tasks = [task for queue in dict.fromkeys(queues) for task in delivery_tasks(queue)]
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    try:
+    with exit_on_error(WorkerStartError):
         run_worker(tasks, urls=connection, health=health, log_format=log_format)
-    except WorkerStartError as error:
-        raise click.ClickException(str(error)) from error
-    except TimeballError as error:
-        raise click.ClickException(format_error(error)) from error

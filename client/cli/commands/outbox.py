@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from timeball.client.cli import output
+from timeball.client.cli.options import flag, option
 from timeball.client.outbox import table
 from timeball.client.outbox.outbox import Outbox, outboxes_of
 from timeball.client.outbox.table import StoredRow
@@ -30,8 +31,8 @@ def outbox() -> None:
 
 
 def _with_outboxes(command: Callable[..., None]) -> Callable[..., None]:
-    @click.option("--app", "module", metavar="MODULE", help="The module that a worker is given.")
-    @click.option("--database", metavar="URL", help="Or a PostgreSQL URL, or a SQLite file.")
+    @option("--app MODULE", "The module that a worker is given.", to="module")
+    @option("--database URL", "Or a PostgreSQL URL, or a SQLite file.")
     @functools.wraps(command)
     def run(module: str | None, database: str | None, **arguments: Any) -> None:
         try:
@@ -64,7 +65,7 @@ def _find(module: str | None, database: str | None) -> list[Outbox]:
 
 
 @outbox.command()
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@flag("--json", "Print JSON.", to="as_json")
 @_with_outboxes
 def status(outboxes: list[Outbox], as_json: bool) -> None:
     """Count the rows without a job. Exits with 1 if one is refused, or has waited for a minute."""
@@ -82,8 +83,8 @@ def status(outboxes: list[Outbox], as_json: bool) -> None:
 
 
 @outbox.command("list")
-@click.option("--pending", is_flag=True, help="List the rows that wait for a relay instead.")
-@click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="Most rows.")
+@flag("--pending", "List the rows that wait for a relay instead.")
+@option("--limit", "Most rows.", click.IntRange(1), default=100)
 @_with_outboxes
 def list_rows(outboxes: list[Outbox], pending: bool, limit: int) -> None:
     """List the rows that the cluster has refused, oldest first."""
@@ -103,7 +104,7 @@ def _cells(row: StoredRow) -> tuple[str, ...]:
 
 @outbox.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
-@click.option("--all", "everything", is_flag=True, help="All refused rows.")
+@flag("--all", "All refused rows.", to="everything")
 @_with_outboxes
 def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
     """Let the relay send refused rows again."""
@@ -112,7 +113,7 @@ def retry(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> No
 
 @outbox.command()
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
-@click.option("--all", "everything", is_flag=True, help="All refused rows.")
+@flag("--all", "All refused rows.", to="everything")
 @_with_outboxes
 def discard(outboxes: list[Outbox], keys: tuple[str, ...], everything: bool) -> None:
     """Give up refused rows, and erase their arguments."""

@@ -13,18 +13,13 @@ from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.health import queue_state
+from timeball.client.cli.options import only_given, option
 from timeball.client.cli.options.duration import DURATION, format_duration
 from timeball.client.cli.options.task_worker import Size
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
 """The option value that removes a limit."""
-_FIELDS = {
-    "max_size": "max_bytes",
-    "archive_keep": "archive_keep_ms",
-    "archive_max_size": "archive_max_bytes",
-}
-"""The options of `queue set` whose fields have other names."""
 
 
 @click.group()
@@ -100,10 +95,10 @@ def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     cli.run(lambda client: client.queue(name, **read_options), _format_details)
 
 
-_if_version = click.option(
+_if_version = option(
     "--if-version",
-    type=click.IntRange(0),
-    help="Apply the change only if the queue's settings are still at this version.",
+    "Apply the change only if the queue's settings are still at this version.",
+    click.IntRange(0),
 )
 
 
@@ -136,42 +131,45 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
 
 @queue.command("set")
 @click.argument("name")
-@click.option(
+@option(
     "--max-concurrency",
-    type=_CONCURRENCY,
-    help="Maximum number of executions running at once, across all workers.",
+    "Maximum number of executions running at once, across all workers.",
+    _CONCURRENCY,
 )
-@click.option(
+@option(
     "--max-concurrency-per-key",
-    type=_CONCURRENCY,
-    help="Maximum number of executions running at once for each concurrency key.",
+    "Maximum number of executions running at once for each concurrency key.",
+    _CONCURRENCY,
 )
-@click.option("--rate", type=RateType(), help="Maximum delivery rate, such as 100/1s or 5/1m.")
-@click.option(
+@option("--rate", "Maximum delivery rate, such as 100/1s or 5/1m.", RateType())
+@option(
     "--burst",
-    type=click.IntRange(1, 1_000_000),
-    help="With --rate: executions that may be delivered at once after an idle period. Default: "
+    "With --rate: executions that may be delivered at once after an idle period. Default: "
     "the number in --rate.",
+    click.IntRange(1, 1_000_000),
 )
-@click.option(
+@option(
     "--max-pending",
-    type=OrNone(click.IntRange(1, 10**12)),
-    help="Quota of waiting executions. Default: a share of the cluster's limit.",
+    "Quota of waiting executions. Default: a share of the cluster's limit.",
+    OrNone(click.IntRange(1, 10**12)),
 )
-@click.option(
+@option(
     "--max-size",
-    type=OrNone(Size()),
-    help="Quota of memory for unfinished jobs, such as 200MB. Default: a share of the budget.",
+    "Quota of memory for unfinished jobs, such as 200MB. Default: a share of the budget.",
+    OrNone(Size()),
+    to="max_bytes",
 )
-@click.option(
+@option(
     "--archive-keep",
-    type=OrNone(DURATION),
-    help="How long finished executions are archived, such as 30d. Default: the nodes' setting.",
+    "How long finished executions are archived, such as 30d. Default: the nodes' setting.",
+    OrNone(DURATION),
+    to="archive_keep_ms",
 )
-@click.option(
+@option(
     "--archive-max-size",
-    type=OrNone(Size()),
-    help="Maximum space for finished executions in each node's archive, such as 500MB.",
+    "Maximum space for finished executions in each node's archive, such as 500MB.",
+    OrNone(Size()),
+    to="archive_max_bytes",
 )
 @_if_version
 @with_client
@@ -182,7 +180,7 @@ def set_limits(
     rate: RateLimit | None,
     burst: int | None,
     if_version: int | None,
-    **limits: int | None,
+    **limits: Any,
 ) -> None:
     """Set a queue's concurrency, rate and archive limits, and its quotas.
 
@@ -190,11 +188,7 @@ def set_limits(
     """
     if burst is not None and (rate is None or rate is _NO_RATE):
         raise click.UsageError("--burst requires a --rate other than 'none'")
-    given: dict[str, Any] = {
-        _FIELDS.get(option, option): value or None
-        for option, value in limits.items()
-        if value is not None
-    }
+    given: dict[str, Any] = {field: value or None for field, value in only_given(limits).items()}
     if rate is not None:
         given["rate_limit"] = None if rate is _NO_RATE else replace(rate, burst=burst)
     if not given:
@@ -219,55 +213,48 @@ def _unserved(view: QueueDetails) -> list[str]:
 
 def _format_details(view: QueueDetails) -> str:
     return output.key_values(
-        [
-            ("queue", view.name),
-            ("state", queue_state(view)),
-            ("why jobs wait", view.wait_reason and view.wait_reason.text),
-            ("max concurrency", view.max_concurrency),
-            ("max concurrency per key", view.max_concurrency_per_key),
-            ("rate limit", _rate(view.rate_limit)),
-            ("max pending", view.max_pending),
-            ("max bytes", view.max_bytes),
-            ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
-            ("archive max bytes", view.archive_max_bytes),
-            ("version", view.version),
-            ("waiting", view.scheduled - view.suspended),
-            ("suspended", view.suspended or None),
-            ("due", view.ready),
-            ("running", view.leased),
-            ("dead", view.dead),
-            ("used bytes", view.used_bytes),
-            ("open claims", view.waiting_claims),
-            ("held back by", ", ".join(view.held_back_by or ()) or None),
-            ("waiting for a worker", _unserved(view)),
-        ]
+        ("queue", view.name),
+        ("state", queue_state(view)),
+        ("why jobs wait", view.wait_reason and view.wait_reason.text),
+        ("max concurrency", view.max_concurrency),
+        ("max concurrency per key", view.max_concurrency_per_key),
+        ("rate limit", _rate(view.rate_limit)),
+        ("max pending", view.max_pending),
+        ("max bytes", view.max_bytes),
+        ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
+        ("archive max bytes", view.archive_max_bytes),
+        ("version", view.version),
+        ("waiting", view.scheduled - view.suspended),
+        ("suspended", view.suspended or None),
+        ("due", view.ready),
+        ("running", view.leased),
+        ("dead", view.dead),
+        ("used bytes", view.used_bytes),
+        ("open claims", view.waiting_claims),
+        ("held back by", ", ".join(view.held_back_by or ()) or None),
+        ("waiting for a worker", _unserved(view)),
     )
 
 
-def _table(queues: list[QueueDetails]) -> str:
-    headings = ["queue", "state", "waiting", "due", "running", "dead", "open claims", "concurrency"]
-    any_suspended = any(view.suspended for view in queues)
-    return output.table(
-        [*headings, "per key", "rate", "version", *(["suspended"] if any_suspended else [])],
-        [
-            (
-                view.name,
-                queue_state(view),
-                view.scheduled - view.suspended,
-                view.ready,
-                view.leased,
-                view.dead,
-                view.waiting_claims,
-                view.max_concurrency,
-                view.max_concurrency_per_key,
-                _rate(view.rate_limit),
-                view.version,
-                *([view.suspended] if any_suspended else []),
-            )
-            for view in queues
-        ],
-        optional=("version", "open claims", "per key", "rate", "concurrency"),
-    )
+@output.table_of(
+    optional=("version", "open claims", "per key", "rate", "concurrency"),
+    unless_zero=("suspended",),
+)
+def _table(view: QueueDetails) -> output.Row:
+    return {
+        "queue": view.name,
+        "state": queue_state(view),
+        "waiting": view.scheduled - view.suspended,
+        "due": view.ready,
+        "running": view.leased,
+        "dead": view.dead,
+        "open claims": view.waiting_claims,
+        "concurrency": view.max_concurrency,
+        "per key": view.max_concurrency_per_key,
+        "rate": _rate(view.rate_limit),
+        "version": view.version,
+        "suspended": view.suspended,
+    }
 
 
 queue.add_command(bulk.empty)

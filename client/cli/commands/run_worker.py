@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import ssl
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.cli.context import format_error, require_utf8
+from timeball.client.cli.context import exit_on_error, require_utf8
+from timeball.client.cli.options import (
+    combined,
+    duration_option,
+    flag,
+    flags_of,
+    only_given,
+    option,
+    repeatable,
+)
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_text
-from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.task_worker import (
-    ALL_QUEUES,
-    TASK_OPTIONS,
-    Concurrency,
-    task_worker_options,
-)
-from timeball.client.errors import TimeballError
+from timeball.client.cli.options.task_worker import ALL_QUEUES, TASK_OPTIONS, Concurrency
 from timeball.client.handlers import Handler
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
@@ -42,143 +43,96 @@ _log = logging.getLogger("timeball.cli")
 LEASE_MS = (500, 3_600_000)
 """The shortest and longest lease that the cluster grants."""
 RUNNER_CONCURRENCY = 4
-RETRY_AFTER_MS = 30_000
-
-
-class WorkerOptions(NamedTuple):
-    """The settings passed to `Worker`."""
-
-    connection: ConnectionSettings
-    queue: str
-    concurrency: int
-    lease_ms: int
-    drain_ms: int
-    name: str | None
-    tags: tuple[str, ...]
 
 
 @click.command()
 @click.argument("modules", nargs=-1, metavar="[MODULE]...")
-@click.option(
+@repeatable(
     "--queue",
-    "queues",
-    multiple=True,
-    help="Queue to claim jobs from. Repeatable with modules. [default: the queues of all tasks; "
+    "Queue to claim jobs from. Repeatable with modules. [default: the queues of all tasks; "
     "'default' with --exec and --http]",
+    to="queues",
 )
-@click.option(
-    "--exec", "command", metavar="COMMAND", help="Shell command to run for each execution."
-)
-@click.option(
-    "--http", "target", metavar="URL", help="URL to send a POST request to for each execution."
-)
-@click.option(
+@option("--exec COMMAND", "Shell command to run for each execution.", to="command")
+@option("--http URL", "URL to send a POST request to for each execution.", to="target")
+@flag(
     "--allow-commands",
-    is_flag=True,
-    help="Run the shell commands that jobs carry, such as those of an imported crontab. Anyone "
+    "Run the shell commands that jobs carry, such as those of an imported crontab. Anyone "
     "who can submit to the --queue can then run anything as this worker's user.",
 )
-@click.option(
-    "--run-as",
-    "users",
-    multiple=True,
-    metavar="USER",
-    help="With --allow-commands, as root: also run the commands of this user. Repeatable.",
+@repeatable(
+    "--run-as USER",
+    "With --allow-commands, as root: also run the commands of this user.",
+    to="users",
 )
-@click.option(
+@repeatable(
     "--concurrency",
-    type=Concurrency(),
-    multiple=True,
-    help="Maximum number of executions running at once, per queue and process. Repeat as QUEUE=N "
+    "Maximum number of executions running at once, per queue and process. Repeat as QUEUE=N "
     "for single queues. [default: 10; 4 with --exec and --http]",
+    Concurrency(),
 )
-@task_worker_options
-@click.option(
+@combined(*TASK_OPTIONS)
+@duration_option(
     "--timeout",
-    "timeout_ms",
-    type=DURATION,
-    help="Time limit for each attempt. The job's own limit also applies. [default: 30s with "
+    "Time limit for each attempt. The job's own limit also applies. [default: 30s with "
     "--http, none with --exec]",
 )
-@click.option(
+@duration_option(
     "--retry-after",
-    "retry_after_ms",
-    type=DURATION,
-    help="With --exec or --http: retry delay after exit code 75, or after a 429 or 503 response "
+    "With --exec or --http: retry delay after exit code 75, or after a 429 or 503 response "
     "without Retry-After. [default: 30s]",
 )
-@click.option(
-    "--fatal",
-    type=int,
-    multiple=True,
-    metavar="CODE",
-    help="With --exec or --http: exit code or HTTP status that fails the job permanently, without "
+@repeatable(
+    "--fatal CODE",
+    "With --exec or --http: exit code or HTTP status that fails the job permanently, without "
     "retries. Repeatable. [default: 65 with --exec; 400, 405, 410, 411, 413, 414, 415, 422 and 431 "
     "with --http]",
+    int,
 )
-@click.option(
+@duration_option(
     "--kill-grace",
-    "grace_ms",
-    type=DURATION,
-    help="With --exec: time between SIGTERM and SIGKILL when a command is stopped. With modules: "
+    "With --exec: time between SIGTERM and SIGKILL when a command is stopped. With modules: "
     "how long a task may run on after its timeout or cancellation, before its process is "
     "replaced. [default: 5s]",
+    to="grace_ms",
 )
-@click.option(
+@flag(
     "--pass-api-key",
-    is_flag=True,
-    help="With --exec: give the command this worker's API key, URLs and CA file as environment "
+    "With --exec: give the command this worker's API key, URLs and CA file as environment "
     "variables. By default the key is removed from its environment.",
 )
-@click.option(
-    "--header",
-    "headers",
-    multiple=True,
-    help="With --http: extra request header, as 'Name: value'. Repeatable.",
-)
-@click.option(
+@repeatable("--header", "With --http: extra request header, as 'Name: value'.", to="headers")
+@option(
     "--headers-file",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="With --http: file of extra headers, one per line, with # comments. Keeps secrets out "
+    "With --http: file of extra headers, one per line, with # comments. Keeps secrets out "
     "of the process list.",
+    click.Path(dir_okay=False, path_type=Path),
 )
-@click.option(
+@option(
     "--ca",
-    type=click.Path(dir_okay=False),
-    help="With --http: PEM file of the webhook server's CA. For the nodes' CA, use --ca-file.",
+    "With --http: PEM file of the webhook server's CA. For the nodes' CA, use --ca-file.",
+    click.Path(dir_okay=False),
 )
-@click.option(
+@duration_option(
     "--lease",
-    "lease_ms",
-    type=DURATION,
+    "Lease duration. If this worker dies, its jobs are redelivered after this long.",
     default="10s",
-    show_default=True,
-    help="Lease duration. If this worker dies, its jobs are redelivered after this long.",
 )
-@click.option(
+@duration_option(
     "--drain",
-    "drain_ms",
-    type=DURATION,
+    "How long running jobs may continue after SIGTERM. A second SIGTERM stops them.",
     default="30s",
-    show_default=True,
-    help="How long running jobs may continue after SIGTERM. A second SIGTERM stops them.",
 )
-@click.option("--name", help="Worker name, recorded with each attempt. [default: host-pid-random]")
-@click.option(
-    "--tag",
-    "tags",
-    multiple=True,
-    help="Capability of this worker, matched against a job's --requires. Repeatable.",
-)
-@click.option(
-    "--health",
-    metavar="HOST:PORT",
+@option("--name", "Worker name, recorded with each attempt. [default: host-pid-random]")
+@repeatable("--tag", "Capability of this worker, matched against a job's --requires.", to="tags")
+@option(
+    "--health HOST:PORT",
+    "Serve /healthz (liveness), /readyz (readiness) and /metrics (Prometheus) here, for all "
+    "processes. Use :PORT for all interfaces.",
     envvar=HEALTH_VARIABLE,
     show_envvar=True,
-    help="Serve /healthz (liveness), /readyz (readiness) and /metrics (Prometheus) here, for all "
-    "processes. Use :PORT for all interfaces.",
 )
-@click.option("--quiet", is_flag=True, help="Log only warnings and failures.")
+@flag("--quiet", "Log only warnings and failures.")
 @log_format_option
 @connection_options
 def worker(**options: Any) -> None:
@@ -228,40 +182,34 @@ def start_worker(
             "specify modules with tasks or --allow-commands, or exactly one of --exec COMMAND and"
             " --http URL"
         )
-    slots = dict(concurrency)
+    given, slots = only_given(options), dict(concurrency)
+    shared: dict[str, Any] = {"lease_ms": lease_ms, "name": name, "tags": tags}
     tasks: list[Source] = [*modules]
     if allow_commands:
-        commands = _job_command_runner(queues, users, options.pop("timeout_ms"))
+        commands = _job_command_runner(queues, users, given.pop("timeout_ms", None))
         tasks += [commands.task(queue) for queue in dict.fromkeys(queues)]
-        tags = (*tags, *commands.tags)
+        shared["tags"] = (*tags, *commands.tags)
     if tasks:
-        shared: dict[str, Any] = {"lease_ms": lease_ms, "drain_ms": drain_ms, "tags": tags}
-        shared |= {"urls": connection, "name": name, "queues": queues, "concurrency": slots}
-        _run_tasks(tasks, quiet, options, log_format=log_format, health=health, **shared)
+        shared |= {"urls": connection, "queues": queues, "concurrency": slots, "health": health}
+        with exit_on_error(WorkerStartError):
+            keywords = _task_keywords(given, quiet)
+            run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
-    _reject_options(options, "requires a module with tasks", *TASK_OPTIONS)
-    if options["retry_after_ms"] is None:
-        options["retry_after_ms"] = RETRY_AFTER_MS
+    _reject_options(given, "requires a module with tasks", *flags_of(TASK_OPTIONS))
     queue = queues[-1] if queues else "default"
     if slots.keys() - {queue, ALL_QUEUES}:
         raise click.BadParameter(f"this worker serves only {queue!r}", param_hint="--concurrency")
-    most = slots.get(queue, slots.get(ALL_QUEUES, RUNNER_CONCURRENCY))
-    settings = WorkerOptions(connection, queue, most, lease_ms, drain_ms, name, tags)
+    shared["concurrency"] = slots.get(queue, slots.get(ALL_QUEUES, RUNNER_CONCURRENCY))
     _configure_logging(log_format, quiet)
     if command is not None:
-        runner: CommandRunner | WebhookRunner = _command_runner(command, connection, **options)
+        runner: CommandRunner | WebhookRunner = _command_runner(command, connection, given)
     else:
         assert target is not None
-        runner = _webhook_runner(target, most, **options)
+        runner = _webhook_runner(target, shared["concurrency"], given)
     reap_orphans()
-    try:
-        with ExitStack() as stack:
-            probe = _serve_health(health, stack) if health else None
-            asyncio.run(_work(settings, runner, probe))
-    except WorkerStartError as error:
-        raise click.ClickException(str(error)) from error
-    except TimeballError as error:
-        raise click.ClickException(format_error(error)) from error
+    with exit_on_error(WorkerStartError), ExitStack() as stack:
+        probe = _serve_health(health, stack) if health else None
+        asyncio.run(_work(connection, queue, runner, probe, drain_ms, shared))
 
 
 def _serve_health(address: str, stack: ExitStack) -> Probe:
@@ -284,108 +232,60 @@ def _job_command_runner(
         raise click.BadParameter(str(error), param_hint="--run-as") from error
 
 
-def _run_tasks(
-    tasks: Sequence[Source], quiet: bool, options: dict[str, Any], **shared: Any
-) -> None:
-    if (grace_ms := options.pop("grace_ms")) is not None:
-        shared["kill_grace_ms"] = grace_ms
-    _reject_options(options, "requires --exec or --http", *sorted(options.keys() - TASK_OPTIONS))
-    try:
-        run_worker(
-            tasks,
-            prefetch=options["prefetch"],
-            processes=options["processes"] or 1,
-            max_jobs=options["max_jobs"],
-            max_memory_bytes=options["max_memory_bytes"],
-            recycle_drain_ms=options["recycle_drain_ms"],
-            hold_timeouts=not options["no_hold_timeouts"],
-            isolate_crashes=not options["no_isolate_crashes"],
-            reload=bool(options["reload"]),
-            middleware=options["middleware"],
-            log_level=options["log_level"] or ("warning" if quiet else "info"),
-            tracebacks=bool(options["tracebacks"]),
-            keep_logs=options["keep_logs"] or "failed",
-            **shared,
-        )
-    except WorkerStartError as error:
-        raise click.ClickException(str(error)) from error
-    except TimeballError as error:
-        raise click.ClickException(format_error(error)) from error
+def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:
+    """Convert the options that were given to keywords of `run_worker`."""
+    of_runners = given.keys() - flags_of(TASK_OPTIONS) - {"grace_ms"}
+    _reject_options(given, "requires --exec or --http", *of_runners)
+    if "grace_ms" in given:
+        given["kill_grace_ms"] = given.pop("grace_ms")
+    for name in ("hold_timeouts", "isolate_crashes"):
+        given[name] = not given.pop(f"no_{name}", False)
+    return {"log_level": "warning" if quiet else "info", **given}
 
 
 async def _work(
-    settings: WorkerOptions, runner: CommandRunner | WebhookRunner, probe: Probe | None
+    connection: ConnectionSettings,
+    queue: str,
+    runner: CommandRunner | WebhookRunner,
+    probe: Probe | None,
+    drain_ms: int,
+    settings: dict[str, Any],
 ) -> None:
     entered: AbstractAsyncContextManager[Handler] = (
         runner if isinstance(runner, WebhookRunner) else nullcontext(runner)
     )
-    async with Client(settings.connection) as client, entered as handler:
-        _log.info("working on queue %r, %d at a time", settings.queue, settings.concurrency)
-        worker = HostedWorker(
-            client,
-            settings.queue,
-            handler,
-            concurrency=settings.concurrency,
-            lease_ms=settings.lease_ms,
-            name=settings.name,
-            tags=settings.tags,
-            isolate_crashes=False,  # a command or a request cannot crash the worker
-        )
+    async with Client(connection) as client, entered as handler:
+        _log.info("working on queue %r, %d at a time", queue, settings["concurrency"])
+        # A command or a request cannot crash the worker.
+        worker = HostedWorker(client, queue, handler, isolate_crashes=False, **settings)
         worker.observe(probe)
-        await worker.run(grace_ms=settings.drain_ms)
+        await worker.run(grace_ms=drain_ms)
 
 
 def _command_runner(
-    command: str,
-    connection: ConnectionSettings,
-    *,
-    grace_ms: int | None,
-    fatal: tuple[int, ...],
-    pass_api_key: bool,
-    **options: Any,
+    command: str, connection: ConnectionSettings, given: dict[str, Any]
 ) -> CommandRunner:
-    _reject_options(options, "requires --http", "headers", "headers_file", "ca")
-    keywords = {key: options[key] for key in ("timeout_ms", "retry_after_ms")}
-    if grace_ms is not None:
-        keywords["grace_ms"] = grace_ms
-    if fatal:
-        keywords["fatal"] = fatal
-    if pass_api_key:
+    _reject_options(given, "requires --http", "headers", "headers_file", "ca")
+    if given.pop("pass_api_key", False):
         if connection.api_key is None:
             raise click.UsageError("--pass-api-key requires an API key, but none is configured")
-        keywords["extra_env"] = connection.as_environment()
+        given["extra_env"] = connection.as_environment()
     try:
-        return CommandRunner(command, **keywords)
+        return CommandRunner(command, **given)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
 
-def _webhook_runner(
-    url: str,
-    concurrency: int,
-    *,
-    timeout_ms: int | None,
-    retry_after_ms: int,
-    fatal: tuple[int, ...],
-    headers: tuple[str, ...],
-    headers_file: Path | None,
-    ca: str | None,
-    **options: Any,
-) -> WebhookRunner:
-    _reject_options(options, "requires --exec", "grace_ms", "pass_api_key")
+def _webhook_runner(url: str, concurrency: int, given: dict[str, Any]) -> WebhookRunner:
+    _reject_options(given, "requires --exec", "grace_ms", "pass_api_key")
     try:
         parse_url(url)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--http") from error
-    keywords: dict[str, Any] = {"retry_after_ms": retry_after_ms, "ca_file": ca}
-    if timeout_ms is not None:
-        keywords["timeout_ms"] = timeout_ms
-    if fatal:
-        keywords["fatal"] = fatal
+    ca = given.pop("ca", None)
     try:
-        return WebhookRunner(
-            url, most=concurrency, extra_headers=read_headers(headers, headers_file), **keywords
-        )
+        headers = read_headers(given.pop("headers", ()), given.pop("headers_file", None))
+        return WebhookRunner(url, most=concurrency, extra_headers=headers, ca_file=ca, **given)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     except OSError as error:
@@ -418,12 +318,10 @@ def read_headers(given: Sequence[str], file: Path | None) -> dict[str, str]:
     return headers
 
 
-def _reject_options(options: dict[str, Any], why: str, *names: str) -> None:
-    shown = {"grace_ms": "--kill-grace", "headers": "--header", "headers_file": "--headers-file"}
-    for name in names:
-        flag = shown.get(name, "--" + re.sub("_ms$|_bytes$", "", name).replace("_", "-"))
-        if options.get(name) not in (None, ()) and options[name] is not False:
-            raise click.UsageError(f"{flag} {why}")
+def _reject_options(given: dict[str, Any], why: str, *names: str) -> None:
+    for parameter in worker.params:
+        if parameter.name in names and parameter.name in given:
+            raise click.UsageError(f"{parameter.opts[0]} {why}")
 
 
 def _configure_logging(log_format: LogFormat, quiet: bool) -> None:

@@ -6,25 +6,24 @@ import sys
 import warnings
 from collections import Counter
 from pathlib import Path
-from typing import get_args
 
 import click
 import msgspec
 
 from timeball.client import messages
 from timeball.client.api.client import Client
+from timeball.client.cli import output
 from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.commands.notify import worker_command
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.options import flag, option
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.schedule_files import crontab_jobs
 from timeball.client.cli.schedule_files.crontab import read_crontab
 from timeball.client.cli.schedule_files.crontab_mail import MailRules
-from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
 from timeball.client.cli.schedule_files.toml_reader import read_schedule_file
 from timeball.client.cli.schedule_files.toml_writer import write_schedule_file
-from timeball.client.cli.schedule_files.upload import Change, Upload
-from timeball.client.logs import printable
+from timeball.client.cli.schedule_files.upload import Change, Declaration, InvalidFile, Upload
 from timeball.client.sensitive import names_in
 from timeball.client.times import ScheduleWarning
 
@@ -33,18 +32,14 @@ _PROGRESS_FROM = 500
 _MAX_CRONTAB_NAME = messages.MAX_OWNER - len("crontab:")
 _DONE = {"create": "created", "change": "changed", "remove": "removed"}
 
-_dry_run = click.option(
-    "--dry-run", is_flag=True, help="Check and show the changes, but make none."
-)
+_dry_run = flag("--dry-run", "Check and show the changes, but make none.")
 
 
 @click.command()
 @click.argument("file")
 @_dry_run
-@click.option(
-    "--prune", is_flag=True, help="Also cancel the jobs of the file's owner that it no longer has."
-)
-@click.option("--take-over", is_flag=True, help="Also replace jobs that have another owner.")
+@flag("--prune", "Also cancel the jobs of the file's owner that it no longer has.")
+@flag("--take-over", "Also replace jobs that have another owner.")
 @with_client
 def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: bool) -> None:
     """Create or update the recurring jobs of a TOML file (- for standard input).
@@ -68,40 +63,28 @@ def apply(cli: CliContext, /, file: str, dry_run: bool, prune: bool, take_over: 
 
 @click.command("import")
 @click.argument("crontab")
-@click.option("--queue", "-q", required=True, help="Queue of the jobs.")
-@click.option(
+@option("--queue, -q", "Queue of the jobs.", required=True)
+@option(
     "--system/--no-system",
-    default=None,
-    help="Whether the file has a user column, like /etc/crontab. [default: it has none, and is "
+    "Whether the file has a user column, like /etc/crontab. [default: it has none, and is "
     "refused if it seems to]",
+    default=None,
 )
-@click.option(
-    "--time-zone",
-    "--tz",
-    "time_zone",
-    help="IANA time zone of the jobs without a CRON_TZ. [default: this machine's]",
+@option(
+    "--time-zone, --tz", "IANA time zone of the jobs without a CRON_TZ. [default: this machine's]"
 )
-@click.option(
-    "--name", help="Name of this crontab, unique in the queue. [default: the file's name]"
-)
-@click.option(
+@option("--name", "Name of this crontab, unique in the queue. [default: the file's name]")
+@option(
     "--overlap",
-    type=click.Choice(get_args(messages.Overlap)),
+    "What to do when a run is due while the previous one is waiting or running.",
+    messages.Overlap,
     default="skip",
-    show_default=True,
-    help="What to do when a run is due while the previous one is waiting or running.",
 )
-@click.option(
-    "--replace",
-    is_flag=True,
-    help="Replace the previous import even if it has nothing in common with this file.",
-)
-@click.option(
-    "--mail-via",
+@flag("--replace", "Replace the previous import even if it has nothing in common with this file.")
+@option(
+    "--mail-via QUEUE",
+    "Queue of the jobs that send mail to MAILTO.",
     default=messages.NOTIFICATION_QUEUE,
-    show_default=True,
-    metavar="QUEUE",
-    help="Queue of the jobs that send mail to MAILTO.",
 )
 @_dry_run
 @with_client
@@ -154,8 +137,8 @@ def import_crontab(
 
 
 @click.command()
-@click.option("--queue", "-q", help="Only jobs of this queue.")
-@click.option("--owner", help="Only the jobs of this owner.")
+@option("--queue, -q", "Only jobs of this queue.")
+@option("--owner", "Only the jobs of this owner.")
 @show_sensitive_option
 @with_client
 def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensitive: bool) -> None:
@@ -173,14 +156,13 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     named = [view for view in views if view.name]
     if not show_sensitive and (hidden := [masked(view) for view in named]) != named:
         named = hidden
-        click.echo(
-            "Warning: sensitive arguments are masked, so the file cannot be applied as it is: "
-            "pass --show-sensitive",
-            err=True,
+        output.warn(
+            "sensitive arguments are masked, so the file cannot be applied as it is: "
+            "pass --show-sensitive"
         )
     if unnamed := [view.job_id for view in views if not view.name]:
         shown = ", ".join(unnamed[:10]) + ", …" * (len(unnamed) > 10)
-        click.echo(f"Warning: recurring jobs without a name are left out: {shown}", err=True)
+        output.warn(f"recurring jobs without a name are left out: {shown}")
     # Only a file with all jobs of a file's owner may prune them.
     of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
     whole = owner if owner and of_file and queue is None else ""
@@ -209,12 +191,12 @@ def _run(
         notes.extend(upload.warnings)
         notes.extend(await mail.check(client) if mail else ())
         for note in notes:
-            click.echo(f"Warning: {printable(note)}", err=True)
+            output.warn(note)
         if not options.dry_run:
             await upload.apply(_progress)
             for note in await mail.apply(client) if mail else ():
                 notes.append(note)
-                click.echo(f"Warning: {printable(note)}", err=True)
+                output.warn(note)
         return list(upload.changes.values())
 
     changes = cli.call(run)

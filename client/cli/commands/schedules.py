@@ -1,33 +1,34 @@
-"""`timeball schedule`: list, preview, apply, import and export recurring jobs."""
+"""`timeball schedule`: list and preview recurring jobs, and declare those of Python modules."""
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
-from timeball.client.cli.commands.declare import declare
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
-from timeball.client.cli.context import CliContext, limit_option, with_client
-from timeball.client.cli.options.schedule import (
-    describe,
-    details,
-    parse_timestamp,
-    schedule_options,
-)
+from timeball.client.cli.context import CliContext, exit_on_error, limit_option, with_client
+from timeball.client.cli.options import flag, option, repeatable
+from timeball.client.cli.options.schedule import describe, details, schedule_options
+from timeball.client.cli.options.timestamps import TIMESTAMP
 from timeball.client.messages import (
     OWNER_TAG,
+    DeclarationResult,
     HealthFilter,
     Schedule,
     SchedulePreviewed,
     ScheduleState,
     ScheduleView,
+    Time,
 )
 from timeball.client.runners.job_command import Command
+from timeball.client.worker.hosting.discovery import WorkerStartError, discover
+from timeball.client.worker.hosting.schedules import located_errors, periodic_tasks
 
 
 @click.group()
@@ -35,49 +36,41 @@ def schedule() -> None:
     """List and preview schedules, and keep them in files or import them from a crontab."""
 
 
-for _command in (apply, import_crontab, export, declare):
+for _command in (apply, import_crontab, export):
     schedule.add_command(_command)
 
 
 @schedule.command("list")
-@click.option("--queue", "-q", help="Only jobs of this queue.")
-@click.option("--owner", help="Only the jobs that this file, crontab or code manages.")
-@click.option(
-    "--state", type=click.Choice(get_args(ScheduleState)), help="Only jobs in this state."
+@option("--queue, -q", "Only jobs of this queue.")
+@option("--owner", "Only the jobs that this file, crontab or code manages.")
+@option("--state", "Only jobs in this state.", ScheduleState)
+@option(
+    "--health", "Only jobs of this health; unhealthy means late, failing or blocked.", HealthFilter
 )
-@click.option(
-    "--health",
-    type=click.Choice(get_args(HealthFilter)),
-    help="Only jobs of this health; unhealthy means late, failing or blocked.",
-)
-@click.option("--search", help="Only jobs whose name contains this text.")
+@option("--search", "Only jobs whose name contains this text.")
 @limit_option(1_000, "rows", 1_000_000)
 @with_client
 def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters: Any) -> None:
     """List recurring jobs by name, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
     views = [masked(one) for one in cli.collect(Client.schedules, limit + 1, tag=tag, **filters)]
-    cli.show(views[:limit], lambda: _listed(views[:limit]))
+    cli.show(views[:limit], lambda: _schedules_table(views[:limit]))
     if len(views) > limit:
-        click.echo(f"There are more than {limit:,}: raise --limit or add a filter.", err=True)
+        output.note(f"There are more than {limit:,}: raise --limit or add a filter.")
 
 
-def _listed(views: list[ScheduleView]) -> str:
-    rows = [
-        (
-            view.name,
-            view.job_id,
-            view.job.queue,
-            view.owner,
-            view.health and view.health.status,
-            view.next_at if view.state == "active" else view.state,
-            _last_outcome(view),
-        )
-        for view in views
-    ]
-    headings = ("name", "job", "queue", "owner", "health", "next run", "last outcome")
-    notes = [[_summary(view), *_cause(view)] for view in views]
-    return output.table(headings, rows, notes=notes, optional=("owner", "last outcome", "queue"))
+@output.table_of(optional=("owner", "last outcome", "queue"))
+def _schedules_table(view: ScheduleView) -> output.Row:
+    return {
+        "name": view.name,
+        "job": view.job_id,
+        "queue": view.job.queue,
+        "owner": view.owner,
+        "health": view.health and view.health.status,
+        "next run": view.next_at if view.state == "active" else view.state,
+        "last outcome": _last_outcome(view),
+        output.NOTES: [_summary(view), *_cause(view)],
+    }
 
 
 def _summary(view: ScheduleView) -> str:
@@ -112,37 +105,82 @@ def _last_outcome(view: ScheduleView) -> str | None:
 
 @schedule.command()
 @schedule_options
-@click.option(
+@option(
     "--from",
-    "later_than",
-    help="Show fire times after this time (ISO 8601 or epoch ms). [default: now]",
+    "Show fire times after this time (ISO 8601 or epoch ms). [default: now]",
+    TIMESTAMP,
+    to="later_than",
 )
-@click.option(
-    "--count",
-    type=click.IntRange(1, 100),
-    default=5,
-    show_default=True,
-    help="Number of fire times to show.",
-)
+@option("--count", "Number of fire times to show.", click.IntRange(1, 100), default=5)
 @with_client
 def preview(
-    cli: CliContext, /, schedule: Schedule | None, later_than: str | None, count: int
+    cli: CliContext, /, schedule: Schedule | None, later_than: Time | None, count: int
 ) -> None:
     """Show a schedule's next fire times in local time and UTC, with notes on unusual ones."""
     if schedule is None:
         raise click.UsageError(
             "no schedule given: specify --cron, --every, --at, --after or --schedule"
         )
-    after = None if later_than is None else parse_timestamp(later_than)
-    cli.run(lambda client: client.preview_schedule(schedule, after=after, count=count), _previewed)
+    cli.run(
+        lambda client: client.preview_schedule(schedule, after=later_than, count=count), _previewed
+    )
 
 
 def _previewed(response: SchedulePreviewed) -> str:
     head = output.key_values(
-        [
-            ("schedule", describe(response.schedule)),
-            ("meaning", response.description),
-            *details(response.schedule),
-        ]
+        ("schedule", describe(response.schedule)),
+        ("meaning", response.description),
+        *details(response.schedule),
     )
     return f"{head}\n\n{fires_table(response.fires) if response.fires else 'never fires'}"
+
+
+@schedule.command()
+@click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
+@flag("--prune", "Cancel the jobs that these modules no longer declare.")
+@repeatable(
+    "--queue",
+    "With --prune: also prune this queue, which no task of the modules uses now.",
+    to="queues",
+)
+@flag("--dry-run", "Show what would happen, and change nothing.")
+@with_client
+def declare(
+    cli: CliContext,
+    /,
+    modules: tuple[str, ...],
+    prune: bool,
+    dry_run: bool,
+    queues: tuple[str, ...] = (),
+) -> None:
+    """Make the cluster's periodic jobs match the schedules that these modules declare, now.
+
+    Workers declare their tasks themselves, but never remove a job, and wait before they return to
+    an earlier schedule. This command does both. It also undoes edits and cancellations, but not
+    pauses.
+    """
+
+    async def send(client: Client) -> list[DeclarationResult]:
+        with located_errors(periodic):
+            request = await periodic.resolve(client)
+            request = replace(request, force=True, prune=prune, dry_run=dry_run)
+            own = (*(request.queues or ()), *queues)
+            return await client.declare_schedules(replace(request, queues=own))
+
+    with exit_on_error(WorkerStartError):
+        application = discover(modules, allow_empty=True)
+        periodic = periodic_tasks(application.tasks, application.modules)
+        for reason in periodic.skipped:
+            output.warn(reason)
+        results = cli._replace(connection=application.choose_cluster(cli.connection)).call(send)
+    cli.show(results, lambda: _declared_table(results, dry_run))
+    if refused := [result.name for result in results if result.status == "refused"]:
+        raise click.ClickException(f"not applied: {', '.join(refused)}")
+
+
+def _declared_table(results: list[DeclarationResult], dry_run: bool) -> str:
+    if not results:
+        return "no periodic tasks"
+    rows = [(r.name, r.status, r.job_id, r.description, r.detail) for r in results]
+    table = output.table(("name", "status", "job", "schedule", "note"), rows)
+    return f"{table}\n\ndry run: nothing was changed" if dry_run else table

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, get_args
+from typing import Any
 
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.commands.checkpoints import describe_waits
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.execution_views import describe_waits
+from timeball.client.cli.options import option
 from timeball.client.cli.options.job import with_job_id
-from timeball.client.cli.options.past_time import FORMS, PAST_TIME
-from timeball.client.cli.options.schedule import describe, parse_timestamp
+from timeball.client.cli.options.schedule import describe
+from timeball.client.cli.options.timestamps import FORMS, PAST_TIME, TIMESTAMP
 from timeball.client.messages import (
     MAX_BATCH,
     FateView,
@@ -21,6 +22,7 @@ from timeball.client.messages import (
     JobChanged,
     JobExplained,
     MissedInPause,
+    Time,
     TimetableView,
     TriggerStatusName,
 )
@@ -28,7 +30,7 @@ from timeball.client.older_servers import runs_so_far
 
 
 @click.command()
-@click.option("--reason", default="", help="Note to show with the paused job.")
+@option("--reason", "Note to show with the paused job.", default="")
 @with_client
 @with_job_id
 def pause(cli: CliContext, job_id: str, reason: str) -> None:
@@ -37,13 +39,11 @@ def pause(cli: CliContext, job_id: str, reason: str) -> None:
 
 
 @click.command()
-@click.option(
+@option(
     "--missed",
-    type=click.Choice(get_args(MissedInPause)),
+    "What to do with runs missed during the pause: skip them, or apply the job's --catch-up rule.",
+    MissedInPause,
     default="skip",
-    show_default=True,
-    help="What to do with runs missed during the pause: skip them, or apply the job's --catch-up "
-    "rule.",
 )
 @with_client
 @with_job_id
@@ -67,32 +67,21 @@ def trigger(cli: CliContext, job_id: str) -> None:
 
 
 @click.command()
-@click.option(
-    "--start", required=True, help="Start of the range, inclusive (ISO 8601 or epoch ms)."
+@option(
+    "--start", "Start of the range, inclusive (ISO 8601 or epoch ms).", TIMESTAMP, required=True
 )
-@click.option("--until", required=True, help="End of the range, inclusive (ISO 8601 or epoch ms).")
+@option("--until", "End of the range, inclusive (ISO 8601 or epoch ms).", TIMESTAMP, required=True)
 @with_client
 @with_job_id
-def backfill(cli: CliContext, job_id: str, start: str, until: str) -> None:
+def backfill(cli: CliContext, job_id: str, start: Time, until: Time) -> None:
     """Run a recurring job for each scheduled time in a past range that has no execution."""
-    cli.run(
-        lambda client: client.backfill_job(
-            job_id, start=parse_timestamp(start), until=parse_timestamp(until)
-        ),
-        _backfilled,
-    )
+    cli.run(lambda client: client.backfill_job(job_id, start=start, until=until), _backfilled)
 
 
 @click.command()
 @limit_option(20, "history rows. The newest come first", MAX_BATCH)
-@click.option(
-    "--fires",
-    type=click.IntRange(0, 100),
-    default=5,
-    show_default=True,
-    help="Number of upcoming fire times to show.",
-)
-@click.option("--before", type=PAST_TIME, help=f"Only outcomes before this time: {FORMS}.")
+@option("--fires", "Number of upcoming fire times to show.", click.IntRange(0, 100), default=5)
+@option("--before", f"Only outcomes before this time: {FORMS}.", PAST_TIME)
 @consistency_options
 @with_client
 @with_job_id
@@ -106,12 +95,10 @@ def explain(cli: CliContext, job_id: str, /, **options: Any) -> None:
 def format_change(response: JobChanged) -> str:
     """Render the response to a job update."""
     return output.key_values(
-        [
-            ("job", response.job_id),
-            ("status", response.status),
-            ("version", response.version),
-            ("next fires", response.next_fires),
-        ]
+        ("job", response.job_id),
+        ("status", response.status),
+        ("version", response.version),
+        ("next fires", response.next_fires),
     )
 
 
@@ -158,40 +145,28 @@ def _backfilled(response: JobBackfilled) -> str:
 def _explained(response: JobExplained) -> str:
     health = response.health
     head = output.key_values(
-        [
-            ("job", response.job_id),
-            ("name", response.timetable.name),
-            ("state", response.state),
-            ("health", health and ": ".join(filter(None, (health.status, health.cause)))),
-            ("last success", health and health.last_success_at),
-            ("schedule", describe(response.schedule)),
-            ("version", response.version),
-            *describe_timetable(response.timetable),
-        ]
+        ("job", response.job_id),
+        ("name", response.timetable.name),
+        ("state", response.state),
+        ("health", health and ": ".join(filter(None, (health.status, health.cause)))),
+        ("last success", health and health.last_success_at),
+        ("schedule", describe(response.schedule)),
+        ("version", response.version),
+        *describe_timetable(response.timetable),
     )
-    return f"{head}\n\n{_history_table(response.past)}\n\n{_next(response.next)}"
+    past = _history_table(response.past) if response.past else "no history yet"
+    upcoming = fires_table(response.next) if response.next else "no upcoming runs"
+    return f"{head}\n\n{past}\n\n{upcoming}"
 
 
-def _history_table(past: Sequence[FateView]) -> str:
-    if not past:
-        return "no history yet"
-    return output.table(
-        ["from", "to", "count", "outcome", "state", "execution", "reason"],
-        [
-            (
-                fate.first_at,
-                fate.last_at,
-                fate.count,
-                fate.fate,
-                "suspended" if fate.waiting_for else fate.state,
-                fate.execution_id,
-                fate.reason or describe_waits(fate.waiting_for),
-            )
-            for fate in past
-        ],
-        optional=("to", "count"),
-    )
-
-
-def _next(fires: Sequence[FireView]) -> str:
-    return fires_table(fires) if fires else "no upcoming runs"
+@output.table_of(optional=("to", "count"))
+def _history_table(fate: FateView) -> output.Row:
+    return {
+        "from": fate.first_at,
+        "to": fate.last_at,
+        "count": fate.count,
+        "outcome": fate.fate,
+        "state": "suspended" if fate.waiting_for else fate.state,
+        "execution": fate.execution_id,
+        "reason": fate.reason or describe_waits(fate.waiting_for),
+    }

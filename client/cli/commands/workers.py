@@ -10,7 +10,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.executions import executions_table
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.logs import printable
+from timeball.client.cli.options import option
 from timeball.client.messages import WorkerDetails, WorkerView
 
 
@@ -20,7 +20,7 @@ def workers() -> None:
 
 
 @workers.command("list")
-@click.option("--queue", help="Only workers of this queue.")
+@option("--queue", "Only workers of this queue.")
 @limit_option(1_000, "rows")
 @with_client
 def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
@@ -75,31 +75,25 @@ def resume(cli: CliContext, name: str) -> None:
 
 def _show_instructed(cli: CliContext, response: WorkerDetails) -> None:
     for warning in response.warnings:
-        click.echo(f"Warning: {printable(warning)}", err=True)
+        output.warn(warning)
     cli.show(response, lambda: _format_details(response))
 
 
-def _table(views: list[WorkerView]) -> str:
-    return output.table(
-        ["worker", "host", "version", "queues", "tasks", "running", "last seen", "state"],
-        [
-            (
-                view.name,
-                view.host,
-                view.version,
-                view.queues,
-                view.tasks,
-                f"{view.running}/{view.concurrency}" if view.concurrency else view.running,
-                view.last_seen_at,
-                (view.instruction or "active") + (f", {view.stuck} stuck" if view.stuck else ""),
-            )
-            for view in views
-        ],
-        optional=("version", "host", "last seen", "tasks"),
-    )
+@output.table_of(optional=("version", "host", "last seen", "tasks"))
+def _table(view: WorkerView) -> output.Row:
+    return {
+        "worker": view.name,
+        "host": view.host,
+        "version": view.version,
+        "queues": view.queues,
+        "tasks": view.tasks,
+        "running": f"{view.running}/{view.concurrency}" if view.concurrency else view.running,
+        "last seen": view.last_seen_at,
+        "state": (view.instruction or "active") + (f", {view.stuck} stuck" if view.stuck else ""),
+    }
 
 
 def _format_details(view: WorkerDetails) -> str:
     return output.key_values(
-        [("worker", view.name), ("instruction", view.instruction), ("since", view.instructed_at)]
+        ("worker", view.name), ("instruction", view.instruction), ("since", view.instructed_at)
     )

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 import click
 import msgspec
@@ -14,8 +14,8 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import read_json
-from timeball.client.cli.options.duration import DURATION
 from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_DELAY_MS,
@@ -47,8 +47,8 @@ def workflow() -> None:
 
 @workflow.command()
 @click.argument("file")
-@click.option("--name", help="Label for lists. Overrides the file's.")
-@click.option("--idempotency-key", help="Creates with the same key make only one workflow.")
+@option("--name", "Label for lists. Overrides the file's.")
+@option("--idempotency-key", "Creates with the same key make only one workflow.")
 @with_client
 def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str | None) -> None:
     """Create a workflow from a JSON file, or from standard input if FILE is -.
@@ -65,10 +65,10 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
 
 
 @workflow.command(name="list")
-@click.option("--state", type=click.Choice(get_args(WorkflowState)), help="Only in this state.")
-@click.option("--name", help="Only workflows with this name.")
-@click.option("--queue", help="Only workflows with a step in this queue.")
-@click.option("--job", help="Only workflows that the job with this id has started.")
+@option("--state", "Only in this state.", WorkflowState)
+@option("--name", "Only workflows with this name.")
+@option("--queue", "Only workflows with a step in this queue.")
+@option("--job", "Only workflows that the job with this id has started.")
 @limit_option()
 @consistency_options
 @with_client
@@ -80,17 +80,10 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
 
 @workflow.command()
 @click.argument("workflow_id")
-@click.option("--state", type=click.Choice(STEP_STATES), help="Only steps in this state.")
-@click.option("--step", help="Only the step with this name.")
-@click.option(
-    "--limit",
-    "max_steps",
-    type=click.IntRange(0),
-    default=100,
-    show_default=True,
-    help="Maximum number of steps.",
-)
-@click.option("--timeline", is_flag=True, help="Draw when each step ran, in the order of starts.")
+@option("--state", "Only steps in this state.", click.Choice(STEP_STATES))
+@option("--step", "Only the step with this name.")
+@option("--limit", "Maximum number of steps.", click.IntRange(0), to="max_steps", default=100)
+@flag("--timeline", "Draw when each step ran, in the order of starts.")
 @consistency_options
 @with_client
 def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) -> None:
@@ -98,14 +91,12 @@ def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) ->
     view = cli.call(lambda client: client.workflow(workflow_id, failed_first=True, **options))
     cli.show(view, lambda: _details(view, timeline=timeline))
     if view.cursor is not None and view.steps:
-        click.echo("There are more steps; raise --limit, or select some with --state.", err=True)
+        output.note("There are more steps; raise --limit, or select some with --state.")
 
 
 @workflow.command()
 @click.argument("workflow_id")
-@click.option(
-    "--timeout", "wait_ms", type=DURATION, help="Give up after this long. Default: never."
-)
+@duration_option("--timeout", "Give up after this long. Default: never.", to="wait_ms")
 @with_client
 def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
     """Wait for a workflow to end, and show its dead steps. Exits with 1 unless it succeeded."""
@@ -124,7 +115,7 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
 
 @workflow.command()
 @click.argument("workflow_id")
-@click.option("--force", is_flag=True, help="Also cancel the failure and clean-up steps.")
+@flag("--force", "Also cancel the failure and clean-up steps.")
 @with_client
 def cancel(cli: CliContext, /, workflow_id: str, force: bool) -> None:
     """Cancel a workflow's unfinished steps. Its failure and clean-up steps still run."""
@@ -159,7 +150,7 @@ def _convert(document: Any, kind: type[T], place: str) -> T:
 
 
 def _status(response: WorkflowCreated | WorkflowChanged) -> str:
-    return output.key_values([("status", response.status), ("workflow", response.workflow_id)])
+    return output.key_values(("status", response.status), ("workflow", response.workflow_id))
 
 
 def _table(summaries: Sequence[WorkflowSummary]) -> str:
@@ -186,18 +177,16 @@ def _counts(workflow: WorkflowSummary, steps: Iterable[StepView] = ()) -> dict[s
 
 def _details(view: WorkflowView, *, timeline: bool = False) -> str:
     text = output.key_values(
-        [
-            ("workflow", view.workflow_id),
-            ("name", view.name),
-            ("state", view.state),
-            ("cancel requested", view.cancel_requested or None),
-            ("created", view.created_at),
-            ("finished", view.finished_at),
-            ("retries", view.retries or None),
-            ("started by", view.started_by),
-            ("queues", view.queues),
-            ("steps", _counts(view, view.steps.values())),
-        ]
+        ("workflow", view.workflow_id),
+        ("name", view.name),
+        ("state", view.state),
+        ("cancel requested", view.cancel_requested or None),
+        ("created", view.created_at),
+        ("finished", view.finished_at),
+        ("retries", view.retries or None),
+        ("started by", view.started_by),
+        ("queues", view.queues),
+        ("steps", _counts(view, view.steps.values())),
     )
     if not view.steps:
         return text

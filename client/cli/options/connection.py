@@ -9,34 +9,31 @@ import click
 from click.core import ParameterSource
 
 from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, parse_urls, resolve
-from timeball.client.cli.options.groups import option_group
+from timeball.client.cli import output
+from timeball.client.cli.options import option, option_group, repeatable
 
 _OPTIONS = (
-    click.option(
+    repeatable(
         "--url",
-        "urls",
-        multiple=True,
+        "URL of a node. Repeat, or separate URLs with commas. [env var: TIMEBALL_URLS]",
+        to="urls",
         envvar="TIMEBALL_URLS",
         default=DEFAULT_URLS,
         show_default=", ".join(DEFAULT_URLS),
-        help="URL of a node. Repeat, or separate URLs with commas. [env var: TIMEBALL_URLS]",
     ),
-    click.option(
-        "--api-key",
-        metavar="KEY",
-        help="API key. Other users of this machine can read it in the process list, so prefer "
+    option(
+        "--api-key KEY",
+        "API key. Other users of this machine can read it in the process list, so prefer "
         "--api-key-file or the variable. [env var: TIMEBALL_API_KEY]",
     ),
-    click.option(
-        "--api-key-file",
-        metavar="FILE",
-        help="File that contains the API key, such as the admin.key from `timeball init`. "
+    option(
+        "--api-key-file FILE",
+        "File that contains the API key, such as the admin.key from `timeball init`. "
         "[env var: TIMEBALL_API_KEY_FILE]",
     ),
-    click.option(
-        "--ca-file",
-        metavar="FILE",
-        help="PEM file of the CA that signed the nodes' certificates. "
+    option(
+        "--ca-file FILE",
+        "PEM file of the CA that signed the nodes' certificates. "
         "[env var: TIMEBALL_CA_FILE; default: the system's CAs]",
     ),
 )
@@ -64,11 +61,9 @@ def _settings(options: dict[str, Any]) -> ConnectionSettings:
         except ValueError as error:
             raise click.UsageError(str(error)) from None
     for warning in caught:
-        click.echo(f"Warning: {warning.message}", err=True)
+        output.warn(warning.message)
     return settings
 
 
-connection_options = option_group(
-    _OPTIONS, ("urls", "api_key", "api_key_file", "ca_file"), "connection", _settings
-)
+connection_options = option_group("connection", _OPTIONS, _settings)
 """Adds --url, --api-key, --api-key-file and --ca-file, passed together as `connection`."""

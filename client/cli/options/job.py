@@ -1,4 +1,4 @@
-"""Command-line options that select a job, and that set its requirements, tags and expiry."""
+"""The options that select a job, and those for its tags, expiry, idempotency key and debouncing."""
 
 from __future__ import annotations
 
@@ -9,65 +9,19 @@ from typing import Any, Concatenate, ParamSpec, cast
 import click
 
 from timeball.client.cli.context import CliContext
-from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.groups import option_group
-from timeball.client.cli.options.schedule import parse_timestamp
-from timeball.client.messages import JobView
+from timeball.client.cli.options import combined, duration_option, option, option_group, repeatable
+from timeball.client.cli.options.duration import format_duration
+from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.messages import Debounce, Idempotency, JobView, KeyScope, KeyUntil, OnDuplicate
 
 P = ParamSpec("P")
 
-_FIELDS = ("requires", "tags", "expires_at", "expires_after_ms")
-_OPTIONS = (
-    click.option(
-        "--requires",
-        multiple=True,
-        metavar="TAG",
-        help="Deliver only to workers that have this tag. Repeatable.",
-    ),
-    click.option(
-        "--tag",
-        "tags",
-        multiple=True,
-        metavar="TAG",
-        help="Attach this label to the job, so that lists can be filtered by it. Repeatable.",
-    ),
-    click.option(
-        "--expires-at",
-        help="Skip the job if it has not started by this time (ISO 8601 or epoch ms).",
-    ),
-    click.option(
-        "--expires-after",
-        "expires_after_ms",
-        type=DURATION,
-        help="Skip any run that has not started this long after its scheduled time.",
-    ),
+
+job_selector = combined(
+    click.argument("job_id", required=False),
+    option("--name", "Select the job by name instead of JOB_ID.", to="job_name"),
 )
-
-
-def _parsed(given: dict[str, Any]) -> dict[str, Any]:
-    if "expires_at" in given:
-        given["expires_at"] = parse_timestamp(given["expires_at"])
-    return given
-
-
-job_options = option_group(_OPTIONS, _FIELDS, "options", _parsed)
-"""Adds the requirement, tag and expiry options. Those given are passed as `options`."""
-
-
-def describe_job_options(view: JobView) -> list[tuple[str, object]]:
-    """Return a job's optional settings as (name, value) pairs."""
-    after_ms = view.expires_after_ms
-    return [
-        ("concurrency key", view.concurrency_key),
-        ("requires", list(view.requires)),
-        ("tags", list(view.tags)),
-        ("expires at", view.expires_at),
-        ("expires after", None if after_ms is None else format_duration(after_ms)),
-    ]
-
-
-_CONSISTENCY_PARAMETERS = ("consistency", "min_index")
-"""The parameters of `consistency_options`."""
+"""Adds the parameters of `select_job`."""
 
 
 def with_job_id(
@@ -75,8 +29,7 @@ def with_job_id(
 ) -> Callable[Concatenate[CliContext, P], None]:
     """Add JOB_ID and --name to a command, and pass it the selected job's id."""
 
-    @click.argument("job_id", required=False)
-    @click.option("--name", "job_name", help="Select the job by name instead of JOB_ID.")
+    @job_selector
     @functools.wraps(command)
     def wrapped(cli: CliContext, /, *args: P.args, **kwargs: P.kwargs) -> None:
         job_id = cast("str | None", kwargs.pop("job_id"))
@@ -103,5 +56,141 @@ def select_job(
 
 def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
     """Choose how to resolve a name: as the read options specify, or strongly for a write."""
-    given = {name: parameters[name] for name in _CONSISTENCY_PARAMETERS if name in parameters}
+    given = {name: parameters[name] for name in ("consistency", "min_index") if name in parameters}
     return given or {"consistency": "strong"}
+
+
+_OPTIONS = (
+    repeatable("--requires TAG", "Deliver only to workers that have this tag."),
+    repeatable(
+        "--tag TAG", "Attach this label to the job, so that lists can be filtered by it.", to="tags"
+    ),
+    option(
+        "--expires-at",
+        "Skip the job if it has not started by this time (ISO 8601 or epoch ms).",
+        TIMESTAMP,
+    ),
+    duration_option(
+        "--expires-after", "Skip any run that has not started this long after its scheduled time."
+    ),
+)
+job_options = option_group("options", _OPTIONS)
+"""Adds the requirement, tag and expiry options. Those given are passed as `options`."""
+
+
+def describe_job_options(view: JobView) -> list[tuple[str, object]]:
+    """Return a job's optional settings as (name, value) pairs."""
+    after_ms = view.expires_after_ms
+    return [
+        ("concurrency key", view.concurrency_key),
+        ("requires", list(view.requires)),
+        ("tags", list(view.tags)),
+        ("expires at", view.expires_at),
+        ("expires after", None if after_ms is None else format_duration(after_ms)),
+    ]
+
+
+_KEY_OPTIONS = (
+    option(
+        "--key",
+        "Idempotency key. While it is valid, submitting the same key again creates no second job.",
+    ),
+    duration_option("--key-window", "How long the key stays valid. [default: 1d]"),
+    option(
+        "--key-until",
+        "When the key is released: after --key-window, or when the job ends (at most one "
+        "unfinished job per key). [default: window_ends]",
+        KeyUntil,
+    ),
+    option(
+        "--key-scope",
+        "Whether the key is unique across the cluster or within the queue. [default: cluster]",
+        KeyScope,
+    ),
+    option(
+        "--on-duplicate",
+        "If the key is in use: return the existing job, or fail. [default: return]",
+        OnDuplicate,
+    ),
+)
+
+
+def _create_arguments(given: dict[str, Any]) -> dict[str, Any]:
+    key = given.pop("key", None)
+    rule = {name.removeprefix("key_"): value for name, value in given.items()}
+    if key is None:
+        if rule:
+            raise click.UsageError(
+                "--key-window, --key-until, --key-scope and --on-duplicate require --key"
+            )
+        return {}
+    if "window_ms" in rule and rule.get("until") == "job_ends":
+        raise click.UsageError("--key-window and --key-until job_ends are mutually exclusive")
+    if rule.get("window_ms") == 0:
+        raise click.UsageError("--key-window must be greater than 0")
+    return {"idempotency_key": key} | ({"idempotency": Idempotency(**rule)} if rule else {})
+
+
+key_options = option_group("idempotency", _KEY_OPTIONS, _create_arguments)
+"""Adds the key options, passed as `idempotency`: keywords for `Client.create`."""
+
+
+def describe_key(view: JobView) -> list[tuple[str, str | None]]:
+    """Return a job's idempotency key and its validity as (name, value) pairs."""
+    held = view.idempotency
+    holds = None
+    if held is not None:
+        until = f"until {held.expires_at}" if held.expires_at else "until the job ends"
+        holds = f"{until}, in this queue" if held.scope == "queue" else until
+    elif view.idempotency_key:
+        holds = "no longer"
+    return [("idempotency key", view.idempotency_key), ("key valid", holds)]
+
+
+_DEBOUNCE_OPTIONS = (
+    duration_option(
+        "--debounce",
+        "Run once, this long after the last submit with the same debounce key.",
+        to="debounce_delay_ms",
+    ),
+    option(
+        "--debounce-key", "Submits with this key are merged. Optional if the payload calls a task."
+    ),
+    repeatable(
+        "--debounce-per FIELD",
+        "Merge only submits with equal values of this payload field or task argument.",
+    ),
+    duration_option(
+        "--debounce-max-wait", "Run at most this long after the first submit. [default: no limit]"
+    ),
+)
+
+
+def _debounce(given: dict[str, Any]) -> Debounce | None:
+    if not given:
+        return None
+    if "debounce_delay_ms" not in given:
+        raise click.UsageError(
+            "--debounce-key, --debounce-per and --debounce-max-wait require --debounce"
+        )
+    return Debounce(**{name.removeprefix("debounce_"): value for name, value in given.items()})
+
+
+debounce_options = option_group("debounce", _DEBOUNCE_OPTIONS, _debounce)
+"""Adds the debounce options, passed as `debounce`: a `Debounce` or None."""
+
+
+def describe_debounce(view: JobView) -> list[tuple[str, object]]:
+    """Return a job's debounce settings as (name, value) pairs."""
+    debounce = view.debounce
+    if debounce is None:
+        return []
+    timing = f"{format_duration(debounce.delay_ms or 0)} after the last submit"
+    if debounce.max_wait_ms:
+        timing += f", at most {format_duration(debounce.max_wait_ms)} after the first"
+    return [
+        ("debounce", timing),
+        ("debounce key", debounce.key),
+        ("debounce per", list(debounce.paths)),
+        ("waits for job", view.waits_for),
+    ]

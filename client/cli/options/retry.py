@@ -2,53 +2,46 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import Any
 
 import click
 import msgspec
 
+from timeball.client.cli.options import duration_option, option, option_group, repeatable
 from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.groups import option_group
 from timeball.client.messages import BackoffName, Retry
 
-_FIELDS = ("max_attempts", "backoff", "max_ms", "jitter_pct", "non_retryable_errors")
-
 _OPTIONS = (
-    click.option(
+    option(
         "--max-attempts",
-        type=click.IntRange(1, 10_000),
-        help=f"Maximum number of attempts, including the first. [default: {Retry().max_attempts}]",
+        f"Maximum number of attempts, including the first. [default: {Retry().max_attempts}]",
+        click.IntRange(1, 10_000),
     ),
-    click.option(
+    option(
         "--backoff",
-        type=click.Choice(get_args(BackoffName)),
-        help="How the delay changes from one retry to the next. [default: exponential]",
+        "How the delay changes from one retry to the next. [default: exponential]",
+        BackoffName,
     ),
-    click.option(
+    repeatable(
         "--retry-delay",
-        "retry_delays",
-        type=DURATION,
-        multiple=True,
-        help="Delay before the first retry. Repeat it to list the delay for each retry. "
-        "[default: 1s]",
+        "Delay before the first retry. Repeat it to list the delay for each retry. [default: 1s]",
+        DURATION,
+        to="retry_delays",
     ),
-    click.option(
-        "--retry-cap", "max_ms", type=DURATION, help="Maximum delay between attempts. [default: 1h]"
-    ),
-    click.option(
+    duration_option("--retry-cap", "Maximum delay between attempts. [default: 1h]", to="max_ms"),
+    option(
         "--retry-jitter",
-        "jitter_pct",
-        type=click.IntRange(0, 100),
-        help="Percentage of each retry delay that is randomized. [default: 20]",
+        "Percentage of each retry delay that is randomized. [default: 20]",
+        click.IntRange(0, 100),
+        to="jitter_pct",
     ),
-    click.option(
+    repeatable(
         "--non-retryable",
-        "non_retryable_errors",
-        multiple=True,
-        help="Error type that fails the job permanently, without retries. Repeatable.",
+        "Error type that fails the job permanently, without retries.",
+        to="non_retryable_errors",
     ),
 )
-retry_options = option_group(_OPTIONS, (*_FIELDS, "retry_delays"), "retry_changes")
+retry_options = option_group("retry_changes", _OPTIONS)
 """Adds the retry options. Those given are passed as `retry_changes`."""
 
 
@@ -58,8 +51,8 @@ def apply_retry_options(retry: Retry, retry_changes: dict[str, Any]) -> Retry:
     Several delays select the list backoff. A delay above the cap raises the cap, unless --retry-cap
     was given.
     """
-    fields = {name: retry_changes[name] for name in _FIELDS if name in retry_changes}
-    delays: tuple[int, ...] = retry_changes.get("retry_delays", ())
+    fields = dict(retry_changes)
+    delays: tuple[int, ...] = fields.pop("retry_delays", ())
     backoff = fields.setdefault("backoff", "list" if len(delays) > 1 else retry.backoff)
     if len(delays) > 1 and backoff != "list":
         raise click.UsageError(

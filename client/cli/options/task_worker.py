@@ -7,8 +7,7 @@ from typing import Any, get_args
 
 import click
 
-from timeball.client.cli.options.duration import DURATION
-from timeball.client.cli.options.groups import combined
+from timeball.client.cli.options import duration_option, flag, option, repeatable
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogLevel
 
@@ -47,81 +46,53 @@ class Concurrency(click.ParamType[tuple[str, int]]):
         return queue or ALL_QUEUES, click.IntRange(1, MAX_CONCURRENCY).convert(number, param, ctx)
 
 
-_OPTIONS = {
-    "processes": click.option(
-        "--processes",
-        type=click.IntRange(1, 1_000),
-        metavar="N",
-        help="With modules: run N worker processes under a supervisor. [default: 1]",
+TASK_OPTIONS = (
+    option(
+        "--processes N",
+        "With modules: run N worker processes under a supervisor. [default: 1]",
+        click.IntRange(1, 1_000),
     ),
-    "max_jobs": click.option(
-        "--max-jobs",
-        type=click.IntRange(1),
-        metavar="N",
-        help="With modules: replace a process after N jobs.",
-    ),
-    "max_memory_bytes": click.option(
+    option("--max-jobs N", "With modules: replace a process after N jobs.", click.IntRange(1)),
+    option(
         "--max-memory",
-        "max_memory_bytes",
-        type=Size(),
-        help="With modules: replace a process that uses more memory than this after a job, such "
+        "With modules: replace a process that uses more memory than this after a job, such "
         "as 512MB.",
+        Size(),
+        to="max_memory_bytes",
     ),
-    "recycle_drain_ms": click.option(
+    duration_option(
         "--recycle-drain",
-        "recycle_drain_ms",
-        type=DURATION,
-        help="With modules: the timeout that jobs without one get when their process has reached "
+        "With modules: the timeout that jobs without one get when their process has reached "
         "--max-jobs or --max-memory. [default: 20 times --drain, at least 10s]",
     ),
-    "no_hold_timeouts": click.option(
+    flag(
         "--no-hold-timeouts",
-        is_flag=True,
-        default=None,
-        help="With modules: retry a job at its timeout, even if a thread is still running it.",
+        "With modules: retry a job at its timeout, even if a thread is still running it.",
     ),
-    "no_isolate_crashes": click.option(
+    flag(
         "--no-isolate-crashes",
-        is_flag=True,
-        default=None,
-        help="With modules: do not isolate jobs that may have crashed their workers.",
+        "With modules: do not isolate jobs that may have crashed their workers.",
     ),
-    "reload": click.option(
-        "--reload",
-        is_flag=True,
-        default=None,
-        help="With modules: restart when a source file changes. For development.",
+    flag("--reload", "With modules: restart when a source file changes. For development."),
+    option(
+        "--prefetch N",
+        "With modules: jobs to claim beyond the free slots. [default: adaptive]",
+        click.IntRange(0, 100_000),
     ),
-    "prefetch": click.option(
-        "--prefetch",
-        type=click.IntRange(0, 100_000),
-        metavar="N",
-        help="With modules: jobs to claim beyond the free slots. [default: adaptive]",
+    repeatable(
+        "--middleware MODULE:NAME",
+        "With modules: a function that wraps every task. Repeatable; the first is outermost.",
     ),
-    "middleware": click.option(
-        "--middleware",
-        multiple=True,
-        metavar="MODULE:NAME",
-        help="With modules: a function that wraps every task. Repeatable; the first is outermost.",
-    ),
-    "tracebacks": click.option(
-        "--tracebacks",
-        is_flag=True,
-        default=None,
-        help="With modules: log the traceback of each failure, not only one line.",
-    ),
-    "keep_logs": click.option(
+    flag("--tracebacks", "With modules: log the traceback of each failure, not only one line."),
+    option(
         "--keep-logs",
-        type=click.Choice(get_args(KeepLogs)),
-        help="With modules: the attempts whose log records are stored for `timeball execution "
+        "With modules: the attempts whose log records are stored for `timeball execution "
         "logs`. [default: failed]",
+        KeepLogs,
     ),
-    "log_level": click.option(
+    option(
         "--log-level",
-        type=click.Choice(get_args(LogLevel), case_sensitive=False),
-        help="With modules: the lowest level that is logged, also by the tasks. [default: info]",
+        "With modules: the lowest level that is logged, also by the tasks. [default: info]",
+        click.Choice(get_args(LogLevel), case_sensitive=False),
     ),
-}
-TASK_OPTIONS = tuple(_OPTIONS)
-"""Their parameter names. The value of one that was not given is None or empty."""
-task_worker_options = combined(*_OPTIONS.values())
+)

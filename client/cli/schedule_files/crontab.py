@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import re
-from typing import NamedTuple
+import shutil
+from pathlib import Path
+from typing import Literal, NamedTuple
 
 from timeball.client.cli.schedule_files.crontab_mail import addresses
 from timeball.client.cli.schedule_files.crontab_times import translate
-from timeball.client.cli.schedule_files.crontab_users import (
-    HEADER,
-    Likelihood,
-    begins_with_user,
-    is_system_path,
-)
-from timeball.client.cli.schedule_files.declarations import InvalidFile
+from timeball.client.cli.schedule_files.upload import InvalidFile
 from timeball.client.runners.job_command import USER_NAME, Command
 
 _BLANKS = " \t"
@@ -28,6 +25,22 @@ _QUOTED_OR_COMMENT = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^\\"])*"|`[^`]*`|(?<![^
 _BACKGROUND = re.compile(r"(?<![&<>|])&(?![&>])")
 _URL_END = re.compile(r"://\S*\Z")
 _NOT_UTF8 = re.compile("[\udc80-\udcff]")
+_HEADER = re.compile(r"#[\s*]*(?:m\s+h\s+dom\s+mon\s+dow\s+)?user(?:-name)?\s+command\b")
+"""The comment that names the columns in the /etc/crontab of Debian and of Red Hat."""
+
+_USERS = ("root", "www-data", "nobody")
+_USERS_AND_PROGRAMS = ("backup", "git", "mail", "man", "munin", "mysql", "nginx", "postgres")
+_PROGRAMS = re.compile(
+    r"cd|test|if|for|while|until|case|export|source|exec|eval|command|set|umask|ulimit|time|trap"
+    r"|(?:ba|da|a|k|z)?sh|(?:python|php|perl|ruby|node|lua|pypy)[0-9.]*|Rscript|java|dotnet|deno"
+    r"|sudo|su|runuser|env|nice|ionice|nohup|setsid|flock|timeout|chronic|cronic|run-one|run-parts"
+    r"|curl|wget|rsync|rclone|restic|borg|logrotate|tmpwatch|docker|podman|kubectl|npm|npx|bundle"
+    r"|uv|poetry|pipenv|wp|drush|certbot|pg_dump|mysqldump|psql|sqlite3"
+)
+_PATH_OR_SHELL_SYNTAX = re.compile(r"[/~$(\[{]|\.\.?(?:/|$)|\w+=")
+_SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+Likelihood = Literal["certain", "likely", "possible", "no"]
 
 
 class Entry(NamedTuple):
@@ -116,7 +129,7 @@ class _Reader:
         """Read one line without leading blanks. Raises ValueError."""
         self._line = number
         if not line.strip() or line.startswith("#"):
-            self._has_header |= bool(HEADER.match(line))
+            self._has_header |= bool(_HEADER.match(line))
             return
         line = _without_legacy_comment(line)
         if is_joined:
@@ -171,7 +184,7 @@ class _Reader:
             raise ValueError("there are more than five time fields; a crontab has no seconds")
         rest = rest.removeprefix(_OPTIONS.findall(rest)[0])
         if self._system is None:
-            self._first_words.append((self._line, rest.split()[0], begins_with_user(rest)))
+            self._first_words.append((self._line, rest.split()[0], _begins_with_user(rest)))
         text, stdin = self._read_command(rest)
         command = Command(text, user, dict(self._env), stdin)
         times = translate(expression, command.command)
@@ -211,7 +224,7 @@ class _Reader:
         has_column = self._has_header and bool(words)
         kinds = {kind for _, _, kind in words}
         has_column |= "likely" in kinds and "no" not in kinds
-        has_column |= bool(words) and is_system_path(self._source)
+        has_column |= bool(words) and _is_system_path(self._source)
         for self._line, word, kind in words:
             if kind == "certain" or has_column:
                 return [
@@ -256,3 +269,32 @@ def _diagnosis(line: str) -> str:
         "expected NAME=value, or five time fields (or a name such as @daily) and a command, got"
         f" {line[:60]!r}"
     )
+
+
+def _is_system_path(source: str) -> bool:
+    """Whether a file is where cron expects a user column."""
+    path = Path(source).absolute()
+    return path.parent.name == "cron.d" or path.parts[-2:] == ("etc", "crontab")
+
+
+def _begins_with_user(text: str) -> Likelihood:
+    """Judge whether what follows a line's time fields begins with a user name.
+
+    `deploy /srv/run` and `php /srv/run` have the same form, so this judges by the first word:
+    whether it is a known account, or a program that is well known or installed here.
+    """
+    first, second = [*text.split(maxsplit=2), "", ""][:2]
+    if first in _USERS:
+        return "certain"
+    if not USER_NAME.fullmatch(first) or not re.match(r"[\w/~$(\[{.]", second):
+        return "no"
+    if first not in _USERS_AND_PROGRAMS and _is_program(first):
+        return "no"
+    if _PATH_OR_SHELL_SYNTAX.match(second) or _is_program(second):
+        return "likely"
+    return "no" if _is_program(first) else "possible"
+
+
+def _is_program(word: str) -> bool:
+    search = os.pathsep.join([_SYSTEM_PATH, *os.get_exec_path()])
+    return bool(_PROGRAMS.fullmatch(word) or ("\0" not in word and shutil.which(word, path=search)))

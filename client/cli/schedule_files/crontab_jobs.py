@@ -20,7 +20,7 @@ from typing import NamedTuple
 from timeball.client import messages
 from timeball.client.cli.schedule_files.crontab import Entry
 from timeball.client.cli.schedule_files.crontab_mail import rule_name
-from timeball.client.cli.schedule_files.declarations import Declaration
+from timeball.client.cli.schedule_files.upload import Declaration
 from timeball.client.runners.job_command import Command
 
 _MAX_READABLE = 48

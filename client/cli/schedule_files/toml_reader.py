@@ -15,8 +15,8 @@ import msgspec
 from timeball.client import messages
 from timeball.client.cli.options.duration import parse_duration
 from timeball.client.cli.schedule_files import keys
-from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
-from timeball.client.cli.schedule_files.toml_lines import KeyLines
+from timeball.client.cli.schedule_files.keys import KeyLines
+from timeball.client.cli.schedule_files.upload import Declaration, InvalidFile
 from timeball.client.messages.validation import explain, explain_json, suggestion
 from timeball.client.runners.job_command import Command
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import click
 import msgspec
@@ -17,14 +17,35 @@ from timeball.client import messages
 from timeball.client.api.base import paginate
 from timeball.client.api.client import Client
 from timeball.client.cli.context import format_error
-from timeball.client.cli.schedule_files.declarations import Declaration, InvalidFile
 from timeball.client.errors import TimeballError, from_problem
+from timeball.client.logs import printable
+from timeball.client.messages import JobPut
 
+_MAX_SHOWN = 20
 Progress = Callable[[str, int, int], None]
 """Receives the stage, and how many of how many jobs have passed it."""
 
 _BATCH_JOBS = 500
 _BATCH_BYTES = messages.MAX_BODY_BYTES // 2
+
+
+class Declaration(NamedTuple):
+    """One named job of a file."""
+
+    name: str
+    job: JobPut
+    locate: Callable[[str], str]
+    """Returns the place of an API field ("" for the whole job) as `FILE:LINE: WHAT`."""
+
+
+class InvalidFile(click.ClickException):
+    """A file cannot be applied. Each problem begins with the file and the line."""
+
+    def __init__(self, problems: Sequence[str]) -> None:
+        lines = [printable(problem) for problem in dict.fromkeys(problems)]
+        if len(lines) > _MAX_SHOWN:
+            lines[_MAX_SHOWN:] = [f"and {len(lines) - _MAX_SHOWN:,} more problems"]
+        super().__init__("\n".join([*lines, "Nothing was changed."]))
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -15,7 +15,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli.context import CliContext, format_error, with_client
-from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options import duration_option, flag
 from timeball.client.cli.top.overview import Overview, read_overview
 from timeball.client.cli.top.screen import Line, render
 from timeball.client.errors import ACCESS_ERRORS, TimeballError
@@ -30,15 +30,8 @@ _ENTER, _LEAVE = "\x1b[?1049h\x1b[?25l\x1b[?7l", "\x1b[?7h\x1b[?25h\x1b[?1049l"
 
 
 @click.command()
-@click.option(
-    "--interval",
-    "interval_ms",
-    type=DURATION,
-    default="2s",
-    show_default=True,
-    help="Time between updates.",
-)
-@click.option("--once", is_flag=True, help="Print one overview and exit.")
+@duration_option("--interval", "Time between updates.", default="2s")
+@flag("--once", "Print one overview and exit.")
 @with_client
 def top(cli: CliContext, /, interval_ms: int, once: bool) -> None:
     """Show problems, throughput, queues, workers and schedules, live. Press q to quit.

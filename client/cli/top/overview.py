@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import aclosing
-from typing import Any, TypeVar, cast
+from collections.abc import Awaitable
+from typing import TypeVar
 
 import msgspec
 
 from timeball.client import messages
 from timeball.client.api.client import Client
-from timeball.client.cli.context import format_error
+from timeball.client.cli.context import format_error, take
 from timeball.client.errors import NotFound, TimeballError
 
 T = TypeVar("T")
@@ -58,9 +57,9 @@ async def read_overview(client: Client) -> Overview:
         part(
             "statistics", client.statistics(after=end_ms - RANGE_MS, before=end_ms, step_ms=STEP_MS)
         ),
-        part("queues", _first(client.queues(page_size=MAX_ROWS))),
-        part("workers", _first(client.workers(page_size=MAX_ROWS))),
-        part("schedules", _first(client.schedules(page_size=MAX_ROWS, outcomes=3))),
+        part("queues", take(client.queues(page_size=MAX_ROWS), MAX_ROWS)),
+        part("workers", take(client.workers(page_size=MAX_ROWS), MAX_ROWS)),
+        part("schedules", take(client.schedules(page_size=MAX_ROWS, outcomes=3), MAX_ROWS)),
         part("dead letters", client.dead_groups(died_after=now_ms - _HOUR_MS, limit=3)),
     )
     return Overview(
@@ -74,13 +73,3 @@ async def read_overview(client: Client) -> Overview:
         dead_last_hour=dead,
         errors=dict(sorted(errors.items())),
     )
-
-
-async def _first(listing: AsyncIterator[T]) -> list[T]:
-    items: list[T] = []
-    async with aclosing(cast("Any", listing)):
-        async for item in listing:
-            items.append(item)
-            if len(items) == MAX_ROWS:
-                break
-    return items

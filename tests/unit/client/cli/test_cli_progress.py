@@ -2,7 +2,7 @@
 
 import pytest
 
-from timeball.client.cli.progress import format_progress
+from timeball.client.cli.execution_views import format_progress
 
 
 @pytest.mark.parametrize(

@@ -1,15 +1,16 @@
-"""Options that name a time in the past: a timestamp, a day, or how long ago it was (1d)."""
+"""Options that name a time: a timestamp, or in the past also a day or how long ago it was (1d)."""
 
 from __future__ import annotations
 
 import re
 import time
 from datetime import date, datetime, timedelta
+from typing import Any
 
 import click
 
 from timeball.client.cli.options.duration import parse_duration
-from timeball.client.cli.options.schedule import parse_timestamp
+from timeball.client.messages.warnings import epoch_seconds_hint
 
 FORMS = (
     "a duration ago such as 90m or 1d; today, yesterday or a date (local midnight); ISO 8601; "
@@ -19,10 +20,24 @@ _DAY = re.compile(r"today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIMESTAMP = re.compile(r"@?[0-9]{4,}(\.[0-9]+)?\Z|[0-9]{4}-|[0-9]{8}T")
 
 
-class PastTime(click.ParamType[str | int]):
+class Timestamp(click.ParamType[str | int]):
     """Becomes epoch milliseconds, or text for the server to parse."""
 
     name = "time"
+
+    def convert(self, value: Any, *_: Any, **__: Any) -> str | int:
+        """A number that is plausible only as epoch seconds is a usage error."""
+        text = str(value).strip()
+        if number := re.fullmatch(r"@?([0-9]{1,16})(\.[0-9]+)?", text):
+            if hint := epoch_seconds_hint(int(number[1])):
+                raise click.UsageError(hint)
+            if text == number[1]:
+                return int(text)
+        return text
+
+
+class PastTime(Timestamp):
+    """Also takes a day, or a duration."""
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -35,7 +50,7 @@ class PastTime(click.ParamType[str | int]):
             except (ValueError, OverflowError) as error:
                 self.fail(f"{text!r} is not a valid date: {error}", param, ctx)
         if _TIMESTAMP.match(text):
-            return parse_timestamp(text)
+            return super().convert(text)
         try:
             ago_ms = 0 if text == "now" else parse_duration(text.removesuffix(" ago"))
         except ValueError as error:
@@ -43,6 +58,7 @@ class PastTime(click.ParamType[str | int]):
         return max(time.time_ns() // 1_000_000 - ago_ms, 0)
 
 
+TIMESTAMP = Timestamp()
 PAST_TIME = PastTime()
 
 
