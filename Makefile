@@ -1,6 +1,6 @@
-# Every target needs only python3 and make, and `test`, `wheel` and `core` a C compiler too.
-# `lint`, `types`, `format` and `test` need Node.js and npm, to check the web UI.
-# `test` installs everything else that it needs: see `setup`.
+# Every target needs only python3 and make, and `check`, `wheel` and `core` a C compiler too.
+# `lint`, `types`, `format`, `test` and `check` need Node.js and npm, for the web UI.
+# The tests install everything else that they need: see `setup`.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -23,8 +23,8 @@ SCRIPT := PYTHONPATH=tests $(BIN)/python
 unexport PYTHONDONTWRITEBYTECODE
 
 # TIMEBALL_COMPILE=1 runs a target on the compiled core (docs/decisions/0022), 0 on the interpreted
-# one. If it is not set, `demo` and `test-fast` run interpreted, `test` runs both, and the
-# targets that measure or run for minutes are compiled if there is a C compiler.
+# one. If it is not set, `demo`, `test` and `test-fast` run interpreted, and the targets that
+# measure or run for minutes are compiled if there is a C compiler.
 EVERYDAY_CORE := core-$(or $(TIMEBALL_COMPILE),0)
 FAST_CORE := core-$(or $(TIMEBALL_COMPILE),$(if $(shell command -v $(firstword $(CC))),1,0))
 COMPILED_STAMP := $(VENV)/.compiled
@@ -34,25 +34,25 @@ REMOVE_COMPILED := find client wheel cluster bench -name '*.so' -exec rm -f {} +
 
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := --numprocesses auto --dist worksteal
-# The quick tests of the compiled modules, which `make test` runs on both cores.
-CORE_TESTS := tests/unit/wheel tests/compatibility/golden \
-	$(addprefix tests/unit/cluster/,api dispatch http runtime state workflows)
-# Where the tests marked `realtime` are. Each phase collects only its own tests.
-REALTIME_TESTS := tests/integration tests/compatibility/transcripts tests/project/test_distribution.py
-# Long computations that never wait or read a clock. They use the CPU time that the others leave.
-BACKGROUND_TESTS := tests/project/test_compiled_wheel.py tests/properties/test_core_interpreted.py \
-	tests/simulation $(wildcard tests/properties/test_*_model.py) \
-	tests/project/test_growth_work.py tests/unit/cluster/dispatch/test_dispatch_nights.py
+# Real processes wait much of the time, and the tests of a file often share a cluster.
+BY_FILE := --dist loadfile --numprocesses
+# The tests of the compiled modules. CI runs the quick ones on both cores.
+CORE_TESTS := tests/unit/wheel tests/compatibility/golden tests/properties/test_state_fuzz.py \
+	$(addprefix tests/unit/cluster/,api archive dispatch http runtime state workflows) \
+	$(addprefix tests/unit/client/,worker tasks) tests/raft/test_raft_commit.py
 WITH_THIS_CORE := $(if $(filter core-0,$(FAST_CORE)),-m "not compiles")
 # Makes targets side by side: most of them use one CPU, or wait for a download.
-TOGETHER := --no-print-directory --jobs=3
+TOGETHER := --no-print-directory --keep-going --jobs=3
+IN_TURN := --no-print-directory --keep-going --jobs=1
 
 # Seeds of the simulator (docs/internals/testing.md): how many, and the first one.
 SEEDS ?= 200
 FIRST ?= 0
 
-.PHONY: demo wheel core core-0 core-1 test test-fast test-all test-foreground test-background test-lowest test-newest check lint types layers docs \
-	precheck setup system-packages fuzz format simulate chaos timetables mutants cost screenshot record-release pins programs node_modules clean
+.PHONY: demo wheel core core-0 core-1 check precheck lint types layers docs format \
+	test test-virtual test-smoke test-js test-rest test-foreground test-core test-realtime test-load \
+	test-background test-stalls test-fast test-lowest test-newest fuzz simulate chaos timetables mutants \
+	cost setup chromium system-packages programs node_modules screenshot record-release pins clean
 
 demo: $(SERVER) $(EVERYDAY_CORE)
 	$(BIN)/timeball demo
@@ -65,40 +65,60 @@ wheel: $(TOOLS)
 # Compiles the core in this checkout, so that .venv/bin/timeball runs it.
 core: core-1
 
+# For every change. It compiles nothing. tests/support/phases.py says which test is in which phase.
 test:
-	$(MAKE) $(TOGETHER) setup
-ifeq ($(TIMEBALL_COMPILE),)
-	$(MAKE) $(TOGETHER) $(BUILT_STAMP) test-fast TIMEBALL_COMPILE=0 TESTS="$(CORE_TESTS)"
-	$(MAKE) test-all TIMEBALL_COMPILE=1
-else
-	$(MAKE) test-all
-endif
+	$(MAKE) $(TOGETHER) $(TOOLS) $(NODE_TOOLS) chromium
+	$(MAKE) $(IN_TURN) test-js test-virtual test-smoke
+
+test-js: $(NODE_TOOLS)
+	node --test tests/ui/*.test.js
+
+test-virtual: $(TOOLS) $(EVERYDAY_CORE)
+	$(PYTEST) $(PARALLEL) --phase virtual
+
+test-smoke: $(TOOLS) $(NODE_TOOLS) chromium $(EVERYDAY_CORE)
+	$(PYTEST) $(BY_FILE) 3 --phase smoke
+
+# The phases that `test` leaves out.
+test-rest: setup $(FAST_CORE)
+	$(MAKE) $(TOGETHER) test-foreground test-background
+
+test-foreground:
+	$(MAKE) $(IN_TURN) test-core test-realtime test-load
+
+test-core: $(TOOLS) $(FAST_CORE)
+	$(PYTEST) $(PARALLEL) --phase virtual -m "not slow" $(CORE_TESTS)
+
+test-realtime: setup $(FAST_CORE)
+	$(PYTEST) $(BY_FILE) 3 --phase realtime
+
+test-load: setup $(FAST_CORE)
+	$(PYTEST) $(BY_FILE) 2 --phase load
+
+# A test may get no CPU time for minutes, hence the long timeout.
+test-background: $(TOOLS) $(FAST_CORE)
+	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --phase background --timeout=1500 $(WITH_THIS_CORE)
+
+# The phases with real processes, all of which are stopped for a second about every STALL_EVERY seconds.
+STALL_EVERY ?= 60
+test-stalls: setup $(FAST_CORE)
+	$(BIN)/python tests/project/with_stalls.py --every $(STALL_EVERY) \
+		$(MAKE) $(IN_TURN) test-smoke test-realtime test-load TIMEBALL_COMPILE=$(FAST_CORE:core-%=%)
 
 test-fast: $(TOOLS) $(EVERYDAY_CORE)
 	$(PYTEST) $(PARALLEL) -m "not slow" $(TESTS)
 
-test-all: setup $(FAST_CORE)
-	node --test tests/ui/*.test.js
-	$(MAKE) $(TOGETHER) test-foreground test-background
-
-# Tests in virtual time; then those of real processes; then those that generate load.
-test-foreground:
-	$(PYTEST) $(PARALLEL) $(addprefix --ignore=,$(REALTIME_TESTS) $(BACKGROUND_TESTS)) $(WITH_THIS_CORE)
-	$(PYTEST) --numprocesses 3 --dist loadfile -m "not load" $(REALTIME_TESTS)
-	$(PYTEST) --numprocesses 2 --dist loadfile -m load $(REALTIME_TESTS)
-
-# A test may get no CPU time for minutes, hence the long timeout.
-test-background:
-	$(BIN)/python tests/project/when_idle.py $(PYTEST) $(PARALLEL) --timeout=1500 $(BACKGROUND_TESTS) $(WITH_THIS_CORE)
-
 # The property tests with new random examples. Elsewhere they repeat the same ones.
 fuzz: $(TOOLS) $(FAST_CORE)
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile=random \
-		$(addprefix --ignore=,$(REALTIME_TESTS))
+		--ignore=tests/integration
 
 setup: $(TOOLS) $(NODE_TOOLS) programs
 
-# Chromium and a few tools, if they are missing. This alone needs root or sudo.
+# Chromium, and then a few tools too, if they are missing. Only these two need root or sudo.
+chromium:
+	$(PYTHON) tests/project/system_packages.py chromium
+
 system-packages:
 	$(PYTHON) tests/project/system_packages.py
 
@@ -137,12 +157,12 @@ $(NEWEST)/.installed: pyproject.toml constraints.txt | $(TOOLS)
 	touch $@
 
 # What CI runs.
-check: precheck
-	$(MAKE) test
+check:
+	.ci/run
 
-# Everything but `make test`.
+# What is no phase of the suite. The core is built meanwhile, but the checkout does not use it yet.
 precheck:
-	$(MAKE) $(TOGETHER) setup test-newest types lint layers docs
+	$(MAKE) $(TOGETHER) $(if $(filter core-1,$(FAST_CORE)),$(BUILT_STAMP)) setup test-newest types lint layers docs
 
 lint: $(TOOLS) $(NODE_TOOLS)
 	$(BIN)/ruff check .
@@ -232,13 +252,13 @@ core-1: $(COMPILED_STAMP)
 
 # The old build goes first, so that a failed build leaves nothing stale. A source beside a
 # compiled module counts too: it may have lost its marker.
-$(BUILT_STAMP): $(TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES)))))
+$(BUILT_STAMP): $(TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES))))) | build/types/timeball
 	@$(REMOVE_COMPILED)
 	@rm -rf build/core
-	TIMEBALL_COMPILE=1 $(BIN)/python setup.py --quiet build_ext --build-lib build/core
+	TIMEBALL_COMPILE=1 MYPY_CACHE_DIR=/dev/null $(BIN)/python setup.py --quiet build_ext --build-lib build/core
 	@touch $@
 
-# A step of its own, so that the interpreted core can be tested during the build.
+# A step of its own, so that the interpreted core can be checked during the build.
 $(COMPILED_STAMP): $(BUILT_STAMP)
 	cp -R build/core/timeball/* .
 	@touch $@

@@ -1,4 +1,4 @@
-"""What all tests share: markers, a cluster of real processes, the list of compiled modules."""
+"""What all tests share: phases, a cluster of real processes, the list of compiled modules."""
 
 from __future__ import annotations
 
@@ -14,35 +14,25 @@ import pytest_asyncio
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from support import patient_node
+from support import patient_nodes, phases
 from timeball.cluster.dev import local_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytest_plugins = ["support.fixtures"]
 
 TESTS = Path(__file__).parent
-MARKED = {
-    "slow": (
-        "properties/test_core_interpreted.py",
-        "properties/test_timetable_model.py",
-        "simulation/test_simulation_seeds.py",
-        "simulation/test_simulation_unsafe.py",
-        "unit/cluster/dispatch/test_dispatch_nights.py",
-    ),
-    "realtime": ("integration/", "compatibility/transcripts/", "project/test_distribution.py"),
-    "load": (
-        "integration/bench/test_bench_",
-        "integration/bench/test_chaos.py",
-        "integration/bench/test_demo.py",
-        "integration/bench/test_hangups.py",
-        "integration/cluster/test_operation.py::test_overload_rejects",
-        "project/test_distribution.py",
-    ),
-}
-"""For each marker (see pyproject.toml), the prefixes of the tests that get it."""
+SLOW = (
+    "properties/test_core_interpreted.py",
+    "properties/test_timetable_model.py",
+    "simulation/test_simulation_seeds.py",
+    "simulation/test_simulation_unsafe.py",
+    "unit/cluster/dispatch/test_dispatch_nights.py",
+)
+"""Files of which every test is `slow`."""
 
 # Scripts and handlers that a test starts in another process import `support` too.
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS)]))
+_PATHS = (os.environ.get("PYTHONPATH"), str(TESTS), str(patient_nodes.DIRECTORY))
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _PATHS))
 
 # A busy machine must not fail a property; pytest-timeout still ends a test that hangs.
 _PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
@@ -51,22 +41,37 @@ settings.register_profile("repeatable", derandomize=True, database=None, **_PATI
 settings.load_profile("repeatable")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--phase", choices=list(phases.PHASES), help="Run only this phase's tests.")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the files of other phases: collecting all takes a while in each worker."""
+    phase = config.getoption("phase", None)
+    if not phase or not collection_path.match("test_*.py"):
+        return None
+    return phase not in phases.phases_in(collection_path.relative_to(TESTS).as_posix()) or None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Apply `MARKED`. A test that is `realtime` or `compiles` is also `slow`.
+    """Keep the tests of `--phase`, and mark those that compile or start real processes as `slow`.
 
     `--timeout` also applies to tests that have a timeout of their own.
     """
-    timeout_s = config.getoption("timeout", None)
+    timeout_s, wanted = config.getoption("timeout", None), config.getoption("phase", None)
+    kept = []
     for item in items:
         if timeout_s:
             item.add_marker(pytest.mark.timeout(timeout_s), append=False)
         name = f"{item.path.relative_to(TESTS).as_posix()}::{item.name}"
-        for marker, prefixes in MARKED.items():
-            if name.startswith(prefixes):
-                item.add_marker(marker)
-        if item.get_closest_marker("realtime") or item.get_closest_marker("compiles"):
+        phase = phases.phase_of(name)
+        is_real = phase in phases.WITH_REAL_PROCESSES
+        if is_real or name.startswith(SLOW) or item.get_closest_marker("compiles"):
             item.add_marker("slow")
+        if wanted in (None, phase):
+            kept.append(item)
+    items[:] = kept
 
 
 @pytest.hookimpl(wrapper=True)
@@ -123,6 +128,14 @@ def _no_view_fails_in_a_real_node(tmp_path_factory: pytest.TempPathFactory) -> I
         assert found < 0, f"{path}: {log[found : found + 3000].decode(errors='replace')}"
 
 
+@pytest.fixture
+def real_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start nodes with the timeouts that users get. Any request may then meet an election."""
+    paths = os.environ["PYTHONPATH"].split(os.pathsep)
+    others = [path for path in paths if path != str(patient_nodes.DIRECTORY)]
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(others))
+
+
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
     """Three started nodes, for tests that end none of them. Each test uses queues of its own.
@@ -130,7 +143,6 @@ async def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncItera
     Tests that use it run in the session's loop: `pytest.mark.asyncio(loop_scope="session")`.
     """
     cluster = LocalCluster.in_directory(tmp_path_factory.mktemp("cluster"))
-    cluster.launcher = patient_node.LAUNCHER
     async with cluster:
         yield cluster
     for name in cluster.names:

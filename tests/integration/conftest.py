@@ -1,4 +1,4 @@
-"""Makes the nodes of these tests wait out stalls, and runs a real PostgreSQL server for them.
+"""Runs a real PostgreSQL server for these tests.
 
 The server's binaries come from a package of the dev extra.
 """
@@ -20,20 +20,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from support import patient_node
-from timeball.cluster.dev.local_cluster import LocalCluster
-
 START_S = 60.0
-REAL_TIMEOUTS = ("cluster", "deployment")
-"""The directories whose tests are about failures, and so allow for an election at any time."""
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _patient_nodes(request: pytest.FixtureRequest) -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        if request.path.parent.name not in REAL_TIMEOUTS:
-            patch.setattr(LocalCluster, "launcher", patient_node.LAUNCHER)
-        yield
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -1,7 +1,7 @@
 """Installs the Debian packages that slow tests need, if their commands are missing.
 
 Unlike those of `support/programs.py`, these need many libraries. So they are installed system-wide,
-with `sudo` unless this runs as root.
+with `sudo` unless this runs as root. Arguments name the commands to install; by default, all.
 """
 
 import os
@@ -20,9 +20,9 @@ PACKAGES = {
 OTHER_BROWSERS = ("chromium-browser", "google-chrome")
 
 
-def missing():
+def missing(wanted):
     path = os.pathsep.join([os.environ["PATH"], "/usr/sbin", "/sbin"])
-    commands = [command for command in PACKAGES if not shutil.which(command, path=path)]
+    commands = [command for command in wanted or PACKAGES if not shutil.which(command, path=path)]
     if "TIMEBALL_CHROMIUM" in os.environ or any(map(shutil.which, OTHER_BROWSERS)):
         return [command for command in commands if command != "chromium"]
     return commands
@@ -40,7 +40,7 @@ def install(commands):
     return all(subprocess.run([*apt, *step], check=False).returncode == 0 for step in steps)
 
 
-if __name__ == "__main__" and (commands := missing()) and not install(commands):
+if __name__ == "__main__" and (commands := missing(sys.argv[1:])) and not install(commands):
     sys.exit(
         f"the tests need {', '.join(commands)}, which apt-get could not install. "
         "Install them yourself, or run `make test-fast`, which does not need them."

@@ -19,6 +19,9 @@ from timeball.cluster.raft.errors import Corrupted, Misconfigured
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.members import ClusterMember, Members
 
+PATIENT = {"election_min_s": 1.5, "election_max_s": 2.0, "leader_fallback_s": 10.0}
+"""A stall of the host must not depose the leader. `test_raft_cluster.py` times elections."""
+
 
 class Node:
     def __init__(self, name: str, members: dict[str, tuple[str, int]], folder: Path) -> None:
@@ -30,7 +33,9 @@ class Node:
             folder / name,
             b"the secret of the cluster",
             self.machine,
-            RaftSettings(snapshot_entries=40, trailing_entries=5, snapshot_chunk_bytes=500),
+            RaftSettings(
+                snapshot_entries=40, trailing_entries=5, snapshot_chunk_bytes=500, **PATIENT
+            ),
             clock=loop.time,
             rng=random.Random(name),
         )
@@ -38,7 +43,7 @@ class Node:
             self.consensus,
             encode_entry,
             lambda: 1,
-            CommitSettings(),
+            CommitSettings(max_wait_s=4.0),
             last_log_time=lambda: 0,
             clock=loop.time,
         )

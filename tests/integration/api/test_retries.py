@@ -100,7 +100,9 @@ async def test_job_that_kills_its_workers_is_dead_lettered_after_max_attempts(
         view = await client.execution(killer.execution_id, consistency="strong")
         assert view.reason == "attempts_exhausted:lease_expired"
         assert [one.outcome for one in view.attempts] == ["lease_expired"] * 5
-        assert deaths == 5
+        # A stall can end a lease before its handler starts. `test_worker_prefetch.py` counts the
+        # runs of such a job in virtual time.
+        assert 0 < deaths <= 5
 
 
 async def test_many_dead_letters_are_replayed_and_purged_by_failure_reason(

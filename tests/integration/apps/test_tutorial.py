@@ -18,6 +18,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from support import patient_nodes
 from support.tasks.worker_programs import Program, free_dev_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -60,6 +61,7 @@ class Reader:
         """What the last command printed, or None if that was `timeball dev`."""
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(patient_nodes.DIRECTORY),
             "TIMEBALL_URLS": ",".join(f"http://127.0.0.1:{self.port + n}" for n in range(3)),
         }
 

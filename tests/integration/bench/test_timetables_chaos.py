@@ -14,6 +14,7 @@ LIMIT_S = 130
 
 
 @pytest.mark.timeout(LIMIT_S + 30)
+@pytest.mark.usefixtures("real_timeouts")
 def test_each_scheduled_time_fires_once_despite_leader_faults(tmp_path: Path) -> None:
     short = ["--minutes", "0.88", "--spacing", "10", "--pause", "6"]  # five marks at least
     few = ["--each-second", "4", "--each-minute", "3"]

@@ -61,7 +61,7 @@ async def test_jobs_succeed_retry_dead_letter_replay_and_cancel_end_to_end(
         return kind
 
     async with Client(shared_cluster.urls, read_your_writes=True) as client:
-        async with Worker(client, "end-to-end", handler, lease_ms=1_500):
+        async with Worker(client, "end-to-end", handler, lease_ms=3_000):
             plain = await client.create(queue="end-to-end", payload="plain")
             flaky = await client.create(queue="end-to-end", payload="flaky", retry=QUICK)
             poison = await client.create(
@@ -130,7 +130,7 @@ async def test_worker_survives_the_death_of_the_leader_and_loses_no_job(tmp_path
     cluster = LocalCluster.in_directory(tmp_path)
     async with cluster, Client(cluster.urls) as client:
         leader = await cluster.leader()
-        async with Worker(client, "default", handler, lease_ms=2_000, concurrency=50) as worker:
+        async with Worker(client, "default", handler, concurrency=50) as worker:
             ticking = await client.create(schedule=Every(interval_ms=100))
             created = await client.create_many(
                 [NewJob(schedule=After(delay_ms=10 * n)) for n in range(300)]

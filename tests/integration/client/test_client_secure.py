@@ -99,9 +99,9 @@ async def test_every_node_notices_a_cancelled_claim(cluster, client, loop):
 
 async def test_watchdog_of_a_blocked_worker_uses_its_api_key_and_ca(cluster, client):
     async def block(_context):
-        time.sleep(4)  # noqa: ASYNC251 - longer than the lease
+        time.sleep(4.5)  # noqa: ASYNC251 - longer than the lease
 
-    async with Worker(client, "blocked", block, lease_ms=3_000):
+    async with Worker(client, "blocked", block, lease_ms=4_000):
         assert len((await run_job(client, "blocked")).attempts) == 1
 
 

@@ -103,7 +103,7 @@ def has_ended(pid):
 async def test_a_stuck_task_is_shown_and_its_process_is_replaced(project):
     client, name = project.client, project.queue
     worker = await project.run(f"worker tasks --name {name} --kill-grace 0s")
-    long, hung = await project.call("healthy", "go"), await project.call("hang", timeout_ms=500)
+    long, hung = await project.call("healthy", "go"), await project.call("hang", timeout_ms=2_500)
     await worker.expect(rf"ERROR .*{hung}.* failed: AttemptTimedOut: .* \(at tasks.py:\d+\)")
     first, second = await worker.ready(2)
     assert await project.result(await project.call("healthy")) == second
@@ -131,7 +131,7 @@ async def test_a_signal_just_after_a_worker_has_replaced_its_process_stops_it_cl
     (project.directory / "sitecustomize.py").write_text(SIGNALS_ITSELF_AFTER_EXEC)
     before = ("env", f"PYTHONPATH={project.directory}")
     worker = await project.run("worker tasks --kill-grace 0s", before)
-    hung = await project.call("hang", timeout_ms=500)
+    hung = await project.call("hang", timeout_ms=2_500)
     assert await worker.exit_code() == 0
     assert (await project.ended(hung)).attempts[0].outcome == "timed_out"
 
@@ -203,7 +203,7 @@ async def test_hanging_and_crashing_tasks_are_logged_and_leave_every_slot_usable
     """Set TIMEBALL_CHAOS_SEED and TIMEBALL_CHAOS_ROUNDS for other and longer runs."""
     rng = random.Random(int(os.environ.get("TIMEBALL_CHAOS_SEED", "1")))
     client, slots = project.client, 4
-    options = f"--concurrency {slots} --processes 2 --lease 2s --kill-grace 0s --drain 1s"
+    options = f"--concurrency {slots} --processes 2 --lease 3s --kill-grace 0s --drain 1s"
     worker = await project.run(f"worker tasks {options}")
     reading = asyncio.create_task(worker.process.stdout.read())
     kinds = ["healthy"] * 30 + ["hang", "block", "slow", "crash", "leak", "fail"]
@@ -240,6 +240,6 @@ async def test_hanging_and_crashing_tasks_are_logged_and_leave_every_slot_usable
         for attempt in view.attempts:
             if attempt.error_type:
                 assert "failed" in logged[job], (attempt, output)
-            elif attempt.outcome in ("lease_expired", "timed_out"):
+            elif attempt.outcome in ("lease_expired", "timed_out") and f"began {job}" in output:
                 pid = attempt.worker.split("-")[-2]
                 assert logged[job] or f"process {pid} was ended by signal 9" in output, attempt

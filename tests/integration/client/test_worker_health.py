@@ -147,7 +147,7 @@ async def test_the_port_and_the_counters_outlast_the_switch_to_a_supervisor(proj
     health = Endpoint()
     worker = await project.run(f"worker tasks --kill-grace 0s --health {health.address}")
     await project.result(await project.call("work"))
-    await project.ended(await project.call("work", "never", timeout_ms=300))
+    await project.ended(await project.call("work", "never", timeout_ms=2_500))
     await worker.expect("serving /healthz", 2)
     await project.result(await project.call("work"))
     await health.expect_value(2, "jobs_total", outcome="succeeded")

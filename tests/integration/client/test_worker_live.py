@@ -48,7 +48,7 @@ async def test_leases_survive_a_handler_that_blocks_the_loop(shared_cluster, que
 
     @task(queue=queue)
     async def block() -> None:
-        time.sleep(3)  # noqa: ASYNC251
+        time.sleep(4.5)  # noqa: ASYNC251
 
     @task(queue=queue)
     async def neighbour() -> None:
@@ -57,15 +57,15 @@ async def test_leases_survive_a_handler_that_blocks_the_loop(shared_cluster, que
     async with Client(shared_cluster.urls) as client:
         jobs = [await neighbour.submit(client), await block.submit(client)]
         jobs.append(await neighbour.with_options(schedule=After(delay_ms=400)).submit(client))
-        late = await neighbour.with_options(timeout_ms=1_500, retry=ONCE, priority=9).submit(client)
-        async with Worker(client, tasks=[block, neighbour], lease_ms=2_000, prefetch=0):
+        late = await neighbour.with_options(timeout_ms=2_500, retry=ONCE, priority=9).submit(client)
+        async with Worker(client, tasks=[block, neighbour], lease_ms=4_000, prefetch=0):
             views = [await client.wait(job.execution_id) for job in jobs]
             timed_out = await client.wait(late.execution_id)
     assert [(view.state, view.attempts_used) for view in views] == [("succeeded", 1)] * 3
     assert timed_out.reason == "attempts_exhausted:timed_out"
     [warning] = [one.message for one in caplog.records if "task 'block'" in one.message]
     assert f"(execution {jobs[1].execution_id}, attempt 1 of 5) has blocked the event" in warning
-    assert "time.sleep(3)" in warning
+    assert "time.sleep(4.5)" in warning
 
 
 async def test_blocked_worker_releases_its_prefetched_jobs(shared_cluster, queue):
@@ -103,7 +103,7 @@ async def test_the_children_of_a_process_task_end_with_it(shared_cluster, queue,
             queue=queue,
             payload={"path": str(path), "hang": ending == "times out"},
             retry=ONCE,
-            timeout_ms=1_500 if ending == "times out" else None,
+            timeout_ms=3_000 if ending == "times out" else None,
         )
         view = await client.wait(job.execution_id, wait_ms=60_000)
         assert view.attempts[0].outcome == {

@@ -52,7 +52,7 @@ def square_in_pool(context):
 
 async def work(urls, queue):
     async with Client(urls) as client:
-        options = {"run_in": "process", "concurrency": 1, "prefetch": 5, "lease_ms": 2_000}
+        options = {"run_in": "process", "concurrency": 1, "prefetch": 5, "lease_ms": 4_000}
         await Worker(client, queue, start_children, **options).run()
 
 

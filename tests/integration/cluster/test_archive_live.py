@@ -78,7 +78,7 @@ async def test_archive_survives_process_kills_stalls_write_errors_and_a_node_res
         try:
             ids += await run_jobs(cluster, 600)
             assert "not responding" in (await archive_reaches(cluster, "a", "degraded")).detail
-            async with connect(cluster, timeout_ms=300) as client:
+            async with connect(cluster, timeout_ms=2_500) as client:
                 with pytest.raises(TimeballError, match="archive is not responding"):
                     await client.execution(ids[-1])
         finally:

@@ -20,6 +20,7 @@ WEEK_MS = 7 * 86_400_000
 DECADE_S = 3_650 * 86_400
 SHIFTED_CLOCK = """
 import os, struct, sys, time
+import support.patient_nodes.sitecustomize  # which this file hides
 if "--node" in sys.orig_argv:
     name = sys.orig_argv[sys.orig_argv.index("--node") + 1]
     file = os.open(os.path.join(os.path.dirname(__file__), name), os.O_RDONLY | os.O_CREAT)

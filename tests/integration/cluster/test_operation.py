@@ -245,6 +245,7 @@ BATCH = 124
 """A batch is not divided: two of them and a report fill an entry."""
 
 
+@pytest.mark.usefixtures("real_timeouts")
 async def test_overload_rejects_new_jobs_early_but_accepts_heartbeats_and_completions(
     tmp_path: Path,
 ) -> None:
@@ -310,7 +311,7 @@ LATER = {"type": "after", "delay_ms": 3_600_000}
 async def test_workers_keep_their_leases_through_a_quorum_outage(
     cluster: LocalCluster,
 ) -> None:
-    """Leases last 4 s and there is no leader for 6 s. Every later heartbeat is accepted."""
+    """Leases last 4 s and there is no quorum for 6 s. Every later heartbeat is accepted."""
     leader = await cluster.leader()
     others = [name for name in cluster.names if name != leader]
     async with aiohttp.ClientSession() as session:

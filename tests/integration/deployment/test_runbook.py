@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from support import patient_nodes
 from support.deployment.files import CONFIGS, ROOT, shell_blocks, unit_settings
 from support.deployment.machines import SYSTEM_PATH
 
+PATIENTLY = f"env PYTHONPATH={patient_nodes.DIRECTORY}"
 STAND_INS = ("ssh", "scp", "systemctl", "useradd", "python3")
 (DEFINITIONS,) = shell_blocks("runbook.md", "Before you start")
 
@@ -43,7 +45,7 @@ class Site:
         environ = {
             "PATH": f"{self.directory}/bin:{SYSTEM_PATH}:/opt/timeball/bin",
             "MACHINES": str(self.workstation.root.parent),
-            "UNIT_COMMAND": unit_settings()["ExecStart"],
+            "UNIT_COMMAND": f"{PATIENTLY} {unit_settings()['ExecStart']}",
         }
         script = f'cd "$1"\n{DEFINITIONS}{script}'
         return self.workstation.shell(script, self.directory, environ=environ)

@@ -16,7 +16,7 @@ def of_django():
     raise LookupError("no tea")
 
 
-@app.task(run_in="process", timeout_ms=500)
+@app.task(run_in="process", timeout_ms=2_500)
 def hang() -> None:
     time.sleep(60)
 

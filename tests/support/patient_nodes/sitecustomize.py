@@ -1,4 +1,4 @@
-"""Starts a node that waits out a stall of the host: `LocalCluster.launcher = LAUNCHER`.
+"""Makes every node that has this directory on its PYTHONPATH wait out a stall of the host.
 
 With the real timeouts, a stall of one second deposes the leader and one of half a second counts as
 overload, so any request may get a 503. A leader that is killed is still replaced at once.
@@ -6,18 +6,20 @@ overload, so any request may get a 503. A leader that is killed is still replace
 
 import functools
 import gc
-import runpy
 import sys
 
-LAUNCHER = (sys.executable, "-P", __file__)
-
-if __name__ == "__main__":
+if "server" in sys.orig_argv[1:5] and any("timeball" in word for word in sys.orig_argv[1:4]):
     gc.disable()  # during the imports, as the node's own entry point does
     from timeball.cluster import group
+    from timeball.cluster.http import connection
 
+    gc.enable()
     group.RaftSettings = functools.partial(
-        group.RaftSettings, election_min_s=1.5, election_max_s=2.0, leader_fallback_s=10.0
+        group.RaftSettings,
+        election_min_s=1.5,
+        election_max_s=2.0,
+        leader_fallback_s=2.5,
+        read_deadline_s=3.0,
     )
     group.CommitSettings = functools.partial(group.CommitSettings, max_wait_s=4.0)
-    sys.argv = sys.argv[sys.argv.index("-m") + 1 :]
-    runpy.run_module(sys.argv[0], run_name="__main__")
+    connection.RESET_WINDOW_S = 3.0
