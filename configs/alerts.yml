@@ -1,4 +1,4 @@
-# Prometheus alerting rules, loaded by prometheus.yml and explained in docs/guides/monitoring.md.
+# Prometheus alerting rules, loaded by prometheus.yml and listed in docs/reference/metrics.md.
 # They expect one scrape job per cluster, with a name that starts with "timeball".
 groups:
   - name: timeball-cluster

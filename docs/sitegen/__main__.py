@@ -15,13 +15,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from sitegen import cli_reference, python_reference, state_tables
+from sitegen import cli_reference, http_reference, python_reference, state_tables
 
 HERE = Path(__file__).resolve().parent
 DOCS = HERE.parent
 ROOT = DOCS.parent
 BUILD = ROOT / "build"
 CHANGELOG = ROOT / "CHANGELOG.md"
+GENERATORS = {"python": python_reference, "cli": cli_reference, "http": http_reference}
 FENCED = re.compile(r"(^ *```.*?^ *```$)", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#:]+)(#[^)]*)?\)")
 
@@ -62,7 +63,7 @@ def adapt(page: Path) -> str:
 def collect_pages() -> dict[str, str]:
     """Return the Markdown of all pages, by their paths."""
     pages = {site_path(page): adapt(page) for page in (*sorted(DOCS.rglob("*.md")), CHANGELOG)}
-    for name, generator in (("python", python_reference), ("cli", cli_reference)):
+    for name, generator in GENERATORS.items():
         reference = generator.Reference()
         introduction, marker, _ = pages[f"reference/{name}.md"].partition("<!-- generated -->")
         assert marker, f"docs/reference/{name}.md has lost its marker"

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from compatibility.python_interface import PUBLIC_MODULES, describe, exported_names
-from sitegen import cli_reference, python_reference, state_tables
+from sitegen import cli_reference, http_reference, python_reference, state_tables
 from sitegen.public_api import INTERNAL, MESSAGES, is_internal
+from timeball.cluster.api.routes import ENDPOINTS
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.slow
@@ -90,3 +91,23 @@ def test_the_command_line_reference_includes_commands_from_entry_points():
     assert {f"{name}.md" for name in project["entry-points"]["timeball.commands"]} < pages.keys()
     assert "`--base-port " in pages["dev.md"]
     assert "## timeball job create\n" in pages["job.md"]
+
+
+def test_the_http_reference_has_each_endpoints_parameters_body_and_responses():
+    reference, missing = http_reference.Reference(), []
+    for endpoint in ENDPOINTS:
+        messages = [endpoint.body, *(reply.message for reply in endpoint.replies.values())]
+        expected = [f"`{each.name}`" for each in (endpoint, *endpoint.parameters)]
+        expected += [f"`{message.__name__}`" for message in messages if message]
+        expected += [f"| {status} |" for status in endpoint.replies]
+        expected += [f"{each.status} `{each.kind.code}`" for each in endpoint.problems]
+        text = reference.describe(endpoint)
+        missing += [f"{endpoint.name}: {word}" for word in expected if word not in text]
+    assert missing == []
+
+
+def test_the_http_reference_gives_types_ranges_and_defaults():
+    pages = http_reference.Reference().pages()
+    assert "| `limit` | query | integer (1 to 1,000) | `100` |" in pages["jobs.md"]
+    assert "| `worker` | string (1 to 128 characters) | required |" in pages["messages.md"]
+    assert "| `rate_limit` | [`RateLimit`](messages.md#ratelimit) or null |" in pages["messages.md"]

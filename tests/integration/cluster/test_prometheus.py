@@ -26,6 +26,7 @@ ROOT = Path(__file__).resolve().parents[3]
 CONFIGS = ROOT / "configs"
 DASHBOARD = json.loads((CONFIGS / "grafana-dashboard.json").read_text())
 GUIDE = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
+REFERENCE = (ROOT / "docs" / "reference" / "metrics.md").read_text()
 VARIABLES = {"$job": "timeball", "$queue": ".*", "$__rate_interval": "1m"}
 LIMIT_S = 60
 
@@ -152,7 +153,8 @@ async def test_the_dashboard_and_the_alerts_work_on_a_real_cluster(tmp_path):
         await client.create(queue="mail")  # so that there is an oldest due job
         await client.put_job("digest", queue="reports", schedule=Cron("0 9 1 1 *"))
         await client.pause_queue("reports")  # so that there is an unhealthy schedule
-        named = re.findall(r"\btimeball_\w+", (CONFIGS / "alerts.yml").read_text() + GUIDE)
+        documents = (CONFIGS / "alerts.yml").read_text() + GUIDE + REFERENCE
+        named = re.findall(r"\btimeball_\w+", documents)
         for name in sorted(set(named)):
             await values(api, f'count({{__name__=~"{name}(_count)?"}})')
 

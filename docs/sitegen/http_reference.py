@@ -1,0 +1,121 @@
+"""Writes the reference of endpoints and messages as Markdown, from the OpenAPI document."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from sitegen.markdown import table
+from timeball.cluster.api.openapi import build
+from timeball.cluster.api.routes import ENDPOINTS
+from timeball.cluster.api.spec import Endpoint
+
+Schema = dict[str, Any]
+
+MESSAGES = "messages.md"
+TITLES = {"apikeys": "API keys", "timetables": "Schedules"}
+"""The titles of the pages that are not named after their OpenAPI tag."""
+READ_PARAMETERS = ("min_index", "consistency")
+"""Every read takes these, so the protocol page describes them once."""
+BOUNDS = (
+    ("minimum", "maximum", ""),
+    ("minLength", "maxLength", " characters"),
+    ("minItems", "maxItems", " items"),
+)
+
+
+class Reference:
+    """All endpoints by resource, and the messages that they accept and return."""
+
+    def __init__(self) -> None:
+        self._document = build()
+        self._resources: dict[str, list[Endpoint]] = {}
+        for endpoint in ENDPOINTS:
+            title = TITLES.get(endpoint.tag, endpoint.tag.capitalize())
+            self._resources.setdefault(title, []).append(endpoint)
+
+    def pages(self) -> dict[str, str]:
+        """Return a page for each resource and one for the messages, by file name."""
+        pages = {
+            _file(title): "\n\n".join([f"# {title}", *map(self.describe, endpoints)])
+            for title, endpoints in self._resources.items()
+        }
+        schemas = sorted(self._document["components"]["schemas"].items())
+        messages = [_message(name, schema) for name, schema in schemas]
+        return pages | {MESSAGES: "\n\n".join(["# Messages", *messages])}
+
+    def index(self, directory: str) -> str:
+        """Return a table of each resource's endpoints, which links to the pages in `directory`."""
+        parts = []
+        for title, endpoints in self._resources.items():
+            page = f"{directory}/{_file(title)}"
+            rows = [(f"[`{x.name}`]({page}#{x.id})", x.summary) for x in endpoints]
+            parts += [f"## {title}", table(("request", "purpose"), rows)]
+        return "\n\n".join(parts)
+
+    def describe(self, endpoint: Endpoint) -> str:
+        """Return the section about one endpoint."""
+        operation = self._document["paths"][endpoint.path][endpoint.method.lower()]
+        parameters = [
+            (f"`{x['name']}`", x["in"], _type(x["schema"]), _default(x["schema"]), x["description"])
+            for x in operation.get("parameters", ())
+            if x["name"] not in READ_PARAMETERS
+        ]
+        replies = [
+            (str(status), _link(x.message.__name__) if x.message else x.media_type, x.description)
+            for status, x in endpoint.replies.items()
+        ]
+        problems = sorted(f"{x.status} `{x.kind.code}`" for x in endpoint.problems)
+        body = "Body" if endpoint.body_required else "Optional body"
+        parts = [
+            f"## {endpoint.summary} {{#{endpoint.id}}}",
+            f"`{endpoint.name}`",
+            operation["description"],
+            f"{body}: {_link(endpoint.body.__name__)}." if endpoint.body else "",
+            table(("parameter", "in", "type", "default", "meaning"), parameters),
+            table(("status", "response", "meaning"), replies),
+            f"[Problems](../protocol.md#problems): {', '.join(problems)}." if problems else "",
+        ]
+        return "\n\n".join(filter(None, parts))
+
+
+def _file(title: str) -> str:
+    return f"{title.lower().replace(' ', '-')}.md"
+
+
+def _link(message: str) -> str:
+    return f"[`{message}`]({MESSAGES}#{message.lower()})"
+
+
+def _message(name: str, schema: Schema) -> str:
+    rows = [
+        (f"`{key}`", _type(field), "required" if key in schema["required"] else _default(field))
+        for key, field in schema["properties"].items()
+    ]
+    # Docstrings may have angle brackets outside code, which Markdown would take for HTML.
+    text = re.sub(r"(`[^`]*`)|<", lambda match: match[1] or "&lt;", schema["description"])
+    return f"## `{name}`\n\n{text}\n\n{table(('field', 'type', 'default'), rows)}"
+
+
+def _type(schema: Schema) -> str:
+    """Describe a schema in words, such as "integer (0 to 9) or null"."""
+    if "$ref" in schema:
+        return _link(schema["$ref"].rpartition("/")[2])
+    if "anyOf" in schema:
+        return " or ".join(map(_type, schema["anyOf"]))
+    if "enum" in schema:
+        return " or ".join(f"`{value}`" for value in schema["enum"])
+    kind = schema.get("type", "any value")
+    if content := schema.get("items") or schema.get("additionalProperties"):
+        kind = f"{kind} of {_type(content)}"
+    for low, high, unit in BOUNDS:
+        if high in schema:
+            return f"{kind} ({schema.get(low, 0):,} to {schema[high]:,}{unit})"
+    return str(kind)
+
+
+def _default(schema: Schema) -> str:
+    """Return a default that is a plain value. A nested message lists its own."""
+    value = schema.get("default")
+    return f"`{json.dumps(value)}`" if isinstance(value, int | str) else ""
