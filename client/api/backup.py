@@ -12,9 +12,14 @@ from typing import IO
 
 from timeball.client import errors
 from timeball.client.messages.backup import BACKUP_MEDIA_TYPE, BackupDecoder, BackupInfo
-from timeball.client.transport.failover import Attempts
-from timeball.client.transport.flow import NoReply, Policy, Reply, Send, classify, pausing
-from timeball.client.transport.sse import SILENCE_MS, ResponseStream, StreamTransport
+from timeball.client.transport.flow import NoReply, Policy
+from timeball.client.transport.sse import (
+    SILENCE_MS,
+    ResponseStream,
+    StreamTransport,
+    open_stream,
+    stream_request,
+)
 
 Progress = Callable[[int, int], None]
 
@@ -37,7 +42,8 @@ async def download_backup(
     problem = ""
     with _atomic_file(path, overwrite) as file:
         for _ in range(MAX_DOWNLOADS):
-            url, stream = await _request(transport, policy, timeout_ms, archive)
+            stream = await _request(transport, policy, timeout_ms, archive)
+            url = policy.nodes.preferred
             try:
                 received = await _receive(stream, file, progress)
             finally:
@@ -53,43 +59,26 @@ async def download_backup(
 
 async def _request(
     transport: StreamTransport, policy: Policy, timeout_ms: int, archive: bool | None
-) -> tuple[str, ResponseStream]:
+) -> ResponseStream:
     """Start a download. The choice is always sent, because releases differ in their default."""
-    choice = "false" if archive is False else "true"
+
+    async def connect(target: str) -> ResponseStream:
+        limit_ms = min(SILENCE_MS, timeout_ms // 2)
+        request = stream_request("POST", target, BACKUP_MEDIA_TYPE, limit_ms)
+        try:
+            return await open_stream(transport, policy, request, timeout_ms)
+        except errors.TimeballError as error:
+            if error.http_status != 404:
+                raise
+            url = policy.nodes.preferred
+            raise errors.NotFound(f"{url} has no backup endpoint: upgrade that node") from error
+
     try:
-        return await _connect(transport, policy, timeout_ms, f"{_PATH}?archive={choice}")
+        return await connect(f"{_PATH}?archive={'false' if archive is False else 'true'}")
     except (errors.Conflict, errors.InvalidRequest):  # the node, or its release, has no archive
         if archive:
             raise
-    return await _connect(transport, policy, timeout_ms, _PATH)
-
-
-async def _connect(
-    transport: StreamTransport, policy: Policy, timeout_ms: int, target: str
-) -> tuple[str, ResponseStream]:
-    """Find a node that serves a backup, within `timeout_ms`."""
-    deadline_ms = policy.now_ms() + timeout_ms
-    attempts = Attempts(policy.nodes, policy.backoff, policy.rng, deadline_ms)
-    headers = {"Accept": f"{BACKUP_MEDIA_TYPE}, application/problem+json"}
-    if policy.authorization is not None:
-        headers["Authorization"] = policy.authorization
-    while True:
-        url = attempts.url
-        limit_ms = max(1, min(SILENCE_MS, timeout_ms // 2, deadline_ms - policy.now_ms()))
-        opened = await transport.open(Send(url, "POST", target, headers, None, limit_ms))
-        if not isinstance(opened, Reply | NoReply):
-            attempts.succeeded()
-            return url, opened
-        failure, error = classify(opened, url)
-        if isinstance(opened, Reply) and opened.status == 404:
-            raise errors.NotFound(f"{url} has no backup endpoint: upgrade that node") from error
-        retry = failure and attempts.after(
-            failure, policy.now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
-        )
-        if retry is None:
-            raise error
-        if retry.pause_ms:
-            await transport.drive(pausing(retry.pause_ms))
+    return await connect(_PATH)
 
 
 async def _receive(

@@ -9,23 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.errors import (
-    ACCESS_ERRORS,
-    Conflict,
-    InvalidRequest,
-    LeaseLost,
-    TimeballError,
-)
+from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, LeaseLost, TimeballError
 from timeball.client.handlers.context import ExecutionCancelled
 from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrite
 from timeball.client.older_servers import NewerField
 from timeball.client.transport.failover import Backoff
+from timeball.client.transport.flow import Parts
 from timeball.client.worker.heartbeats import LeaseKeeper
 
 log = logging.getLogger("timeball.worker")
@@ -80,7 +75,8 @@ class CheckpointWriter:
                 batch, self._queued = self._queued[:size], self._queued[size:]
                 if not self._queued:
                     self._sendable.clear()
-                await self._send(batch)
+                for part in (parts := Parts(batch)):
+                    await self._send(part, parts)
                 await asyncio.sleep(0)  # the handlers that were answered add their next writes
         finally:
             self._closed = True
@@ -91,7 +87,7 @@ class CheckpointWriter:
         self._queued.append(write)
         self._sendable.set()
 
-    async def _send(self, batch: list[_Write]) -> None:
+    async def _send(self, batch: Sequence[_Write], parts: Parts[_Write]) -> None:
         """Send a batch once. Halve a rejected batch to find the bad item."""
         items, now_ms = [write.item for write in batch], self._loop.time() * 1_000
         if omits_hashes := self._hashes.is_omitted(now_ms):
@@ -104,11 +100,8 @@ class CheckpointWriter:
                 self._lose(write, f"the cluster has denied access ({error})")
         except (InvalidRequest, Conflict) as error:
             if not omits_hashes and self._hashes.rejected_by(error, now_ms):
-                await self._send(batch)
-            elif isinstance(error, InvalidRequest) and (half := len(batch) // 2):
-                await self._send(batch[:half])
-                await self._send(batch[half:])
-            else:
+                parts.send_next(batch)
+            elif not (isinstance(error, InvalidRequest) and parts.halve(batch)):
                 for write in batch:
                     _raise_in(write.result, error)
         except TimeballError as error:
@@ -118,7 +111,7 @@ class CheckpointWriter:
             self._batch_size = min(self._batch_size + self._batch_size // 4 + 1, MAX_BATCH)
             self._settle(batch, results)
 
-    def _settle(self, batch: list[_Write], results: list[CheckpointResult]) -> None:
+    def _settle(self, batch: Sequence[_Write], results: list[CheckpointResult]) -> None:
         refused, why = [], ""
         for write, result in zip(batch, results, strict=True):
             if result.verdict in ("stale", "finished", "unknown"):
@@ -131,12 +124,12 @@ class CheckpointWriter:
         if refused:
             self._retry(refused, why)
 
-    def _retry(self, writes: list[_Write], why: str) -> None:
+    def _retry(self, writes: Sequence[_Write], why: str) -> None:
         log.warning("%d checkpoints are not stored yet: %s", len(writes), why)
         pause_ms = Backoff().draw_ms(min(write.failures for write in writes), self._client.rng)
         self._loop.call_later(pause_ms / 1_000, self._requeue, writes)
 
-    def _requeue(self, writes: list[_Write]) -> None:
+    def _requeue(self, writes: Sequence[_Write]) -> None:
         for write in writes:
             lease = self._keeper.leases.get(write.item.token)
             if lease is None or lease.context.is_interrupted:

@@ -14,6 +14,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.messages import MAX_BODY_BYTES, RowResult
 from timeball.client.older_servers import lacks_route
 from timeball.client.outbox.table import BATCH, NewRow, Table
+from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.outbox")
 
@@ -64,32 +65,38 @@ class Sender:
             keys = self._table.keys("sent") if len(keys) == BATCH else []
         self.unreleased = 0
 
-    def _send(self, rows: Sequence[NewRow], seen_index: int) -> bool:
-        """Send rows, and return whether none of them stays pending.
+    def _send(self, rows: Sequence[NewRow], seen_index: int) -> None:
+        """Send rows. If some make the cluster refuse the whole request, send the others apart."""
+        waiting: set[str] = set()  # no row may overtake a pending one of its queue
+        for unsent in (parts := Parts(rows)):
+            part = [row for row in unsent if row.queue not in waiting]
+            results = self._results(part, seen_index, parts) if part else None
+            if results is not None and not self._record(part, results):
+                waiting.update(row.queue for row in part)
 
-        If some make the cluster refuse the whole request, send the others apart.
-        """
+    def _results(
+        self, rows: Sequence[NewRow], seen_index: int, parts: Parts[NewRow]
+    ) -> Sequence[RowResult] | None:
+        """Make one request. Return None if its rows have been split into further `parts`."""
         encoded: list[Any] = [
             {"key": row.key, row.kind: msgspec.Raw(row.body) if row.body else None} for row in rows
         ]
         try:
             sent = self._client.send_outbox_rows(encoded, seen_index=seen_index)
         except (errors.InvalidRequest, errors.PermissionDenied) as error:
-            parts = [rows[: len(rows) // 2], rows[len(rows) // 2 :]]
             if isinstance(error, errors.PermissionDenied):
                 self.lacks_permission = True
-                queues = dict.fromkeys(row.queue for row in rows)
-                parts = [[row for row in rows if row.queue == queue] for queue in queues]
-            if len(rows) == 1 or len(parts) == 1:
-                refusal = RowResult("refused", problem=error.problem())
-                return self._record(rows, [refusal] * len(rows))
-            settled = (self._send(part, seen_index) for part in parts)
-            # The second half must not overtake a row of the first. Other queues may.
-            return all(list(settled) if isinstance(error, errors.PermissionDenied) else settled)
+                if len(queues := dict.fromkeys(row.queue for row in rows)) > 1:
+                    parts.send_next(*([row for row in rows if row.queue == q] for q in queues))
+                    return None
+            elif parts.halve(rows):
+                return None
+            return [RowResult("refused", problem=error.problem())] * len(rows)
         self._seen_index = sent.applied_index
-        return self._record(rows, sent.results)
+        return sent.results
 
     def _record(self, rows: Sequence[NewRow], results: Sequence[RowResult]) -> bool:
+        """Store the results, and return whether none of the rows stays pending."""
         accepted: dict[str, RowResult] = {}
         refused: dict[str, RowResult] = {}
         waiting: dict[str, errors.TimeballError] = {}

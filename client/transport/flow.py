@@ -481,3 +481,27 @@ def in_batches(items: Iterable[object]) -> Iterator[list[msgspec.Raw]]:
         size += len(encoded)
     if batch:
         yield batch
+
+
+class Parts(Generic[T]):
+    """Iterates over one batch, and then over the parts into which its sender splits it.
+
+    A node rejects a whole request for one bad item. Halving finds it, and lets the others pass.
+    """
+
+    def __init__(self, batch: Sequence[T]) -> None:
+        self._unsent = [batch]
+
+    def __iter__(self) -> Iterator[Sequence[T]]:
+        while self._unsent:
+            yield self._unsent.pop()
+
+    def send_next(self, *parts: Sequence[T]) -> None:
+        """Put parts before all that are unsent."""
+        self._unsent += reversed(parts)
+
+    def halve(self, rejected: Sequence[T]) -> bool:
+        """Send the halves of a part next. Return False if it is a single item: the bad one."""
+        if half := len(rejected) // 2:
+            self.send_next(rejected[:half], rejected[half:])
+        return half > 0

@@ -108,7 +108,9 @@ class EventFollower:
     async def events(self, follow: bool) -> AsyncGenerator[Event, None]:
         """Yield events. Without `follow`, stop after the latest one."""
         while True:
-            opened = await self._connect()
+            path = target("/v1/events", {k: v for k, v in self._query.items() if v})
+            request = stream_request("GET", path, EVENT_STREAM)
+            opened = await open_stream(self._transport, self._policy, request, self._timeout_ms)
             url = self._policy.nodes.preferred
             frames = FrameParser()
             try:
@@ -127,48 +129,57 @@ class EventFollower:
             self._policy.nodes.failed(url, "")
             self._empty_streams += 1
             if self._empty_streams > 1:  # do not spin on a node that breaks every stream
-                backoff = self._policy.backoff
-                await self._pause(backoff.draw_ms(self._empty_streams, self._policy.rng))
+                pause_ms = self._policy.backoff.draw_ms(self._empty_streams, self._policy.rng)
+                await self._transport.drive(pausing(pause_ms))
 
-    async def _connect(self) -> ResponseStream:
-        """Open the stream at the current position. Raises `EventsGone` if no node retains it."""
-        nodes, now_ms = self._policy.nodes, self._policy.now_ms
-        deadline_ms = now_ms() + self._timeout_ms
-        attempts = Attempts(nodes, self._policy.backoff, self._policy.rng, deadline_ms)
-        gone: dict[str, errors.EventsGone] = {}
-        responded: errors.TimeballError | None = None
-        while True:
-            query = {name: value for name, value in self._query.items() if value}
-            path = target("/v1/events", query)
-            attempt_limit_ms = max(1, min(SILENCE_MS, deadline_ms - now_ms()))
-            headers = {"Accept": f"{EVENT_STREAM}, application/problem+json"}
-            if self._policy.authorization is not None:
-                headers["Authorization"] = self._policy.authorization
-            send = Send(attempts.url, "GET", path, headers, None, attempt_limit_ms)
-            found = await self._transport.open(send._replace(only_url=len(nodes.urls) == 1))
-            if not isinstance(found, Reply | NoReply):
-                attempts.succeeded()
-                return found
-            failure, error = classify(found, attempts.url)
-            if isinstance(found, Reply):
-                responded = error
-            if isinstance(error, errors.EventsGone):
-                gone[attempts.url] = error
-                if len(gone) == len(nodes.urls):
-                    raise _longest_history(gone)
-                failure = FailureKind.BEHIND
-            if failure is None:
-                raise with_key_hint(error, self._policy)
-            following = attempts.after(
-                failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
-            )
-            if following is None:
-                raise _longest_history(gone) if gone else with_last_response(error, responded)
-            if following.pause_ms:
-                await self._pause(following.pause_ms)
 
-    async def _pause(self, pause_ms: int) -> None:
-        await self._transport.drive(pausing(pause_ms))
+async def open_stream(
+    transport: StreamTransport, policy: Policy, request: Send, timeout_ms: int
+) -> ResponseStream:
+    """Send `request` to one node after another, within `timeout_ms`, until a stream opens.
+
+    That node becomes the preferred one. Raises `EventsGone` only if all that respond do.
+    """
+    nodes, now_ms = policy.nodes, policy.now_ms
+    deadline_ms = now_ms() + timeout_ms
+    attempts = Attempts(nodes, policy.backoff, policy.rng, deadline_ms)
+    if policy.authorization is not None:
+        request.headers["Authorization"] = policy.authorization
+    gone: dict[str, errors.EventsGone] = {}
+    responded: errors.TimeballError | None = None
+    while True:
+        limit_ms = max(1, min(request.timeout_ms, deadline_ms - now_ms()))
+        send = request._replace(
+            url=attempts.url, timeout_ms=limit_ms, only_url=len(nodes.urls) == 1
+        )
+        found = await transport.open(send)
+        if not isinstance(found, Reply | NoReply):
+            attempts.succeeded()
+            return found
+        failure, error = classify(found, attempts.url)
+        if isinstance(found, Reply):
+            responded = error
+        if isinstance(error, errors.EventsGone):
+            gone[attempts.url] = error
+            if len(gone) == len(nodes.urls):
+                raise _longest_history(gone)
+            failure = FailureKind.BEHIND
+        if failure is None:
+            raise with_key_hint(error, policy)
+        following = attempts.after(
+            failure, now_ms(), retry_after_ms=error.retry_after_ms, leader=error.leader
+        )
+        if following is None:
+            raise _longest_history(gone) if gone else with_last_response(error, responded)
+        if following.pause_ms:
+            await transport.drive(pausing(following.pause_ms))
+
+
+def stream_request(method: str, path: str, media_type: str, limit_ms: int = SILENCE_MS) -> Send:
+    """Return a request for `open_stream`, which chooses its URL. `limit_ms` is for one attempt."""
+    return Send(
+        "", method, path, {"Accept": f"{media_type}, application/problem+json"}, None, limit_ms
+    )
 
 
 def _longest_history(gone: dict[str, errors.EventsGone]) -> errors.EventsGone:

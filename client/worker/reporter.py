@@ -31,6 +31,7 @@ from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension
 from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
+from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
@@ -119,29 +120,27 @@ class ReportQueue(Generic[Item]):
             self._sendable.set()
 
     async def _deliver(self, leases: list[Lease], items: list[Item]) -> None:
-        """Send a batch until it is acknowledged. Halve a rejected batch to find the bad item."""
+        """Settle a batch. Halve a rejected one to find the bad item."""
+        for places in (parts := Parts(range(len(items)))):
+            part = slice(places[0], places[-1] + 1)
+            responses = await self._responses(items[part])
+            is_bad = isinstance(responses, TimeballError) and responses.http_status in _REJECTED
+            if not (is_bad and parts.halve(places)):
+                self._in_flight -= len(places)
+                self._settled(leases[part], responses)
+
+    async def _responses(self, items: list[Item]) -> Responses:
+        """Send reports until they are acknowledged or rejected."""
         failures = 0
-        responses: Responses | None = None
-        while responses is None:
+        while True:
             try:
-                responses = await self._send(items)
-            except ACCESS_ERRORS as error:
-                self._in_flight -= len(items)
-                self._settled(leases, error)
-                return
+                return await self._send(items)
             except TimeballError as error:
-                if error.http_status in _REJECTED:
-                    responses = error
-                else:
-                    log.warning("%d reports are not acknowledged yet: %s", len(items), error)
-                    await asyncio.sleep(Backoff().draw_ms(failures, self._rng) / 1_000)
-                    failures += 1
-        if isinstance(responses, TimeballError) and (half := len(items) // 2):
-            await self._deliver(leases[:half], items[:half])
-            await self._deliver(leases[half:], items[half:])
-        else:
-            self._in_flight -= len(items)
-            self._settled(leases, responses)
+                if error.http_status in _REJECTED or isinstance(error, ACCESS_ERRORS):
+                    return error
+                log.warning("%d reports are not acknowledged yet: %s", len(items), error)
+                await asyncio.sleep(Backoff().draw_ms(failures, self._rng) / 1_000)
+                failures += 1
 
 
 class Reporter:

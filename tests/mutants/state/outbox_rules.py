@@ -47,8 +47,8 @@ RULES = (
         "outbox-index-is-newer-than-the-read",
         "A send carries an index that was received before its rows were read.",
         f"{SENDER}._send",
-        "self._send(part, seen_index)",
-        "self._send(part, self._seen_index)",
+        "self._results(part, seen_index, parts)",
+        "self._results(part, self._seen_index, parts)",
         ["test_frozen_relay_does_not_use_a_newer_index_for_the_rest_of_its_rows"],
     ),
     Mutant(
@@ -127,8 +127,8 @@ RULES = (
         "outbox-half-request-overtakes-the-other",
         "The rows of a request that is split keep their order.",
         f"{SENDER}._send",
-        "else settled)",
-        "else list(settled))",
+        "if row.queue not in waiting",
+        "if row",
         [WAITING_PUT],
     ),
     Mutant(

@@ -13,6 +13,7 @@ from timeball.client.transport.failover import Backoff, FailureKind, Nodes
 from timeball.client.transport.flow import (
     Call,
     NoReply,
+    Parts,
     Pause,
     Policy,
     Reply,
@@ -266,3 +267,11 @@ def test_node_that_is_down_does_not_hide_the_response_of_another() -> None:
 def test_rejection_of_a_retry_is_final_if_the_cluster_deduplicates_the_request() -> None:
     with pytest.raises(errors.PreconditionFailed):
         Drive(UPDATE, BROKEN, OTHER_VERSION._replace(idempotent=True))
+
+
+def test_halving_isolates_each_bad_item_and_keeps_the_order() -> None:
+    sent, bad = [], {2, 7}
+    for part in (parts := Parts(range(8))):
+        if not (bad.intersection(part) and parts.halve(part)):
+            sent.append(list(part))
+    assert sent == [[0, 1], [2], [3], [4, 5], [6], [7]]
