@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _FORBID = "timeball_forbid_real_clusters"
 _REAL = "timeball_real_cluster"
 _ONLY_INLINE = ("retry", "raise_errors")
-_ONLY_VIRTUAL = ("patience_s",)
+_ONLY_VIRTUAL = ("patience", "patience_s")
 _LOOP_SCOPES = ("function", "class", "module", "package", "session")
 
 

@@ -18,13 +18,13 @@ OPTIONS = _by_name(
         "autoretry_for": "use @task(retry_on=...)",
         "dont_autoretry_for throws": "use retry=Retry(non_retryable_errors=...)",
         "default_retry_delay retry_backoff retry_backoff_max retry_jitter retry_kwargs": (
-            "use retry=Retry(initial_ms=..., max_ms=...), with timedeltas or milliseconds"
+            "use retry=Retry(initial_delay=timedelta(...), max_delay=timedelta(...))"
         ),
-        "countdown": "use with_options(schedule=After(timedelta(seconds=...)))",
-        "eta": "use with_options(schedule=At(...))",
-        "expires": "use expires_after_ms=timedelta(...) or expires_at=...",
-        "time_limit": "use timeout_ms=timedelta(seconds=...)",
-        "soft_time_limit": "use @task(soft_timeout_ms=timedelta(seconds=...))",
+        "countdown": "use with_options(delay=timedelta(seconds=...))",
+        "eta": "use with_options(run_at=...)",
+        "expires": "use expires_after=timedelta(...) or expires_at=...",
+        "time_limit": "use timeout=timedelta(seconds=...)",
+        "soft_time_limit": "use @task(soft_timeout=timedelta(seconds=...))",
         "rate_limit": "a rate limit belongs to a queue: timeball queue set QUEUE --rate 10/1m",
         "task_id": "the cluster chooses ids; against duplicates, use idempotency_key=...",
         "link link_error": "use a Workflow of steps, or an on_failure hook",
@@ -45,16 +45,17 @@ TASK_ATTRIBUTES = _by_name(
         "retry": "raise RetryLater(timedelta(...)) in the task, or let the error propagate",
         "request": "use current_execution()",
         "update_state": "use current_execution().progress(...)",
-        "AsyncResult": "use get_result(execution_id)",
+        "AsyncResult": "use job(id)",
     }
 )
 
 JOB_ATTRIBUTES = _by_name(
     {
-        "get wait": "use result(), or result(wait_ms=...)",
-        "id task_id": "use execution_id to read its state and result, and job_id to cancel it",
-        "state ready successful failed info": "read client.execution(job.execution_id)",
-        "revoke": "use client.cancel(job.job_id)",
+        "get wait": "use result(), or result(wait=timedelta(...))",
+        "task_id": "use id",
+        "ready successful failed": "use state()",
+        "info": "use progress()",
+        "revoke": "use cancel()",
     }
 )
 

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.errors import NotFound
+from timeball.client.messages import MAX_DELAY_MS, Duration
+from timeball.client.messages.durations import either
 from timeball.client.outbox.adapters import borrow
 from timeball.client.outbox.adapters.base import Borrowed, Database
 from timeball.client.outbox.outbox import django_outboxes
 from timeball.client.outbox.waiting import ID_PREFIX
 from timeball.client.outbox.writer import SyncWriter, Writer
+
+_HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 
 
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
@@ -69,6 +76,25 @@ def reading_client(execution_id: str, app: Any) -> Client:
     return Writer(None, databases) if databases else current_client()
 
 
+def finding_client(given: str, app: Any, blocking: bool) -> Client | SyncClient:
+    """Return the client for a stored id, which may come from a URL. Raises `NotFound`."""
+    if not isinstance(given, str):
+        raise TypeError(f"expected a handle's id as a string, got {given!r:.80}")
+    if not _HANDLE_ID.fullmatch(given) or (given.startswith(ID_PREFIX) and not _outboxes(app)):
+        raise NotFound("no handle has such an id")
+    return reading_sync_client(given, app) if blocking else reading_client(given, app)
+
+
+def wait_limit(wait_ms: Duration | None, wait: timedelta | None = None) -> Duration:
+    """Return the `wait_ms` for a client, which has no value for "no limit"."""
+    limit = either("wait", wait, wait_ms)
+    return MAX_DELAY_MS if limit is None else limit
+
+
+def _outboxes(app: Any) -> Sequence[Database]:
+    return [*_databases(app), *(outbox.database for outbox in django_outboxes())]
+
+
 def _databases(app: Any) -> Sequence[Database]:
     return [] if app is None else [outbox.database for outbox in app.outboxes]
 
@@ -76,7 +102,6 @@ def _databases(app: Any) -> Sequence[Database]:
 def _searched(execution_id: str, app: Any) -> Sequence[Database]:
     if not str(execution_id).startswith(ID_PREFIX):
         return []
-    databases = [*_databases(app), *(outbox.database for outbox in django_outboxes())]
-    if not databases:
+    if not (databases := _outboxes(app)):
         raise ValueError(f"{execution_id} names an outbox row, but the task's App has no outbox")
     return databases

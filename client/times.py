@@ -42,7 +42,7 @@ class ScheduleWarning(UserWarning):
     """A schedule is valid but probably not what was meant. Issued before the request is sent."""
 
 
-def duration_ms(value: Duration | float, field: str) -> int:
+def duration_ms(value: Duration | float | None, field: str) -> int:
     """Return a duration in whole milliseconds, rounded up so that nothing is early.
 
     Raises TypeError, naming `field`, for anything but a finite number or a timedelta.

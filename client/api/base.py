@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from random import Random, SystemRandom
@@ -40,6 +41,10 @@ from timeball.client.transport.sync_http import SyncTransport
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Page")
+
+JOB_ID = re.compile(r"[0-9]{1,16}")
+EXECUTION_ID = re.compile(r"([0-9]{1,16})-[0-9]{1,16}")
+"""In every release, an execution's id starts with its job's."""
 
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
@@ -248,6 +253,8 @@ def read_call(path: str, response_type: type[T], query: Mapping[str, Time | None
     the caller's own `min_index`, which may be in the future.
     """
     given = {name: query_value(name, value) for name, value in query.items() if value is not None}
+    if isinstance(job := given.get("job"), str):
+        given["job"] = job_id_of(job)
     seen_index, min_index = given.pop("seen_index", 0), given.get("min_index", 0)
     strong_path = ""
     if isinstance(seen_index, int) and isinstance(min_index, int) and seen_index > min_index:
@@ -262,6 +269,17 @@ def segment(text: str) -> str:
         return quote(text, safe="")
     except (TypeError, UnicodeEncodeError):
         raise InvalidRequest(f"expected an id or name as a string, got {text!r:.80}") from None
+
+
+def job_id_of(given: str) -> str:
+    """Return the job's id for the id of one of its executions, and anything else as it is."""
+    found = EXECUTION_ID.fullmatch(given) if isinstance(given, str) else None
+    return found[1] if found else given
+
+
+def job_segment(given: str) -> str:
+    """Like `segment`, for the id of a job or of one of its executions."""
+    return segment(job_id_of(given))
 
 
 async def paginate(fetch: Callable[[str | None], Awaitable[P]]) -> AsyncIterator[P]:

@@ -8,8 +8,8 @@ from typing import Any, TypedDict, Unpack
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, paginate, read_call, segment
-from timeball.client.api.executions import search_parameters
+from timeball.client.api.base import paginate, read_call, segment
+from timeball.client.api.executions import ExecutionCalls, search_parameters
 from timeball.client.messages import BulkAction, BulkFilterState, BulkKind, BulkPreview, Consistency
 from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request
@@ -56,8 +56,14 @@ def filter_fields(keywords: BulkFilterKeywords) -> dict[str, Any]:
     return search_parameters(fields.pop("query", None), {"args": fields.pop("args", None)}) | fields
 
 
-class BulkCalls(BaseClient):
+class BulkCalls(ExecutionCalls):
     """The bulk-action methods of `Client`."""
+
+    async def _fields(self, filters: BulkFilterKeywords) -> dict[str, Any]:
+        fields = filter_fields(filters)
+        if "job" in fields:
+            fields["job"] = await self._job_id_to_change(fields["job"])
+        return fields
 
     async def preview_bulk(
         self,
@@ -68,7 +74,7 @@ class BulkCalls(BaseClient):
         **filters: Unpack[BulkFilterKeywords],
     ) -> BulkPreview:
         """Count what `start_bulk` with the same arguments would change and leave alone."""
-        selection = _selection(action, filter_fields(filters), to_queue, force)
+        selection = _selection(action, await self._fields(filters), to_queue, force)
 
         def count(cursor: str | None) -> Awaitable[BulkPreview]:
             body = encode_request({**selection, "cursor": cursor})
@@ -107,7 +113,7 @@ class BulkCalls(BaseClient):
             InvalidRequest: The filter is empty, or does not suit the action.
             Overloaded: Too many bulk actions are running.
         """
-        selection = _selection(action, filter_fields(filters), to_queue, force)
+        selection = _selection(action, await self._fields(filters), to_queue, force)
         body = encode_request({**selection, "expected": expected})
         return await self._call(
             Call("POST", "/v1/bulk", BulkAction, body, repeat=Repeat.NEW_EFFECT)

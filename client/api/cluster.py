@@ -9,7 +9,7 @@ from pathlib import Path
 
 from timeball.client import messages
 from timeball.client.api.backup import download_backup
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import BaseClient, job_id_of, segment
 from timeball.client.messages import Consistency
 from timeball.client.transport.flow import Call, Repeat, encode_request
 from timeball.client.transport.sse import EventFollower, stream_query
@@ -51,6 +51,7 @@ class ClusterCalls(BaseClient):
             Unavailable: No node could be reached.
             Overloaded: The nodes accept no more streams.
         """
+        job = job and job_id_of(job)
         query = stream_query(after, queue, job, tuple(types), tuple(states), follow)
         query["task"] = task or ""
         following = EventFollower(self._transport, self._policy, query, self.timeout_ms)

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 from timeball.client.api import connection
@@ -27,6 +28,7 @@ from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, r
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, SharedClient, SharedSyncClient
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.messages.durations import either
 from timeball.client.times import Duration
 
 _VARIABLES = (
@@ -75,6 +77,7 @@ def configure(
     api_key: str | None = None,
     api_key_file: FilePath | None = None,
     ca_file: FilePath | None = None,
+    timeout: timedelta | None = None,
     timeout_ms: Duration | None = None,
     middleware: Sequence[CreateMiddleware] = (),
 ) -> None:
@@ -86,6 +89,7 @@ def configure(
 
     Args:
         urls, api_key, api_key_file, ca_file, timeout_ms, middleware: As for `SyncClient`.
+        timeout: The time limit of a call, including all retries. Default: 30 s.
 
     Raises:
         ValueError: A URL is invalid. The other settings are checked on first use.
@@ -95,7 +99,7 @@ def configure(
         urls = connection.parse_urls(urls)
     where = (urls, api_key, api_key_file, ca_file)
     options: dict[str, Any] = {"middleware": tuple(middleware)} if middleware else {}
-    if timeout_ms is not None:
+    if (timeout_ms := either("timeout", timeout, timeout_ms)) is not None:
         options["timeout_ms"] = timeout_ms
     is_given = options or any(each is not None for each in where)
     _configured = Configuration(*where, **options) if is_given else None

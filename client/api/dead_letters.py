@@ -6,15 +6,16 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from datetime import datetime, timedelta
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, log_warnings, paginate
-from timeball.client.errors import TimeballError
+from timeball.client.api.base import log_warnings, paginate
+from timeball.client.api.executions import ExecutionCalls
+from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
 
 
-class DeadLetterCalls(BaseClient):
+class DeadLetterCalls(ExecutionCalls):
     """The dead-letter methods of `Client`."""
 
     async def dead(
@@ -87,7 +88,7 @@ class DeadLetterCalls(BaseClient):
         """
         options = {} if from_checkpoint is None else {"from_checkpoint": from_checkpoint}
         results: list[messages.Replayed] = []
-        for batch in in_batches(execution_ids):
+        for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
             body = encode_request({"execution_ids": batch, **options})
             call = Call("POST", "/v1/dead/replay", messages.ReplayAnswers, body)
             with needing_durable_tasks():
@@ -99,11 +100,19 @@ class DeadLetterCalls(BaseClient):
     async def purge(self, execution_ids: Sequence[str]) -> list[messages.Purged]:
         """Delete dead executions. Returns one result per id, in order."""
         results: list[messages.Purged] = []
-        for batch in in_batches(execution_ids):
+        for batch in in_batches([await self._letter_id(x) for x in execution_ids]):
             body = encode_request({"execution_ids": batch})
             call = Call("POST", "/v1/dead/purge", messages.PurgeAnswers, body)
             results.extend((await self._call(call)).results)
         return results
+
+    async def _letter_id(self, given: str) -> str:
+        try:
+            return await self._execution_id(given)
+        except NotFound as error:
+            if error.job_id:  # it recurs
+                raise
+            return given  # its result says that it is unknown
 
     async def replay_matching(
         self,
@@ -151,6 +160,8 @@ class DeadLetterCalls(BaseClient):
         """Replay or purge the matches page by page, starting with the newest dead letter."""
         for name in filters.keys() & {"died_after", "died_before"}:
             filters[name] = instant(filters[name], name)
+        if isinstance(job := filters.get("job"), str):
+            filters["job"] = await self._job_id_to_change(job)
         newest = await self._newest(filters)
         if newest is None or (limit is not None and limit < 1):
             return 0

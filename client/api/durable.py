@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.api.base import segment
+from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.leases import LeaseCalls, lease_call
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import Consistency
@@ -23,7 +24,7 @@ _PAGE_TYPES: dict[str, Any] = {
 }
 
 
-class DurableCalls(LeaseCalls):
+class DurableCalls(LeaseCalls, ExecutionCalls):
     """The methods of `Client` for durable tasks.
 
     They raise `Conflict` if a node of the cluster is too old for durable tasks.
@@ -64,7 +65,7 @@ class DurableCalls(LeaseCalls):
         if message_id is None:
             message_id = RANDOM_ID_PREFIX + self.new_request_id()
         message = messages.NewMessage(
-            execution_id=execution_id,
+            execution_id=execution_id and await self._execution_id(execution_id),
             idempotency_key=idempotency_key,
             queue=queue,
             name=name,
@@ -88,7 +89,7 @@ class DurableCalls(LeaseCalls):
 
         Raises `NotFound`, or `Conflict` if it has no such sleep.
         """
-        path = f"/v1/executions/{segment(execution_id)}/end-sleep"
+        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/end-sleep"
         body = encode_request(messages.EndSleep(name))
         with needing_durable_tasks():
             return await self._call(Call("POST", path, messages.SleepEnded, body))
@@ -123,7 +124,7 @@ class DurableCalls(LeaseCalls):
         self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int
     ) -> AsyncIterator[Any]:
         """`what` names both the path of an execution's list and the field of its pages."""
-        path = f"/v1/executions/{segment(execution_id)}/{what}"
+        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/{what}"
         pages = self._pages(path, _PAGE_TYPES[what], {"limit": limit}, consistency, min_index)
         with needing_durable_tasks():
             async for page in pages:

@@ -8,8 +8,8 @@ from typing import Any, TypedDict, TypeVar, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, read_call, segment
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.api.base import JOB_ID, BaseClient, job_id_of, read_call, segment
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
 from timeball.client.transport.flow import pausing
@@ -19,17 +19,6 @@ T = TypeVar("T")
 MAX_WAIT_S = 20
 """Maximum duration of one long poll of `wait`, so that a silent node is eventually replaced."""
 _SEARCH = "/v1/history/executions"
-
-
-async def _following(execution_id: str, read: Callable[[str], Awaitable[T]]) -> T:
-    """Read an execution's path, or that of the execution that has replaced it."""
-    while True:
-        try:
-            return await read(f"/v1/executions/{segment(execution_id)}")
-        except NotFound as error:
-            if not error.replaced_by:
-                raise
-            execution_id = error.replaced_by
 
 
 class SearchFilters(TypedDict, total=False):
@@ -99,7 +88,7 @@ class ExecutionCalls(BaseClient):
         If a change of its job's schedule has withdrawn it, this returns the one in its place.
         """
         fresh = self._freshness(consistency, min_index)
-        return await _following(
+        return await self._following(
             execution_id, lambda path: self._get(path, messages.ExecutionView, **fresh)
         )
 
@@ -120,7 +109,44 @@ class ExecutionCalls(BaseClient):
                 path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
             )
 
-        return await _following(execution_id, poll)
+        return await self._following(execution_id, poll)
+
+    async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
+        """Read an execution's path, or that of the execution that the id stands for."""
+        while True:
+            try:
+                return await read(f"/v1/executions/{segment(given)}")
+            except NotFound as error:
+                if not (error.replaced_by or JOB_ID.fullmatch(given)):
+                    raise
+                replacement = error.replaced_by
+            given = replacement or await self._find_only_execution(given)
+
+    async def _find_only_execution(self, job_id: str) -> str:
+        """Return a one-time job's execution, which a server before 0.12.0 does not name itself."""
+        job = await self._get(f"/v1/jobs/{job_id}", messages.JobView, consistency="strong")
+        if job.timetable is not None:
+            raise NotFound(
+                f"job {job_id} recurs: pass the id of one of its executions", job_id=job_id
+            )
+        async for execution in self.executions(job=job_id):
+            return execution.execution_id
+        raise NotFound(f"the execution of job {job_id} is no longer retained")
+
+    async def _execution_id(self, given: str) -> str:
+        """Return the id of a one-time job's execution for the job's id; any other as it is."""
+        is_job_id = isinstance(given, str) and JOB_ID.fullmatch(given)
+        return (await self.execution(given)).execution_id if is_job_id else given
+
+    async def _job_id_to_change(self, given: str) -> str:
+        """Like `job_id_of`, but refuse a run of a schedule: the others would be affected too."""
+        job_id = job_id_of(given)
+        if job_id != given and (await self.execution(given, consistency="strong")).origin:
+            raise Conflict(
+                f"{given} is one run of a recurring job, and this would affect all of them: if "
+                f"you mean that, pass the job's id, {job_id}"
+            )
+        return job_id
 
     async def _long_poll(
         self,

@@ -8,14 +8,15 @@ from typing import Any
 from msgspec import UNSET
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import job_segment, segment
+from timeball.client.api.executions import ExecutionCalls
 from timeball.client.api.replayable import replayable
 from timeball.client.messages import Consistency
 from timeball.client.times import Time
 from timeball.client.transport.flow import Call, encode_request
 
 
-class JobCalls(BaseClient):
+class JobCalls(ExecutionCalls):
     """The methods of `Client` for existing jobs."""
 
     async def job(
@@ -23,7 +24,7 @@ class JobCalls(BaseClient):
     ) -> messages.JobView:
         """Return the job with this id. Raises `NotFound`."""
         fresh = self._freshness(consistency, min_index)
-        return await self._get(f"/v1/jobs/{segment(job_id)}", messages.JobView, **fresh)
+        return await self._get(f"/v1/jobs/{job_segment(job_id)}", messages.JobView, **fresh)
 
     async def jobs(
         self,
@@ -93,19 +94,19 @@ class JobCalls(BaseClient):
         """
         fields = {"args": args and dict(args), "remove": remove}
         body = encode_request(fields if payload is UNSET else {**fields, "payload": payload})
-        path = f"/v1/jobs/{segment(job_id)}/rerun"
+        path = f"/v1/jobs/{job_segment(job_id)}/rerun"
         return await self._create(path, messages.JobCreated, body, request_id)
 
     async def cancel(
         self, job_id: str, *, force: bool = False, children: bool = False
     ) -> messages.JobCancelled:
-        """Cancel a job. Raises `NotFound`.
+        """Cancel a job. Raises `NotFound`, or `Conflict` for the id of one run of a recurring job.
 
         `force` skips or ends the clean-up of a durable task and of its children. `children` also
         cancels the children of one that has already succeeded or died.
 
         If the first response was lost, the retry may return "finished" for a job that it cancelled.
         """
-        path = f"/v1/jobs/{segment(job_id)}/cancel"
+        path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id))}/cancel"
         body = encode_request(messages.JobCancel(force, children)) if force or children else None
         return await self._call(Call("POST", path, messages.JobCancelled, body))

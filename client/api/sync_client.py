@@ -312,3 +312,9 @@ def then(client: Client | SyncClient, call: Callable[[], Any], finish: Callable[
         return finish(await call())
 
     return awaited() if isinstance(client, Client) else finish(call())
+
+
+async def invoke(client: Client | SyncClient, method: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Await a method of either client. With a `SyncClient` it never suspends."""
+    value = getattr(client, method)(*args, **kwargs)
+    return await value if isinstance(client, Client) else value

@@ -9,7 +9,7 @@ from typing import Any, Unpack
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages, older_servers
-from timeball.client.api.base import segment
+from timeball.client.api.base import job_segment, segment
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
 from timeball.client.api.replayable import replayable
@@ -86,7 +86,7 @@ class TimetableCalls(JobCalls):
             expires_at=expires_at,
             expires_after_ms=expires_after_ms,
         )
-        return await self._change("PATCH", segment(job_id), update, if_version)
+        return await self._change("PATCH", job_segment(job_id), update, if_version)
 
     @shows_keywords(JobKeywords)
     async def put_job(
@@ -145,7 +145,9 @@ class TimetableCalls(JobCalls):
         Executions that are already due, leased or waiting for a retry continue. `reason` is shown
         with the job. Raises `NotFound`, or `Conflict` if the job has ended or is not recurring.
         """
-        return await self._change("POST", f"{segment(job_id)}/pause", messages.PauseRequest(reason))
+        return await self._change(
+            "POST", f"{job_segment(job_id)}/pause", messages.PauseRequest(reason)
+        )
 
     async def resume_job(
         self, job_id: str, *, missed: messages.MissedInPause = "skip"
@@ -157,7 +159,7 @@ class TimetableCalls(JobCalls):
         recurring.
         """
         request = messages.ResumeRequest(missed)
-        return await self._change("POST", f"{segment(job_id)}/resume", request)
+        return await self._change("POST", f"{job_segment(job_id)}/resume", request)
 
     @replayable
     async def trigger_job(
@@ -169,7 +171,7 @@ class TimetableCalls(JobCalls):
         `request_id` (default: random) create only one run. Raises `NotFound`, `Overloaded`, or
         `Conflict` if the job is cancelled or not recurring.
         """
-        path = f"/v1/jobs/{segment(job_id)}/trigger"
+        path = f"/v1/jobs/{job_segment(job_id)}/trigger"
         return await self._create(path, messages.JobTriggered, None, request_id)
 
     async def backfill_job(
@@ -184,7 +186,7 @@ class TimetableCalls(JobCalls):
         body = encode_request(
             messages.BackfillRequest(instant(start, "start"), instant(until, "until"))
         )
-        path = f"/v1/jobs/{segment(job_id)}/backfill"
+        path = f"/v1/jobs/{job_segment(job_id)}/backfill"
         return await self._call(Call("POST", path, messages.JobBackfilled, body))
 
     async def explain_job(
@@ -202,7 +204,7 @@ class TimetableCalls(JobCalls):
         With `before`, it returns the last outcomes before that time. Raises `NotFound`, or
         `Conflict` if the job is not recurring.
         """
-        path = f"/v1/jobs/{segment(job_id)}/explain"
+        path = f"/v1/jobs/{job_segment(job_id)}/explain"
         fresh = self._freshness(consistency, min_index)
         return await self._get(
             path, messages.JobExplained, limit=limit, fires=fires, before=before, **fresh

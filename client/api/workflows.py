@@ -182,7 +182,7 @@ class WorkflowCalls(ExecutionCalls):
         They come in the order of `after`, each followed by the steps that it added. A handler
         passes `context.execution_id`. Raises `NotFound`.
         """
-        path = f"/v1/executions/{segment(execution_id)}/parents"
+        path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
         async for page in self._pages(path, messages.ParentResults, {"limit": page_size}):
             for parent in page.parents:
                 yield parent

@@ -189,7 +189,7 @@ class ReceiveCall(DurableCall):
 
     def result(self, stored: Checkpoint) -> Any:
         if stored.status == "timed_out":
-            raise ReceiveTimeout(f"no message {self.given_name!r} arrived within its timeout_ms")
+            raise ReceiveTimeout(f"no message {self.given_name!r} arrived within its timeout")
         try:
             return decode_message(self._type, stored.value)
         except ValueError as error:

@@ -78,13 +78,20 @@ def _decode(owner: Any, value: Any) -> Any:
     if isinstance(owner, Task if "job" in value else Workflow):
         read = getattr(owner, "aget_result" if is_async else "get_result")
     if "workflow" in value:
-        return kind(*value["workflow"], read)
+        workflow_id, status = value["workflow"]
+        client = _client(workflow_id, getattr(owner, "_app", None), is_async)
+        return kind(workflow_id, status, read, client)
     created = msgspec.convert(value["job"], JobCreated)
+    client = _client(created.execution_id, getattr(owner, "app", None), is_async)
+    return kind.of(created, read, client)
+
+
+def _client(given: str, app: Any, is_async: bool) -> Any:
     client_for = destination.reading_client if is_async else destination.reading_sync_client
     try:
-        return kind.of(created, read, client_for(created.execution_id, getattr(owner, "app", None)))
-    except ValueError:  # it names a row of an outbox that the task does not know
-        return kind.of(created, read)
+        return client_for(given, app)
+    except ValueError:  # it names a row of an outbox that the owner does not know
+        return None
 
 
 def _unknown_owner(given_id: str, **_: object) -> NoReturn:

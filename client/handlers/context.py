@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, overload
@@ -24,6 +25,7 @@ from timeball.client.handlers.durable_methods import Durable, DurableMethods
 from timeball.client.handlers.progress import pack_progress
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext
+from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
 from timeball.client.sensitive import Masker, arguments_in, names_in
 from timeball.client.times import Duration, duration_ms
@@ -39,14 +41,16 @@ _MAX_WARNING_CHARS = 1_000
 
 
 class RetryLater(Exception):
-    """Raise this in a handler to fail the attempt and retry after `after_ms`.
+    """Raise this in a handler to fail the attempt and retry later: `RetryLater(timedelta(…))`.
 
-    The delay (milliseconds or a timedelta, not negative) replaces the retry policy's. The attempt
+    The delay (not negative; a number is milliseconds) replaces the retry policy's. The attempt
     still counts towards `max_attempts`; to poll, raise `Snooze` instead.
     """
 
-    def __init__(self, after_ms: Duration, message: str = "") -> None:
-        after_ms = duration_ms(after_ms, "after_ms")
+    def __init__(
+        self, after_ms: Duration | None = None, message: str = "", *, after: timedelta | None = None
+    ) -> None:
+        after_ms = duration_ms(either("after", after, after_ms), "after_ms")
         if after_ms < 0:
             raise ValueError(f"after_ms must be at least 0, got {after_ms}")
         super().__init__(message or f"try again after {after_ms} ms")
@@ -99,8 +103,11 @@ class Signal:
             with self.calling(partial(post, asyncio.get_running_loop(), event.set)):
                 await event.wait()
 
-    def wait_in_thread(self, timeout_ms: Duration | None = None) -> bool:
-        """Block this thread until the signal is set. Return False if `timeout_ms` passes first."""
+    def wait_in_thread(
+        self, timeout_ms: Duration | None = None, *, timeout: timedelta | None = None
+    ) -> bool:
+        """Block this thread until the signal is set. Return False if `timeout` passes first."""
+        timeout_ms = either("timeout", timeout, timeout_ms)
         timeout_s = None if timeout_ms is None else duration_ms(timeout_ms, "timeout_ms") / 1_000
         event = threading.Event()
         with self.calling(event.set):
@@ -375,7 +382,7 @@ class ExecutionContext(DurableMethods):
 
     @property
     def execution_id(self) -> str:
-        """The id of the execution; the same on every attempt."""
+        """The id of the execution, which `Task.job` takes; the same on every attempt."""
         return self.delivery.execution_id
 
     @property
@@ -418,6 +425,11 @@ class ExecutionContext(DurableMethods):
     def nominal_ms(self) -> int:
         """The scheduled time of this execution, in epoch milliseconds."""
         return self.delivery.nominal_ms
+
+    @property
+    def scheduled_at(self) -> datetime:
+        """The scheduled time of this execution, in UTC; the same on every attempt."""
+        return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.nominal_ms)
 
     @property
     def idempotency_key(self) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from timeball.client.handlers.suspension import Snooze
 from timeball.client.messages import CheckpointKind, Delivery, NewJob, Suspension
+from timeball.client.messages.durations import either
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Step
 
@@ -92,22 +93,41 @@ class DurableMethods:
 
     @overload
     def receive(
-        self, name: str, value_type: type[T], /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: type[T],
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def receive(
-        self, name: str, value_type: Any = ..., /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: Any = ...,
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> Coroutine[Any, Any, Any]: ...
     def receive(
-        self, name: str, value_type: Any = Any, /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: Any = Any,
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> Any:
         """Return the value of the next message of this name. Suspend until there is one.
 
         Raises:
-            ReceiveTimeout: None arrived within `timeout_ms` of the first call.
+            ReceiveTimeout: None arrived within `timeout` of the first call.
             CheckpointMismatch: The message does not fit `value_type`. It counts as received.
         """
-        return self.start_durable().start("receive", False, name, value_type, timeout_ms)
+        limit = either("timeout", timeout, timeout_ms)
+        return self.start_durable().start("receive", False, name, value_type, limit)
 
     @overload
     def call(
@@ -156,7 +176,7 @@ class DurableMethods:
 
     @property
     def sync(self) -> BlockingCalls:
-        """The durable calls for a plain function: ``run.sync.sleep("pause", 60_000)``."""
+        """The durable calls for a plain function: ``run.sync.sleep("pause", timedelta(…))``."""
         return BlockingCalls(self.start_durable())
 
     @property
@@ -206,17 +226,36 @@ class BlockingCalls:
 
     @overload
     def receive(
-        self, name: str, value_type: type[T], /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: type[T],
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> T: ...
     @overload
     def receive(
-        self, name: str, value_type: Any = ..., /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: Any = ...,
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> Any: ...
     def receive(
-        self, name: str, value_type: Any = Any, /, *, timeout_ms: Duration | None = None
+        self,
+        name: str,
+        value_type: Any = Any,
+        /,
+        *,
+        timeout: timedelta | None = None,
+        timeout_ms: Duration | None = None,
     ) -> Any:
         """Like `ExecutionContext.receive`."""
-        return self._durable.start("receive", True, name, value_type, timeout_ms)
+        limit = either("timeout", timeout, timeout_ms)
+        return self._durable.start("receive", True, name, value_type, limit)
 
     @overload
     def call(self, name: str, job: Step[T], /, *, inherit: bool = False) -> T: ...

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import warnings
+from datetime import timedelta
 
 from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.messages.durations import either
 from timeball.client.running import EXECUTION
 from timeball.client.times import Duration, ScheduleWarning, caller_level, duration_ms
 
@@ -19,13 +21,13 @@ class Suspended(BaseException):
 
 
 class Snooze(Suspended):
-    """Raise this in a handler to run it again after `delay_ms` (milliseconds or a timedelta).
+    """Raise this in a handler to run it again later: `Snooze(timedelta(…))`.
 
-    Unlike `RetryLater`, it uses no attempt and records no failure.
+    Unlike `RetryLater`, it uses no attempt and records no failure. A number is milliseconds.
     """
 
-    def __init__(self, delay_ms: Duration) -> None:
-        self.delay_ms = duration_ms(delay_ms, "delay_ms")
+    def __init__(self, delay_ms: Duration | None = None, *, delay: timedelta | None = None) -> None:
+        self.delay_ms = duration_ms(either("delay", delay, delay_ms), "delay_ms")
         if not 0 <= self.delay_ms <= MAX_DELAY_MS:
             raise ValueError(f"delay_ms must be 0 to {MAX_DELAY_MS}, got {self.delay_ms}")
         super().__init__(self.delay_ms)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Unpack
 
 import msgspec
@@ -25,13 +26,14 @@ from timeball.client.messages.base import (
     RequestId,
     Time,
 )
+from timeball.client.messages.durations import PlainDurations
 from timeball.client.messages.options import MAX_TAG, MAX_TAGS, JobOptionKeywords, JobOptions
 from timeball.client.messages.schedules import Retry, Schedule
 
 CancelStatusName = Literal["cancelled", "requested", "finished"]
 
 
-class Idempotency(Request, frozen=True):
+class Idempotency(Request, frozen=True, metaclass=PlainDurations):
     """How long and where a job's idempotency key is reserved, and how a duplicate is treated.
 
     With `until="window_ends"` the key is reserved for `window_ms` after the create (default: the
@@ -57,13 +59,15 @@ class Idempotency(Request, frozen=True):
             until: KeyUntil = ...,
             on_duplicate: OnDuplicate = ...,
             ignore_headers: bool | msgspec.UnsetType = ...,
+            *,
+            window: timedelta | None = ...,
         ) -> None: ...
 
 
 ArgumentPath = Annotated[str, Meta(min_length=1, max_length=MAX_TAG)]
 
 
-class Debounce(Request, frozen=True):
+class Debounce(Request, frozen=True, metaclass=PlainDurations):
     """Merges submits into one job, which runs `delay_ms` after the last one, with its payload.
 
     Submits are merged if they have the same queue, task, concurrency key and `key`, and the same
@@ -86,6 +90,9 @@ class Debounce(Request, frozen=True):
             delay_ms: Duration = ...,
             max_wait_ms: Duration | None = ...,
             per: str | Sequence[str] = ...,
+            *,
+            delay: timedelta = ...,
+            max_wait: timedelta | None = ...,
         ) -> None: ...
 
     @property

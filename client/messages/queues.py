@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
 from timeball.client.messages.base import Answer, Duration, Request
+from timeball.client.messages.durations import PlainDurations
 
 QueueState = Literal["active", "paused", "draining"]
 """A paused queue delivers nothing. A draining queue accepts no new jobs."""
@@ -18,7 +20,7 @@ ArchiveSize = Annotated[int, Meta(ge=65_536, le=10**12)]
 Quota = Annotated[int, Meta(ge=1, le=10**12)]
 
 
-class RateLimit(Request, frozen=True, kw_only=True):
+class RateLimit(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
     """Delivers on average at most `executions` every `per_ms`, and at most `burst` at once."""
 
     executions: Annotated[int, Meta(ge=1, le=1_000_000)]
@@ -29,7 +31,12 @@ class RateLimit(Request, frozen=True, kw_only=True):
     if TYPE_CHECKING:
 
         def __init__(
-            self, *, executions: int, per_ms: Duration = ..., burst: int | None = ...
+            self,
+            *,
+            executions: int,
+            per: timedelta = ...,
+            per_ms: Duration = ...,
+            burst: int | None = ...,
         ) -> None: ...
 
 

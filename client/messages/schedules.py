@@ -7,7 +7,7 @@ the client converts when it sends a request; the `__init__` stubs declare this t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import date, tzinfo
+from datetime import date, timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, TypedDict, Unpack, cast
 
 import msgspec
@@ -27,6 +27,7 @@ from timeball.client.messages.base import (
     Time,
     TimeZone,
 )
+from timeball.client.messages.durations import PlainDurations
 
 
 class At(Request, frozen=True, tag_field="type", tag="at"):
@@ -78,7 +79,7 @@ UNSTATED_OVERLAP = cast("Overlap", b"allow".decode())
 """The default of `overlap`. It equals "allow", but `is` tells it from one that a caller wrote."""
 
 
-class Recurring(Request, frozen=True, kw_only=True):
+class Recurring(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
     """Options of all recurring schedules: bounds, jitter, exclusions, catch-up and overlap.
 
     `start` and `until` are inclusive bounds on nominal times. `max_runs` limits the number of
@@ -108,9 +109,11 @@ class _RecurringOptions(TypedDict, total=False):
     start: Time | None
     until: Time | None
     max_runs: int | None
+    jitter: timedelta
     jitter_ms: Duration
     exclude: list[DatesExcluded | WindowExcluded]
     catch_up: CatchUp
+    catch_up_window: timedelta | None
     catch_up_window_ms: Duration | None
     catch_up_limit: int
     overlap: Overlap
@@ -159,8 +162,10 @@ class Every(Recurring, frozen=True, tag_field="type", tag="every"):
 
         def __init__(
             self,
-            interval_ms: Duration,
+            interval_ms: Duration = ...,
             anchor: Time | None = None,
+            *,
+            interval: timedelta = ...,
             **options: Unpack[_RecurringOptions],
         ) -> None: ...
 
@@ -208,7 +213,7 @@ DelayMs = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 ErrorType = Annotated[str, Meta(min_length=1, max_length=MAX_ERROR_TYPE)]
 
 
-class Retry(Request, frozen=True):
+class Retry(Request, frozen=True, metaclass=PlainDurations):
     """A retry policy: how many attempts, how far apart, and which errors are final.
 
     `max_attempts` includes the first attempt: 4 retries 3 times, and 1 never retries. `retry=None`
@@ -222,7 +227,8 @@ class Retry(Request, frozen=True):
     `max_ms` caps the delay. `jitter_pct` percent of it is randomised per execution and attempt; 100
     spreads retries over the whole delay. A failure whose error type equals one of
     `non_retryable_errors` makes the execution a dead letter immediately. In Python these may be
-    classes, and a worker applies them to subclasses too.
+    classes, and a worker applies them to subclasses too. There, `initial_delay`, `max_delay` and
+    `delays` take the three durations as timedeltas.
     """
 
     max_attempts: Annotated[int, Meta(ge=1, le=10_000)] = 5
@@ -246,4 +252,8 @@ class Retry(Request, frozen=True):
             backoff: BackoffName = ...,
             delays_ms: tuple[Duration, ...] = ...,
             non_retryable_errors: tuple[str | type[BaseException], ...] = ...,
+            *,
+            initial_delay: timedelta = ...,
+            max_delay: timedelta = ...,
+            delays: Sequence[timedelta] = ...,
         ) -> None: ...

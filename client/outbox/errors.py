@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from timeball.client.errors import TimeballError
+from timeball.client.errors import NotFound, TimeballError
+from timeball.client.outbox.table import StoredRow
 
 
-class NotCommitted(LookupError):
+class NotCommitted(NotFound, LookupError):
     """The job's transaction was rolled back or is still open, so there is nothing to wait for."""
 
 
-class RowRefused(Exception):
+class Unsent(Exception):
+    """A committed row has no job. The handles read the row itself instead."""
+
+    row: StoredRow
+
+
+class RowPending(Unsent, TimeoutError):
+    """No relay has sent a committed row yet."""
+
+
+class RowRefused(Unsent):
     """The cluster has refused a committed row, which stays in the outbox.
 
     Attributes:

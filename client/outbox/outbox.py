@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from os import PathLike
 from typing import Any, NamedTuple
 
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import Conflict
 from timeball.client.messages import JobCreated, RowResult, WorkflowCreated
+from timeball.client.messages.durations import either
 from timeball.client.outbox import adapters, table
 from timeball.client.outbox.adapters.base import Database, Engine
 from timeball.client.outbox.table import State, StoredRow, Table
@@ -47,7 +49,7 @@ class Outbox:
         database: A SQLAlchemy `Engine` or `AsyncEngine`, a PostgreSQL URL or connection string for
             psycopg 3, the path of a SQLite file, or a function that returns a new psycopg 3 or
             `sqlite3` connection.
-        keep_sent_ms: How long a sent row is kept, without its arguments, for its handle to find.
+        keep_sent: How long a sent row is kept, without its arguments, for its handle to find.
 
     Attributes:
         name: The database's name in messages.
@@ -57,11 +59,13 @@ class Outbox:
         self,
         database: Engine | str | PathLike[str] | Callable[[], Any] | Database,
         *,
-        keep_sent_ms: Duration = KEEP_SENT_MS,
+        keep_sent: timedelta | None = None,
+        keep_sent_ms: Duration | None = None,
     ) -> None:
         self.database = adapters.database(database)
         self.name = self.database.name
-        self.keep_sent_ms = duration_ms(keep_sent_ms, "keep_sent_ms")
+        keep = either("keep_sent", keep_sent, keep_sent_ms)
+        self.keep_sent_ms = KEEP_SENT_MS if keep is None else duration_ms(keep, "keep_sent_ms")
         if self.keep_sent_ms < 0:
             raise ValueError(f"keep_sent_ms must be at least 0, got {self.keep_sent_ms}")
 
@@ -93,7 +97,7 @@ class Outbox:
         """Wait until a row has been relayed, and return the cluster's ids for it.
 
         Args:
-            handle_id: The `job_id`, `execution_id` or `workflow_id` that an enqueue returned.
+            handle_id: The `id` of the handle that an enqueue returned.
             wait_ms: The longest wait; 0 only checks. Default: no limit.
 
         Raises:

@@ -27,6 +27,8 @@ _REPLACED = RowResult("refused", problem=errors.Conflict("a later change replace
 class ScheduleWriter(Writer):
     """A client for one `put_job` or `cancel`, which it writes to the outbox as this `change`."""
 
+    cancel = Client.cancel
+
     def __init__(self, connection: Borrowed, change: ScheduleChange) -> None:
         super().__init__(connection, ())
         self._schedule_change = change

@@ -12,7 +12,7 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import from_problem
 from timeball.client.messages import JobCreated, WorkflowCreated
 from timeball.client.outbox.adapters.base import Database, Link
-from timeball.client.outbox.errors import NotCommitted, RowRefused
+from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, Unsent
 from timeball.client.outbox.sender import Sender, log
 from timeball.client.outbox.table import StoredRow, Table, now_ms
 from timeball.client.transport import guards
@@ -74,16 +74,19 @@ def wait_for_row(
 
 def created_by(row: StoredRow) -> JobCreated | WorkflowCreated:
     """Return a row's job or workflow. Raises `RowRefused`, or TimeoutError if it is pending."""
+    error: Unsent
     if row.result is None:
-        raise TimeoutError(
+        error = RowPending(
             f"outbox row {row.key} has not been relayed yet; see `timeball outbox status`"
         )
-    if row.result.problem is not None:
-        raise RowRefused(row.key, from_problem(row.result.problem))
-    created = row.result.job or row.result.workflow
-    if created is None:
+    elif row.result.problem is not None:
+        error = RowRefused(row.key, from_problem(row.result.problem))
+    elif (created := row.result.job or row.result.workflow) is not None:
+        return created
+    else:
         raise ValueError(f"outbox row {row.key} has changed a schedule, and created nothing")
-    return created
+    error.row = row
+    raise error
 
 
 def _poll(database: Database, link: Link, key: str, wait_ms: int | None) -> StoredRow | None:

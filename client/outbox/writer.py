@@ -40,10 +40,11 @@ from timeball.client.transport.flow import Call
 
 T = TypeVar("T")
 
-_READS = ("wait", "execution", "wait_for_workflow", "workflow", "send_message")
+_CHANGES = ("send_message", "cancel", "cancel_workflow")
+_READS = ("wait", "execution", "job", "wait_for_workflow", "workflow", *_CHANGES)
 """What a handle calls. Each takes an id first."""
-_MESSAGE_WAIT_MS = 10_000
-"""How long a message waits for the relay to create its job."""
+_CHANGE_WAIT_MS = 10_000
+"""How long a message or a cancel waits for the relay to create its job."""
 _THREAD_WAIT_MS = 1_000
 """An async wait keeps a thread for at most this long after it was cancelled."""
 _LOOK_S = 5.0
@@ -213,7 +214,7 @@ class _Limit:
 
     def __init__(self, method: str, options: Mapping[str, Any]) -> None:
         self._options = options
-        default_ms = _MESSAGE_WAIT_MS if method == "send_message" else 0
+        default_ms = _CHANGE_WAIT_MS if method in _CHANGES else 0
         self._wait_ms = duration_ms(options.get("wait_ms", default_ms), "wait_ms")
         self._began_s = time.monotonic()
 

@@ -7,22 +7,25 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
-from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
+from timeball.client.api.job_keywords import JobKeywords, job_fields
 from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
+from timeball.client.messages.durations import with_ms_names
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
+from timeball.client.tasks.options import JobDurations, TaskOptions
 from timeball.client.times import Duration, caller_level
 from timeball.client.values.annotations import signature_of
 
@@ -31,20 +34,21 @@ R = TypeVar("R")
 
 
 class RunSettings(TypedDict, total=False):
-    """The arguments of `@task` that say how the function runs. `Task` takes each by this name."""
+    """The arguments of `@task` that say how the function runs, which `Task` takes one by one."""
 
     run_in: RunIn | None
     check_result: bool
     retry_on: RetryOn | None
+    soft_timeout: timedelta | None
     soft_timeout_ms: Duration | None
     sensitive: Sequence[str] | None
 
 
-class TaskDefaults(RunSettings, JobKeywords, total=False):
+class TaskDefaults(RunSettings, JobDurations, JobKeywords, total=False):
     """The arguments of `@task` for which an app can have defaults."""
 
 
-class TaskKeywords(RunSettings, CreateKeywords, total=False):
+class TaskKeywords(RunSettings, TaskOptions, total=False):
     """The arguments of `@app.task`, besides the task's names."""
 
 
@@ -63,7 +67,7 @@ class App(HookMethods):
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
             the client's own. In a blocking call it may await nothing except `call_next`.
         outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
-        **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout_ms`.
+        **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout`.
             `run_in` applies only to the functions that can run there, and each name in
             `sensitive` to those that take such an argument.
 
@@ -101,7 +105,8 @@ class App(HookMethods):
         self.create_middleware = tuple(create_middleware)
         self.outboxes = as_outboxes(outbox)
         allowed = [each for each in TaskDefaults.__annotations__ if each != "task"]
-        self._defaults = job_fields(_without_none(defaults), allowed, f"app {name!r}")
+        given = _without_none(with_ms_names(defaults, allowed))
+        self._defaults = job_fields(given, allowed, f"app {name!r}")
         self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
         self._tasks: dict[str, Task[..., Any]] = {}
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
@@ -148,7 +153,8 @@ class App(HookMethods):
             TypeError: The function cannot be a task, or an option is unknown.
             ValueError: Another task of the app has this name or one of the aliases.
         """
-        define = partial(self._define, name, aliases, options)
+        given = with_ms_names(options, TaskKeywords.__annotations__)
+        define = partial(self._define, name, aliases, given)
         return define if function is None else define(function)
 
     def _define(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -12,8 +13,8 @@ from timeball.client.api.client import Client
 from timeball.client.api.job_keywords import CreateKeywords
 from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.celery_names import TASK_ATTRIBUTES, explain_attributes
-from timeball.client.destination import refuse_other_use
-from timeball.client.errors import InvalidRequest
+from timeball.client.destination import refuse_other_use, wait_limit
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import RunIn, handling, is_async
 from timeball.client.handlers.hook_methods import HookMethods
@@ -23,7 +24,8 @@ from timeball.client.handlers.run_hooks import run_async, run_plain
 from timeball.client.headers import checked_headers
 from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import DeclaredJob, NewJob, NewStep, Recurring
+from timeball.client.messages import DeclaredJob, ExecutionView, NewJob, NewStep, Recurring
+from timeball.client.messages.durations import either
 from timeball.client.tasks.app_middleware import around_create, creator
 from timeball.client.tasks.arguments import Parameters, TypeHint
 from timeball.client.tasks.declared_job import (
@@ -38,20 +40,16 @@ from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.names import checked_aliases
 from timeball.client.tasks.options import (
     DECORATOR_ONLY,
+    CallOptions,
+    TaskOptions,
     check_debounce,
     check_schedule,
     checked_options,
     with_debounced_defaults,
+    with_start,
 )
 from timeball.client.tasks.result_type import ResultType
-from timeball.client.tasks.results import (
-    JobsOf,
-    SyncTaskJob,
-    TaskJob,
-    bind,
-    result_of,
-    wait_limit,
-)
+from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, bind, result_of
 from timeball.client.tasks.schedules import ScheduleMethods
 from timeball.client.tasks.step_arguments import (
     decode_with_parents,
@@ -165,18 +163,19 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         return self.options.get("queue", "default")
 
     def with_options(
-        self, *, headers: Mapping[str, str] | None = None, **options: Unpack[Options]
+        self, *, headers: Mapping[str, str] | None = None, **options: Unpack[CallOptions]
     ) -> Task[P, R]:
         """Return a copy with other job options: ``send.with_options(priority=9).enqueue(…)``.
 
-        `headers` are added to the task's: at most 32 strings, of 4 KiB together.
+        The job is due after `delay`, or at `run_at`. `headers` are added to the task's: at most
+        32 strings, of 4 KiB together.
         """
         check_debounce(options.get("debounce"), self._parameters.signature, self.name)
+        checked = checked_options(with_start(options), self.name, ["delay", "run_at", "headers"])
         if self._limits is not None:
-            self._limits.hard_timeout(options.get("timeout_ms"))
+            self._limits.hard_timeout(checked.get("timeout_ms"))
         changed: Task[P, R] = object.__new__(type(self))
         # The copy shares the handler, which a worker process imports by the original's name.
-        checked = checked_options(options, self.name, ["headers"])
         vars(changed).update(vars(self), options={**self.options, **checked})
         if headers is not None:
             merged = {**self.headers, **headers} if isinstance(headers, Mapping) else headers
@@ -311,7 +310,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
 
         Args:
             client: Any client of the cluster.
-            execution_id: The `execution_id` that `submit` returned.
+            execution_id: The `id` of the job.
             wait_ms: The longest wait; 0 only checks. Default: no limit.
 
         Raises:
@@ -319,10 +318,21 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
             TimeoutError: It did not finish within `wait_ms`. It keeps running.
             TypeError: The result would not arrive as it was returned, or does not match the
                 return annotation.
-            NotFound: The execution does not exist, or is no longer retained.
+            NotFound: The execution does not exist, is no longer retained, or is another task's.
         """
-        wait = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
-        return then(client, wait, partial(result_of, self.name, self._result_type))
+
+        def own_result(execution: ExecutionView) -> Any:
+            if execution.task not in ("", self.name, *self.aliases):
+                raise NotFound(f"task {self.name!r} has no job {execution_id!r}")
+            return result_of(self.name, self._result_type, execution)
+
+        poll = partial(client.wait, execution_id, wait_ms=wait_limit(wait_ms))
+        return then(client, poll, own_result)
+
+    def _result(self, client: Client | SyncClient, execution_id: str, *, wait_ms: Duration) -> Any:
+        """Like `result`, for a handle, whose job is known to be this task's."""
+        poll = partial(client.wait, execution_id, wait_ms=wait_ms)
+        return then(client, poll, partial(result_of, self.name, self._result_type))
 
     @overload
     def step(
@@ -402,7 +412,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         if isinstance(schedule, Recurring) and schedule is self.declared_options.get("schedule"):
             warn = partial(with_periodic_warning, self.name, is_declared)
             create = partial(then, client, create, warn)
-        return then(client, create, partial(bind, client, partial(self.result, client)))
+        return then(client, create, partial(bind, client, partial(self._result, client)))
 
     def _declarations(self, call: Envelope) -> list[DeclaredJob]:
         """Return what workers declare under each name, if this is that call on a schedule."""
@@ -502,9 +512,10 @@ def task(
     run_in: RunIn | None = None,
     check_result: bool = True,
     retry_on: RetryOn | None = None,
+    soft_timeout: timedelta | None = None,
     soft_timeout_ms: Duration | None = None,
     sensitive: Sequence[str] = (),
-    **options: Unpack[Options],
+    **options: Unpack[TaskOptions],
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
 
@@ -517,9 +528,10 @@ def task(
     run_in: RunIn | None = None,
     check_result: bool = True,
     retry_on: RetryOn | None = None,
+    soft_timeout: timedelta | None = None,
     soft_timeout_ms: Duration | None = None,
     sensitive: Sequence[str] = (),
-    **options: Unpack[Options],
+    **options: Unpack[TaskOptions],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
 
@@ -533,11 +545,12 @@ def task(
             even if that changes it.
         retry_on: Retry only these exception classes and their subclasses. Any other error of the
             function, except `RetryLater`, ends the job. Default: retry all.
-        soft_timeout_ms: Raise `SoftTimeout` inside the function after this long. It must be below
-            `timeout_ms`, which then defaults to 30 s more.
+        soft_timeout: Raise `SoftTimeout` inside the function after this long. It must be below
+            `timeout`, which then defaults to 30 s more.
         sensitive: The names of arguments to mask in lists, searches, logs, errors and exports.
             They are still stored as they are.
         **options: Defaults for the task's jobs: the arguments of `Client.create`, except `payload`.
+            `timeout`, `expires_after` and `cleanup_timeout` take a timedelta for the `…_ms` ones.
             With a recurring `schedule`, the task's workers keep one job that calls it.
 
     Raises:
@@ -548,10 +561,10 @@ def task(
         name=name,
         aliases=aliases,
         run_in=run_in,
-        options=options,
+        options=cast("Options", options),
         check_result=check_result,
         retry_on=retry_on,
-        soft_timeout_ms=soft_timeout_ms,
+        soft_timeout_ms=either("soft_timeout", soft_timeout, soft_timeout_ms),
         sensitive=sensitive,
     )
     return make if function is None else make(function)

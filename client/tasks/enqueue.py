@@ -6,9 +6,10 @@ from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
 from timeball.client import destination
+from timeball.client.api.sync_client import run_sync
 from timeball.client.messages import Recurring
 from timeball.client.outbox import adapters
-from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob
+from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
 from timeball.client.times import Duration
 
 P = ParamSpec("P")
@@ -29,7 +30,7 @@ class EnqueueMethods(Generic[P, R]):
         """Return a copy whose `enqueue` methods write to the outbox in a connection's transaction.
 
         The job exists if and only if that transaction commits. The cluster is not contacted, so the
-        ids in the result name the outbox row; `result` and `get_result` follow it to its job.
+        handle's `id` names the outbox row; the handle and `job` follow it to its job.
 
         Args:
             connection: A session or connection of SQLAlchemy, a connection of psycopg 3, `sqlite3`
@@ -90,6 +91,31 @@ class EnqueueMethods(Generic[P, R]):
     async def aenqueue_many(self, calls: Iterable[CallArguments], /) -> Any:
         """Like `enqueue_many`, for async code."""
         return await _once(self).submit_many(await self._client(), calls)
+
+    @overload
+    def job(self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /) -> SyncTaskJob[T]: ...
+    @overload
+    def job(self, job_id: str, /) -> SyncTaskJob[R]: ...
+    def job(self, job_id: str, /) -> Any:
+        """Return the handle of one of this task's jobs, given the `id` of an earlier handle.
+
+        As for a worker, a job is this task's if it has its name or an alias, and is in its queue.
+        Ids can be guessed, so check first that the user may see this job.
+
+        Raises:
+            NotFound: There is no such job, it is no longer retained, or it is another task's.
+        """
+        return run_sync(find_job(self, job_id, blocking=True))
+
+    @overload
+    async def ajob(
+        self: EnqueueMethods[P, Coroutine[Any, Any, T]], job_id: str, /
+    ) -> TaskJob[T]: ...
+    @overload
+    async def ajob(self, job_id: str, /) -> TaskJob[R]: ...
+    async def ajob(self, job_id: str, /) -> Any:
+        """Like `job`, for async code."""
+        return await find_job(self, job_id, blocking=False)
 
     @overload
     def get_result(

@@ -6,34 +6,70 @@ import inspect
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import date, timedelta
+from datetime import date, datetime, timedelta
 from functools import reduce
 from operator import getitem
-from typing import Any
+from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.suspension import LIKELY_SECONDS
-from timeball.client.messages import After, Debounce, Every, Retry
+from timeball.client.messages import After, At, Debounce, Every, Retry
+from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.times import ScheduleWarning, caller_level
 
 DECORATOR_ONLY = (
-    "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout_ms", "sensitive",
+    "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout", "soft_timeout_ms",
+    "sensitive",
 )  # fmt: skip
 """The arguments of `@task` that `with_options` cannot change."""
 
 
+class JobDurations(TypedDict, total=False):
+    """The plain names of a job's durations."""
+
+    timeout: timedelta | None
+    expires_after: timedelta | None
+    cleanup_timeout: timedelta | None
+
+
+class TaskOptions(JobDurations, CreateKeywords, total=False):
+    """The options of all jobs of a task."""
+
+
+class CallOptions(TaskOptions, total=False):
+    """The options of `with_options`."""
+
+    delay: timedelta | None
+    run_at: datetime | None
+
+
+def with_start(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace `delay` or `run_at` with a schedule. Raises TypeError."""
+    rest = dict(options)
+    delay: Any = either("delay", rest.pop("delay", None), None)
+    run_at = rest.pop("run_at", None)
+    if delay is None and run_at is None:
+        return rest
+    if sum(each is not None for each in (delay, run_at, rest.get("schedule"))) > 1:
+        raise TypeError("pass only one of delay, run_at and schedule")
+    if not isinstance(run_at, datetime | None):
+        raise TypeError(f"run_at takes a datetime with a time zone; got {run_at!r}")
+    return {**rest, "schedule": After(delay) if run_at is None else At(run_at)}
+
+
 def checked_options(options: Mapping[str, Any], task: str, others: Sequence[str]) -> dict[str, Any]:
-    """Return options with their tags as tuples. Raises TypeError for a mistake.
+    """Return options under their `…_ms` names, with tags as tuples. Raises TypeError.
 
     `others` are the caller's own keywords, which the error for an unknown one lists too.
     """
     caller = f"task {task!r}"
     for name in options.keys() & DECORATOR_ONLY:
         raise TypeError(f"{caller}: {name} applies to all of its jobs; set it in the decorator")
-    allowed = [*CreateKeywords.__annotations__, *others, *(options.keys() & {"request_id"})]
+    options = with_ms_names(options, CreateKeywords.__annotations__)
+    allowed = [*TaskOptions.__annotations__, *others, *(options.keys() & {"request_id"})]
     fields = job_fields(options, allowed, caller)
     _check_retry(options.get("retry"), caller)
     warn_if_seconds(options.get("schedule"), task)
@@ -78,15 +114,15 @@ def check_debounce(debounce: object, signature: inspect.Signature, task: str) ->
     if debounce is None:
         return
     if not isinstance(debounce, Debounce):
-        raise TypeError(f"task {task!r}: debounce takes Debounce(delay_ms=...), got {debounce!r}")
+        raise TypeError(f"task {task!r}: debounce takes Debounce(delay=...), got {debounce!r}")
     key: object = debounce.key
     if not isinstance(key, str):
         raise TypeError(
             f"task {task!r}: the debounce key must be a string, got {key!r}; write "
-            'Debounce(delay_ms=...), with per="name" for one run per value of an argument'
+            'Debounce(delay=...), with per="name" for one run per value of an argument'
         )
     if debounce.delay_ms is None:
-        raise TypeError(f"task {task!r}: Debounce needs delay_ms")
+        raise TypeError(f"task {task!r}: Debounce needs delay=timedelta(...)")
     parameters = signature.parameters
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return

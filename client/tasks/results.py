@@ -1,28 +1,38 @@
-"""`TaskJob`, which `Task.submit` returns, and how it waits for the task's result."""
+"""The handle of a task's job: its state, progress and result, and how a stored id finds it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, Self, SupportsIndex, TypeVar, overload
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, SupportsIndex, TypeVar, overload
 
 from msgspec.structs import astuple
 
+from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
-from timeball.client.api.sync_client import SyncClient
+from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
-from timeball.client.errors import from_problem
+from timeball.client.destination import finding_client, wait_limit
+from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
-    MAX_DELAY_MS,
     ExecutionView,
     JobCreated,
     MessageSent,
     ResultTypes,
 )
+from timeball.client.outbox.errors import RowPending, RowRefused, Unsent
 from timeball.client.times import Duration
 
 T_co = TypeVar("T_co", covariant=True)
 J = TypeVar("J", bound=JobCreated)
+
+JobState = Literal[
+    "scheduled", "running", "retry", "suspended", "succeeded", "dead", "cancelled", "skipped"
+]
+"""The state of a job. `scheduled` waits for its time or a worker, `retry` for another attempt."""
 
 Decode = Callable[[Any, ResultTypes | None], Any]
 """Converts a stored result to the task's return type."""
@@ -72,11 +82,6 @@ def result_of(task: str, decode: Decode, execution: ExecutionView) -> Any:
     return decode(execution.result, execution.result_types)
 
 
-def wait_limit(wait_ms: Duration | None) -> Duration:
-    """Return the `wait_ms` for `Client.wait`, which has no value for "no limit"."""
-    return MAX_DELAY_MS if wait_ms is None else wait_ms
-
-
 class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     """A `JobCreated` that remembers its task and client.
 
@@ -104,7 +109,12 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     def __copy__(self) -> Self:
         return self
 
-    def _read(self, wait_ms: Duration | None) -> Any:
+    @property
+    def id(self) -> str:
+        """The string to store. `Task.job`, the clients and the command line all take it."""
+        return self.execution_id or self.job_id
+
+    def _read(self, wait_ms: Duration) -> Any:
         if self.problem is not None:
             raise from_problem(self.problem)
         if not self.execution_id:
@@ -116,58 +126,150 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
             raise ValueError("this copy has no client: use task.result(client, execution_id)")
         return vars(self)["read"](self.execution_id, wait_ms=wait_ms)
 
-    def _send(self, name: str, value: Any, **options: Any) -> Any:
+    async def _call(self, method: str, /, **options: Any) -> Any:
         if self.problem is not None:
             raise from_problem(self.problem)
-        if not self.execution_id or vars(self).get("client") is None:
-            raise ValueError(
-                f"this handle of job {self.job_id} has no execution or no client: use "
-                "client.send_message(execution_id, name, value)"
-            )
-        return vars(self)["client"].send_message(
-            self.execution_id, name=name, value=value, **options
-        )
+        if vars(self).get("client") is None:
+            raise ValueError(f"this handle has no client: use task.job({self.id!r})")
+        return await invoke(vars(self)["client"], method, self.id, **options)
+
+    async def _state(self) -> JobState:
+        try:
+            execution: ExecutionView = await self._call("execution")
+        except RowPending:
+            return "scheduled"
+        except RowRefused:
+            return "dead"
+        if execution.state == "leased":  # a short task ends before it is marked as running
+            return "running"
+        return "suspended" if execution.waiting_for else execution.state
+
+    async def _progress(self) -> Any:
+        try:
+            leases = (await self._call("execution")).attempts
+        except Unsent:
+            return None
+        own = [each.progress for each in leases if each.attempt == leases[-1].attempt]
+        return next((each for each in reversed(own) if each is not None), None)
+
+    async def _cancel(self, force: bool) -> bool:
+        try:
+            return bool((await self._call("cancel", force=force)).status != "finished")
+        except RowRefused:
+            return False
+
+    async def _send(self, **message: Any) -> MessageSent:
+        sent: MessageSent = await self._call("send_message", **message)
+        return sent
 
 
 explain_attributes(_BoundJob, "job", JOB_ATTRIBUTES)
 
 
-class TaskJob(_BoundJob, Generic[T_co], frozen=True):
-    """A job that was submitted with a `Client`: a `JobCreated` that can wait for its result."""
-
-    async def result(self, *, wait_ms: Duration | None = None) -> T_co:
-        """Wait for the task to finish, through all retries; see `Task.result`."""
-        value: T_co = await self._read(wait_ms)
-        return value
-
-    async def send_message(
-        self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
-    ) -> MessageSent:
-        """Send a message for the task to receive; see `Client.send_message`."""
-        options = {"message_id": message_id, "value_type": value_type}
-        sent: MessageSent = await self._send(name, value, **options)
-        return sent
-
-
 class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
-    """A job that was submitted with a `SyncClient`: a `JobCreated` that can wait for its result."""
+    """The handle of a job, as `enqueue` and `Task.job` return it. Its methods block."""
 
-    def result(self, *, wait_ms: Duration | None = None) -> T_co:
-        """Wait for the task to finish, through all retries; see `Task.result`."""
-        value: T_co = self._read(wait_ms)
+    def state(self) -> JobState:
+        """Return the state now. The last four of `JobState` are final, unless it is replayed."""
+        return run_sync(self._state())
+
+    def progress(self) -> Any:
+        """Return what the latest attempt last passed to `progress`; None if nothing."""
+        return run_sync(self._progress())
+
+    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T_co:
+        """Wait for the task to finish, through all retries, and return its result.
+
+        Args:
+            wait: The longest wait; zero only checks. Default: no limit.
+
+        Raises:
+            TaskFailed: It is dead, cancelled or skipped.
+            TimeoutError: It did not finish within `wait`. It keeps running.
+        """
+        value: T_co = self._read(wait_limit(wait_ms, wait))
         return value
+
+    def cancel(self, *, force: bool = False) -> bool:
+        """Cancel the job, and interrupt it if it is running. Return False if it had already ended.
+
+        Args:
+            force: Skip or end the clean-up of a durable task.
+
+        Raises:
+            Conflict: It is one run of a schedule.
+            TimeoutError: It is in an outbox, and no worker has relayed it within 10 s.
+        """
+        return run_sync(self._cancel(force))
 
     def send_message(
         self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
     ) -> MessageSent:
         """Send a message for the task to receive; see `Client.send_message`."""
-        options = {"message_id": message_id, "value_type": value_type}
-        sent: MessageSent = self._send(name, value, **options)
-        return sent
+        return run_sync(
+            self._send(name=name, value=value, message_id=message_id, value_type=value_type)
+        )
+
+
+class TaskJob(_BoundJob, Generic[T_co], frozen=True):
+    """The handle of a job in async code, as `aenqueue` and `Task.ajob` return it."""
+
+    async def state(self) -> JobState:
+        """Like `SyncTaskJob.state`."""
+        return await self._state()
+
+    async def progress(self) -> Any:
+        """Like `SyncTaskJob.progress`."""
+        return await self._progress()
+
+    async def result(
+        self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
+    ) -> T_co:
+        """Like `SyncTaskJob.result`."""
+        value: T_co = await self._read(wait_limit(wait_ms, wait))
+        return value
+
+    async def cancel(self, *, force: bool = False) -> bool:
+        """Like `SyncTaskJob.cancel`."""
+        return await self._cancel(force)
+
+    async def send_message(
+        self, name: str, value: Any = None, *, message_id: str | None = None, value_type: Any = None
+    ) -> MessageSent:
+        """Like `SyncTaskJob.send_message`."""
+        return await self._send(
+            name=name, value=value, message_id=message_id, value_type=value_type
+        )
+
+
+async def find_job(task: Any, given: str, blocking: bool) -> Any:
+    """Return a handle; see `Task.job`. The error does not show whether another task has the id."""
+    with suppress(NotFound):
+        client = finding_client(given, task.app, blocking)
+        name, queue = await _owner(client, given)
+        if name in (task.name, *task.aliases) and queue == task.queue:
+            created = JobCreated("created", job_id_of(given), given)
+            return bind(client, partial(task._result, client), created)
+    raise NotFound(
+        f"task {task.name!r} has no job {given[:80]!r} in queue {task.queue!r}, or it is no longer "
+        "retained"
+    )
+
+
+async def _owner(client: Client | SyncClient, given: str) -> tuple[object, str]:
+    """Return a job's task and queue. The read is strong: another process may have created it."""
+    try:
+        execution = await invoke(client, "execution", given, consistency="strong")
+    except Unsent as unsent:
+        return unsent.row.name, unsent.row.queue
+    if execution.task:
+        return execution.task, execution.queue
+    payload = (await invoke(client, "job", given)).payload  # a long name, or a job from before 0.4
+    return payload.get("task") if isinstance(payload, dict) else None, execution.queue
 
 
 def bind(client: Client | SyncClient, read: Callable[..., Any], created: Any) -> Any:
-    """Give a `JobCreated`, or each in a list, a `result` method. A test double's value is kept."""
+    """Give a `JobCreated`, or each in a list, the methods of a handle. Keep a test double."""
     if isinstance(created, list):
         return [bind(client, read, each) for each in created]
     if not isinstance(created, JobCreated):

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Self
 from timeball.client.api.client import Client
 from timeball.client.api.environment import Environment
 from timeball.client.messages import MAX_INSTANT_MS
+from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware
 from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worker
 from timeball.client.testing.dormancy import Dormancy
@@ -69,8 +70,8 @@ class VirtualCluster:
         start: The initial virtual time.
         queues: The only queues that the cluster serves. Default: any queue.
         seed: Seeds all randomness, so that runs are reproducible.
-        patience_s: How long, in real seconds, virtual time stays frozen for a handler in a thread
-            or process, or for an `elsewhere` block.
+        patience: How long, in real time, virtual time stays frozen for a handler in a thread or
+            process, or for an `elsewhere` block. Default: 5 s. `patience_s` takes it in seconds.
 
     Raises:
         RuntimeError: The event loop is not asyncio's own (uvloop), or already has a cluster.
@@ -86,8 +87,12 @@ class VirtualCluster:
         start: Instant = START,
         queues: Sequence[str] | None = None,
         seed: int = 0,
-        patience_s: float = 5.0,
+        patience: timedelta | None = None,
+        patience_s: float | None = None,
     ) -> None:
+        if isinstance(given := either("patience", patience, patience_s, "patience_s"), timedelta):
+            given = given.total_seconds()
+        patience_s = 5.0 if given is None else given
         if patience_s < 0:
             raise ValueError(f"patience_s must be at least 0, got {patience_s}")
         self._start_ms = instant_ms(start, "start")
@@ -221,7 +226,7 @@ class VirtualCluster:
     def elsewhere(self) -> AbstractContextManager[None]:
         """Freeze virtual time during a block that waits for real I/O, such as a database.
 
-        Time resumes after at most `patience_s` real seconds.
+        Time resumes after at most `patience`, in real time.
         """
         return self._parts()[0].elsewhere()
 

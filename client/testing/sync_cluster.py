@@ -45,9 +45,12 @@ class SyncVirtualCluster:
         start: Instant = START,
         queues: Sequence[str] | None = None,
         seed: int = 0,
-        patience_s: float = 5.0,
+        patience: timedelta | None = None,
+        patience_s: float | None = None,
     ) -> None:
-        self._cluster = VirtualCluster(start=start, queues=queues, seed=seed, patience_s=patience_s)
+        self._cluster = VirtualCluster(
+            start=start, queues=queues, seed=seed, patience=patience, patience_s=patience_s
+        )
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)
         self._loop = SteppedLoop()

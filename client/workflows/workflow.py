@@ -6,22 +6,26 @@ import contextlib
 import copy
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from timeball.client import destination
 from timeball.client.api.client import Client
-from timeball.client.api.sync_client import SyncClient, run_sync, then
-from timeball.client.errors import NotFound
+from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
+from timeball.client.errors import Conflict, NotFound
 from timeball.client.hooks.enqueue import needs_preparing, send_prepared
 from timeball.client.messages import (
-    MAX_DELAY_MS,
+    ENDED,
+    MessageSent,
     NewStep,
     StepView,
     WorkflowCreated,
+    WorkflowState,
     WorkflowSummary,
 )
 from timeball.client.outbox import adapters
+from timeball.client.outbox.errors import RowPending, RowRefused, Unsent
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
@@ -66,24 +70,122 @@ class _Run:
     workflow_id: str
     status: Literal["created", "duplicate"]
     _read: Callable[..., Any] = field(repr=False, compare=False)
+    _client: Any = field(default=None, repr=False, compare=False)
 
+    @property
+    def id(self) -> str:
+        """The string to store. `Workflow.job` takes it."""
+        return self.workflow_id
 
-class WorkflowRun(_Run, Generic[T_co]):
-    """A workflow that was submitted with a `Client`: its `workflow_id`, `status` and result."""
+    async def _call(self, method: str, /, **options: Any) -> Any:
+        if self._client is None:
+            raise ValueError(f"this handle has no client: use workflow.job({self.id!r})")
+        return await invoke(self._client, method, self.id, **options)
 
-    async def result(self, *, wait_ms: Duration | None = None) -> T_co:
-        """Wait for the workflow to end; see `Workflow.result`."""
-        value: T_co = await self._read(self.workflow_id, wait_ms=wait_ms)
-        return value
+    async def _state(self) -> WorkflowState:
+        try:
+            summary: WorkflowSummary = await self._call("workflow", max_steps=0)
+        except RowPending:
+            return "running"
+        except RowRefused:
+            return "failed"
+        return summary.state
+
+    async def _progress(self) -> dict[str, int] | None:
+        try:
+            counts = (await self._call("workflow", max_steps=0)).step_counts
+        except Unsent:
+            return None
+        return {"done": sum(counts.get(each, 0) for each in ENDED), "total": sum(counts.values())}
+
+    async def _cancel(self, force: bool) -> bool:
+        try:
+            return bool((await self._call("cancel_workflow", force=force)).status == "changed")
+        except RowRefused:
+            return False
+
+    async def _send(self, step: str, **message: Any) -> MessageSent:
+        found = (await self._call("workflow", step=step)).steps.get(step)
+        if found is None:
+            raise NotFound(f"workflow {self.id} has no step {step!r}")
+        if found.execution_id is None:
+            raise Conflict(f"step {step!r} is {found.state}, so it has no job to receive a message")
+        sent: MessageSent = await invoke(
+            self._client, "send_message", found.execution_id, **message
+        )
+        return sent
 
 
 class SyncWorkflowRun(_Run, Generic[T_co]):
-    """A workflow that was submitted with a `SyncClient`: its `workflow_id`, `status` and result."""
+    """The handle of a workflow's run, as `enqueue` and `job` return it. Its methods block."""
 
-    def result(self, *, wait_ms: Duration | None = None) -> T_co:
-        """Wait for the workflow to end; see `Workflow.result`."""
-        value: T_co = self._read(self.workflow_id, wait_ms=wait_ms)
+    def state(self) -> WorkflowState:
+        """Return the state now."""
+        return run_sync(self._state())
+
+    def progress(self) -> dict[str, int] | None:
+        """Return the numbers of steps as `done` and `total`; None while it is in an outbox."""
+        return run_sync(self._progress())
+
+    def result(self, *, wait: timedelta | None = None, wait_ms: Duration | None = None) -> T_co:
+        """Wait for at most `wait`, or without a limit. Raises as `Workflow.result` does."""
+        value: T_co = self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
         return value
+
+    def cancel(self, *, force: bool = False) -> bool:
+        """Cancel it as `Client.cancel_workflow` does. Return False if that changed nothing."""
+        return run_sync(self._cancel(force))
+
+    def send_message(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        step: str,
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> MessageSent:
+        """Send a message to the step with this name. Raises `Conflict` until it has a job."""
+        return run_sync(
+            self._send(step, name=name, value=value, message_id=message_id, value_type=value_type)
+        )
+
+
+class WorkflowRun(_Run, Generic[T_co]):
+    """The handle of a workflow's run in async code, as `aenqueue` and `ajob` return it."""
+
+    async def state(self) -> WorkflowState:
+        """Like `SyncWorkflowRun.state`."""
+        return await self._state()
+
+    async def progress(self) -> dict[str, int] | None:
+        """Like `SyncWorkflowRun.progress`."""
+        return await self._progress()
+
+    async def result(
+        self, *, wait: timedelta | None = None, wait_ms: Duration | None = None
+    ) -> T_co:
+        """Like `SyncWorkflowRun.result`."""
+        value: T_co = await self._read(self.id, wait_ms=destination.wait_limit(wait_ms, wait))
+        return value
+
+    async def cancel(self, *, force: bool = False) -> bool:
+        """Like `SyncWorkflowRun.cancel`."""
+        return await self._cancel(force)
+
+    async def send_message(
+        self,
+        name: str,
+        value: Any = None,
+        *,
+        step: str,
+        message_id: str | None = None,
+        value_type: Any = None,
+    ) -> MessageSent:
+        """Like `SyncWorkflowRun.send_message`."""
+        return await self._send(
+            step, name=name, value=value, message_id=message_id, value_type=value_type
+        )
 
 
 class Workflow(Generic[T_co]):
@@ -143,6 +245,46 @@ class Workflow(Generic[T_co]):
         client = await destination.enqueuing_client(self._connection, self._app)
         return await self.submit(client, idempotency_key=idempotency_key)
 
+    def job(self, workflow_id: str, /) -> SyncWorkflowRun[T_co]:
+        """Return the handle of a run, given the `id` of an earlier handle.
+
+        The run must have this workflow's name and result step; its arguments may differ. Ids can
+        be guessed, so check first that the user may see this run.
+
+        Raises:
+            NotFound: There is no such run, it is no longer retained, or it is another workflow's.
+            ValueError: This workflow has no name.
+        """
+        client = run_sync(self._find(workflow_id, blocking=True))
+        return SyncWorkflowRun(workflow_id, "created", partial(self.result, client), client)
+
+    async def ajob(self, workflow_id: str, /) -> WorkflowRun[T_co]:
+        """Like `job`, for async code."""
+        client = await self._find(workflow_id, blocking=False)
+        return WorkflowRun(workflow_id, "created", partial(self.result, client), client)
+
+    async def _find(self, given: str, blocking: bool) -> Any:
+        """Return the client for a run's handle. Raises as `job` does."""
+        if not self.name:
+            raise ValueError("only a name tells this workflow's runs from others: pass name=...")
+        step = self._results[0][0] if self._results else next(iter(self._calls))
+        own = self._calls[step].task
+        with contextlib.suppress(NotFound):
+            client = destination.finding_client(given, self._app, blocking)
+            try:
+                run = await invoke(client, "workflow", given, step=step, consistency="strong")
+            except Unsent as unsent:
+                is_own = unsent.row.name == self.name
+            else:
+                found = run.steps.get(step)
+                is_own = run.name == self.name and found and found.queue == own.queue
+                is_own = is_own and found.task in (own.name, *own.aliases)
+            if is_own:
+                return client
+        raise NotFound(
+            f"workflow {self.name!r} has no run {given[:80]!r}, or it is no longer retained"
+        )
+
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Wait for a run and return its result: `result` with the current client."""
         return self.result(
@@ -170,7 +312,7 @@ class Workflow(Generic[T_co]):
 
         def run(created: WorkflowCreated) -> _Run:
             kind = WorkflowRun if isinstance(client, Client) else SyncWorkflowRun
-            return kind(created.workflow_id, created.status, partial(self.result, client))
+            return kind(created.workflow_id, created.status, partial(self.result, client), client)
 
         def create(steps: dict[str, NewStep]) -> Any:
             return client.create_workflow(steps, name=self.name, idempotency_key=idempotency_key)
@@ -207,20 +349,22 @@ class Workflow(Generic[T_co]):
             TimeoutError: It did not end within `wait_ms`. It keeps running.
             NotFound: The workflow does not exist, or is no longer retained.
         """
-        wait_ms = MAX_DELAY_MS if wait_ms is None else wait_ms
+        wait_ms = destination.wait_limit(wait_ms)
         if isinstance(client, Client):
-            return self._result(_Calls(client), workflow_id, wait_ms)
-        return run_sync(self._result(_Calls(client), workflow_id, wait_ms))
+            return self._result(client, workflow_id, wait_ms)
+        return run_sync(self._result(client, workflow_id, wait_ms))
 
-    async def _result(self, call: _Calls, workflow_id: str, wait_ms: Duration) -> Any:
-        summary = await call(call.client.wait_for_workflow, workflow_id, wait_ms=wait_ms)
+    async def _result(
+        self, client: Client | SyncClient, workflow_id: str, wait_ms: Duration
+    ) -> Any:
+        summary = await invoke(client, "wait_for_workflow", workflow_id, wait_ms=wait_ms)
         if summary.state == "running":
             counts = ", ".join(f"{n} {state}" for state, n in summary.step_counts.items())
             raise TimeoutError(f"{_describe(summary)} has not ended; its steps: {counts}")
         if summary.state != "succeeded":
-            raise await _failure(call, summary)
+            raise await _failure(client, summary)
         only = None if self._is_group else self._results[0][0]
-        steps = (await call(call.client.workflow, workflow_id, step=only)).steps
+        steps = (await invoke(client, "workflow", workflow_id, step=only)).steps
         values = []
         for name, decode in self._results:
             if name not in steps:
@@ -231,27 +375,16 @@ class Workflow(Generic[T_co]):
         return values if self._is_group else values[0]
 
 
-class _Calls:
-    """Awaits a method of either client. With a `SyncClient` it never suspends."""
-
-    def __init__(self, client: Client | SyncClient) -> None:
-        self.client = client
-
-    async def __call__(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        value = method(*args, **kwargs)
-        return await value if isinstance(self.client, Client) else value
-
-
-async def _failure(call: _Calls, summary: WorkflowSummary) -> WorkflowFailed:
+async def _failure(client: Client | SyncClient, summary: WorkflowSummary) -> WorkflowFailed:
     state = next((each for each in ("dead", "cancelled") if each in summary.step_counts), "skipped")
-    view = await call(
-        call.client.workflow, summary.workflow_id, state=state, max_steps=_MAX_FAILURES
+    view = await invoke(
+        client, "workflow", summary.workflow_id, state=state, max_steps=_MAX_FAILURES
     )
     traceback = ""
     first = next(iter(view.steps.values()), None)
     if first is not None and first.error and first.execution_id:
         with contextlib.suppress(NotFound):  # its dead letter was purged
-            attempts = (await call(call.client.execution, first.execution_id)).attempts
+            attempts = (await invoke(client, "execution", first.execution_id)).attempts
             traceback = next((each.backtrace for each in reversed(attempts) if each.backtrace), "")
     return WorkflowFailed(summary, view.steps, traceback)
 

@@ -27,6 +27,8 @@ PUBLIC_MODULES = (
     "timeball.client.sentry",
     "timeball.client.testing",
     "timeball.wheel",
+    "timeball",
+    "timeball.testing",
 )
 PROTOCOLS = {
     *("__call__", "__enter__", "__exit__", "__aenter__", "__aexit__"),

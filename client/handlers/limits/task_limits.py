@@ -42,8 +42,8 @@ class TaskLimits:
             return self._soft_ms + CLEANUP_MS
         if (hard_ms := duration_ms(timeout_ms, "timeout_ms")) <= self._soft_ms:
             raise ValueError(
-                f"task {self._task!r}: soft_timeout_ms ({self._soft_ms}) must be below timeout_ms "
-                f"({hard_ms}), so that the task has time to clean up"
+                f"task {self._task!r}: the soft timeout ({self._soft_ms} ms) must be below the "
+                f"timeout ({hard_ms} ms), so that the task has time to clean up"
             )
         return timeout_ms
 

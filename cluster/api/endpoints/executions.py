@@ -22,7 +22,12 @@ from timeball.cluster.api.archive.lookups import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_execution_id, encode_execution_id
+from timeball.cluster.api.encoding.ids import (
+    MAX_DIGITS,
+    decode_execution_id,
+    decode_job_id,
+    encode_execution_id,
+)
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
@@ -205,6 +210,8 @@ async def get_execution(call: Call) -> HandlerResult:
 
 async def require_execution(call: Call, text: str) -> Execution:
     """Return the execution with this id, from memory or the archive. Raises NotFound."""
+    if len(text) <= MAX_DIGITS and text.isascii() and text.isdigit():
+        raise await _point_to_execution(call, text)
     try:
         job_id, nominal_ms = decode_execution_id(text)
     except ValueError:
@@ -220,6 +227,19 @@ async def require_execution(call: Call, text: str) -> Execution:
     error = NotFound.at("execution_id", detail)
     error.replaced_by = new_id
     raise error
+
+
+async def _point_to_execution(call: Call, text: str) -> NotFound:
+    """Return the error for a job's id. It names a one-time job's execution, for clients to read."""
+    job = await find_job(call, decode_job_id(text))
+    if job is not None and job.recurrence is None:
+        executions, _ = await required(with_archived(call, job, None, 1))
+        if executions:
+            execution_id = encode_execution_id(str(job.id), executions[0].nominal_ms)
+            error = NotFound.at("execution_id", f"{text} is the id of a job: use {execution_id}")
+            error.replaced_by = execution_id
+            return error
+    return no_such_execution(text)
 
 
 async def _find_successor(call: Call, job_id: int, nominal_ms: int) -> Execution | None:

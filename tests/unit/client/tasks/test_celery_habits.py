@@ -31,7 +31,7 @@ send = task(plain)
         ({"bind": True}, "unknown option 'bind'; remove it"),
         ({"max_retries": 3}, "use retry=Retry(max_attempts="),
         ({"autoretry_for": (OSError,)}, "use @task(retry_on="),
-        ({"soft_timeout": 5}, "did you mean 'soft_timeout_ms'"),
+        ({"soft_timout": 5}, "did you mean 'soft_timeout'"),
         ({"retry": 3}, "retry takes Retry(max_attempts=...), got 3"),
         ({"retry": Retry(max_attempts=None)}, "retries cannot be unlimited"),
         ({"schedule": 3600}, "schedule takes Every("),
@@ -46,7 +46,7 @@ def test_wrong_option_is_refused_when_the_task_is_defined(options, message):
 
 
 @pytest.mark.parametrize(
-    ("option", "message"), [("countdown", "schedule=After"), ("retry_on", "in the decorator")]
+    ("option", "message"), [("countdown", "delay=timedelta"), ("retry_on", "in the decorator")]
 )
 def test_wrong_option_of_one_job_names_the_right_form(option, message):
     with pytest.raises(TypeError, match=message):
@@ -54,7 +54,7 @@ def test_wrong_option_of_one_job_names_the_right_form(option, message):
 
 
 def test_countdown_among_the_arguments_names_the_right_form():
-    with pytest.raises(TypeError, match=r"for countdown, use with_options\(schedule=After"):
+    with pytest.raises(TypeError, match=r"for countdown, use with_options\(delay="):
         send.envelope("ann", countdown=5)
 
 
@@ -66,7 +66,7 @@ def test_celery_attributes_are_missing_and_name_the_right_form(timeball_recordin
         (send, "s", "step("),
         (send, "retry", "RetryLater("),
         (job, "get", "result("),
-        (job, "id", "execution_id"),
+        (job, "ready", "state("),
         (job, "revoke", "cancel("),
     ]:
         with pytest.raises(AttributeError, match=f"has no '{name}': .*{re.escape(form)}"):

@@ -78,7 +78,7 @@ async def test_invalid_arguments_are_retried_despite_retry_on():
         ({"retry_on": (OSError(),)}, "takes exception classes"),
         ({"soft_timeout_ms": "1s"}, "expected milliseconds"),
         ({"soft_timeout_ms": 0}, "at least 1"),
-        ({"soft_timeout_ms": 50, "timeout_ms": 50}, "must be below timeout_ms"),
+        ({"soft_timeout_ms": 50, "timeout_ms": 50}, "must be below the timeout"),
     ],
 )
 def test_invalid_limits_are_rejected(options, message):
@@ -89,7 +89,7 @@ def test_invalid_limits_are_rejected(options, message):
 def test_a_soft_timeout_alone_gets_a_hard_one_that_cannot_be_set_below_it():
     work = task(soft_timeout_ms=1_000)(lambda: None)
     assert work.options["timeout_ms"] == 31_000
-    with pytest.raises(ValueError, match="must be below timeout_ms"):
+    with pytest.raises(ValueError, match="must be below the timeout"):
         work.with_options(timeout_ms=500)
 
 

@@ -1,0 +1,60 @@
+"""The plain names of durations, such as `timeout` for `timeout_ms`. They take only a timedelta.
+
+A plain name is replaced where it is written, so all other code knows only the `…_ms` names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+T = TypeVar("T")
+
+_IRREGULAR = {"initial_delay": "initial_ms", "max_delay": "max_ms"}
+"""Any other plain name is the `…_ms` name without that suffix."""
+
+
+def either(name: str, plain: timedelta | None, other: T, other_name: str = "") -> timedelta | T:
+    """Return a duration that was given under its plain name or under its other one.
+
+    None means that it was not given. Raises TypeError for both, or a plain one of another type.
+    """
+    if plain is None:
+        return other
+    if other is not None:
+        raise TypeError(f"pass either {name} or {other_name or name + '_ms'}, not both")
+    if not isinstance(plain, timedelta):
+        example = plain if isinstance(plain, int | float) else 30
+        raise TypeError(
+            f"{name} takes a timedelta, such as timedelta(seconds={example}); got {plain!r}"
+        )
+    return plain
+
+
+def with_ms_names(keywords: Mapping[str, Any], known: Collection[str]) -> dict[str, Any]:
+    """Replace each plain name whose `…_ms` name is `known`. Raises as `either` does."""
+    renamed = dict(keywords)
+    for name, value in keywords.items():
+        if (ms_name := _IRREGULAR.get(name, name + "_ms")) not in known:
+            continue
+        del renamed[name]
+        other = keywords.get(ms_name)
+        if name != "delays":
+            renamed[ms_name] = either(name, value, other, ms_name)
+        elif isinstance(value, list | tuple) and None not in value:
+            renamed[ms_name] = tuple(either(name, each, other) for each in value)
+        else:
+            raise TypeError(f"delays takes a list of timedeltas; got {value!r}")
+    return renamed
+
+
+class PlainDurations(msgspec.StructMeta):
+    """The metaclass of messages whose constructors also take the plain names of their fields."""
+
+    if not TYPE_CHECKING:  # type checkers read the `__init__` stub of each class
+
+        def __call__(cls, *args, **keywords):  # noqa: N805 - this is a metaclass
+            return super().__call__(*args, **with_ms_names(keywords, cls.__struct_fields__))

@@ -1,0 +1,66 @@
+"""The id of a job in an outbox is valid from the commit on."""
+
+from datetime import timedelta
+
+import pytest
+
+from timeball import NotFound, Workflow
+from timeball.client import RowRefused, Worker
+from timeball.client.outbox import waiting, writer
+
+
+@pytest.fixture
+def no_relay(monkeypatch):
+    """Rows stay pending until the test relays them, as they do without a test cluster."""
+    monkeypatch.setattr(waiting, "is_test_cluster", lambda: False)
+    monkeypatch.setattr(writer, "_CHANGE_WAIT_MS", 0)
+
+
+def test_id_is_valid_before_and_after_the_relay(shop, no_relay):
+    job = shop.send.job(shop.commit(7).id)
+    assert (job.state(), job.progress()) == ("scheduled", None)
+    with pytest.raises(TimeoutError, match="not been relayed"):
+        job.cancel()
+    shop.outbox.relay()
+    with shop.cluster.working(lambda client: Worker(client, tasks=shop.app)):
+        assert shop.send.job(job.id).result(wait=timedelta(seconds=5)) == 7
+    assert job.state() == "succeeded"
+
+
+def test_job_and_workflow_are_cancelled_by_their_stored_ids(shop):
+    flow = Workflow(shop.send.step(1), name="flow")
+    with shop.connection:
+        run = flow.using(shop.connection).enqueue()
+    for handle in (shop.send.job(shop.commit(1).id), flow.job(run.id)):
+        assert (handle.cancel(), handle.state()) == (True, "cancelled")
+
+
+def test_id_is_not_found_after_a_rollback(shop):
+    job = shop.send.using(shop.connection).enqueue(1)
+    shop.connection.rollback()
+    for call in (job.state, job.progress, job.cancel, job.result, lambda: shop.send.job(job.id)):
+        with pytest.raises(NotFound):
+            call()
+
+
+def test_refused_row_is_dead(shop):
+    unserved = shop.send.with_options(queue="unserved")
+    job = unserved.job(shop.commit(1, queue="unserved").id)
+    assert (job.state(), job.progress(), job.cancel()) == ("dead", None, False)
+    with pytest.raises(RowRefused):
+        job.result()
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_row_of_other_work_gives_no_handle(shop, no_relay, is_relayed):
+    other = shop.app.task(name="other")(shop.send.function)
+    flow = Workflow(shop.send.step(1), name="flow")
+    with shop.connection:
+        job, run = other.using(shop.connection).enqueue(1), flow.using(shop.connection).enqueue()
+    assert (flow.job(run.id).state(), run.progress()) == ("running", None)
+    if is_relayed:
+        shop.outbox.relay()
+    for owner in (shop.send, Workflow(shop.send.step(1), name="another")):
+        for each in (job.id, run.id, shop.commit(1, queue="bills").id):
+            with pytest.raises(NotFound):
+                owner.job(each)
