@@ -9,7 +9,7 @@ from typing import Any
 from sitegen.markdown import table
 from timeball.cluster.api.openapi import build
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import Endpoint
+from timeball.cluster.api.spec import Endpoint, Reply
 
 Schema = dict[str, Any]
 
@@ -62,10 +62,7 @@ class Reference:
             for x in operation.get("parameters", ())
             if x["name"] not in READ_PARAMETERS
         ]
-        replies = [
-            (str(status), _link(x.message.__name__) if x.message else x.media_type, x.description)
-            for status, x in endpoint.replies.items()
-        ]
+        replies = [_reply(status, reply) for status, reply in endpoint.replies.items()]
         problems = sorted(f"{x.status} `{x.kind.code}`" for x in endpoint.problems)
         body = "Body" if endpoint.body_required else "Optional body"
         parts = [
@@ -74,7 +71,7 @@ class Reference:
             operation["description"],
             f"{body}: {_link(endpoint.body.__name__)}." if endpoint.body else "",
             table(("parameter", "in", "type", "default", "meaning"), parameters),
-            table(("status", "response", "meaning"), replies),
+            table(("status", "response", "headers", "meaning"), replies),
             f"[Problems](../protocol.md#problems): {', '.join(problems)}." if problems else "",
         ]
         return "\n\n".join(filter(None, parts))
@@ -86,6 +83,11 @@ def _file(title: str) -> str:
 
 def _link(message: str) -> str:
     return f"[`{message}`]({MESSAGES}#{message.lower()})"
+
+
+def _reply(status: int, reply: Reply) -> tuple[str, ...]:
+    content = _link(reply.message.__name__) if reply.message else reply.media_type
+    return str(status), content, ", ".join(reply.headers), reply.description
 
 
 def _message(name: str, schema: Schema) -> str:
@@ -111,7 +113,8 @@ def _type(schema: Schema) -> str:
         kind = f"{kind} of {_type(content)}"
     for low, high, unit in BOUNDS:
         if high in schema:
-            return f"{kind} ({schema.get(low, 0):,} to {schema[high]:,}{unit})"
+            start = f"{schema[low]:,}" if low in schema else "up"
+            return f"{kind} ({start} to {schema[high]:,}{unit})"
     return str(kind)
 
 
