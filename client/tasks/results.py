@@ -155,7 +155,9 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
     async def _cancel(self, force: bool) -> bool:
         try:
             return bool((await self._call("cancel", force=force)).status != "finished")
-        except RowRefused:
+        except (NotFound, RowRefused):  # a job in the archive can only be read
+            if await self._state() not in ENDED:
+                raise
             return False
 
     async def _send(self, **message: Any) -> MessageSent:

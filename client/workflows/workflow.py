@@ -101,7 +101,9 @@ class _Run:
     async def _cancel(self, force: bool) -> bool:
         try:
             return bool((await self._call("cancel_workflow", force=force)).status == "changed")
-        except RowRefused:
+        except (NotFound, RowRefused):  # a workflow in the archive can only be read
+            if await self._state() == "running":
+                raise
             return False
 
     async def _send(self, step: str, **message: Any) -> MessageSent:
