@@ -22,6 +22,8 @@ the current request, and reacts to the response.
 | 0.11.0 | `drop` in a suspension | omits it | `ReportFallback` |
 | 0.11.0 | `call_hash` in a checkpoint | omits it | `NewerField` in `durable.batch_writer` |
 | 0.11.0 | `drop` in a checkpoint | says so in its error | `needing_durable_tasks` |
+| 0.12.0 | declared queues | reports them as refused | `api.queues` |
+| 0.12.0 | a worker's cancellations | learns of them by heartbeat | `worker.heartbeats` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

@@ -17,7 +17,7 @@ from functools import partial
 
 from timeball.cluster import derived
 from timeball.cluster.api import openapi
-from timeball.cluster.api.completion_waiters import CompletionWaiters
+from timeball.cluster.api.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.proposals import Proposals
 from timeball.cluster.api.services import Services
@@ -149,6 +149,8 @@ class RaftGroup(Observer):
         observe(derived.EVENTS, self.event_log)
         self.completion_waiters = CompletionWaiters()
         observe(derived.WAITERS, self.completion_waiters)
+        self.cancel_waiters = CancelWaiters()
+        observe(derived.WAITERS, self.cancel_waiters)
         self.archive = self._build_archive(archive, clock, guarded_clock.now_ms)
         self._check_level = level_check(self.state, self.consensus)
         self.commit = GroupCommit(
@@ -208,6 +210,7 @@ class RaftGroup(Observer):
             catch_up=catch_up,
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
+            cancel_waiters=self.cancel_waiters,
             dispatcher=self.dispatcher,
             propose=Proposals(self.commit, clock, metrics.commit.observe_ms).propose,
             take_snapshot=self.consensus.take_snapshot,
@@ -310,6 +313,7 @@ class RaftGroup(Observer):
         """End the event streams and the requests that wait for a completion."""
         self.event_log.close()
         self.completion_waiters.close()
+        self.cancel_waiters.close()
 
     # --- called by consensus -----------------------------------------------------------------
 

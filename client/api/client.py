@@ -23,7 +23,7 @@ from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.notifications import NotificationCalls
 from timeball.client.api.outbox import OutboxCalls
-from timeball.client.api.queues import QueueCalls
+from timeball.client.api.queues import QueueCalls, warn_of_queue
 from timeball.client.api.replayable import replayable
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
@@ -195,6 +195,16 @@ class Client(
         return await chain(self._middleware, partial(self._create_one, request_id))(job)
 
     async def _create_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
+        created = await self._send_one(request_id, job)
+        if created.queue_lacks:
+            self._warn_of(job.queue, created.queue_lacks)
+        return created
+
+    def _warn_of(self, queue: str, lacks: tuple[str, ...]) -> None:
+        is_real = self.direct_urls and self._route is self._own  # a test need not run a worker
+        warn_of_queue(queue, lacks if is_real else set(lacks) - {"worker"})
+
+    async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:
         if job.idempotency_key is not None:
             job = ignoring_headers(job)
         body = encode_request(job)
@@ -230,6 +240,9 @@ class Client(
                         f"indexes in this error are relative to jobs[{len(results)}]."
                     )
                 raise
+        for job, created in zip(jobs, results, strict=False):
+            if created.queue_lacks:
+                self._warn_of(job.queue, created.queue_lacks)
         return results
 
     async def _create_batch(self, jobs: msgspec.Raw) -> list[messages.JobCreated]:

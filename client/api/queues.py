@@ -1,15 +1,44 @@
-"""Client methods that read and configure queues."""
+"""Client methods that read and configure queues, and warnings about what a queue lacks."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import logging
+from collections.abc import AsyncIterator, Iterable
 
 from msgspec import UNSET, UnsetType
 
 from timeball.client import messages
 from timeball.client.api.base import BaseClient, segment
+from timeball.client.errors import MethodNotAllowed
 from timeball.client.messages import Consistency, QueueState, RateLimit
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.times import caller_level
+from timeball.client.transport.flow import Call, Repeat, encode_request
+
+_WARNINGS = {
+    "worker": "no worker has ever served queue %(queue)r, so this job waits: check the name, or "
+    "start a worker for it",
+    "key_limit": "concurrency_key limits nothing in queue %(queue)r: declare "
+    "app.queue(%(queue)r, max_concurrency_per_key=1)",
+}
+_MAX_WARNINGS = 1_000
+_warned: set[tuple[str, str]] = set()
+"""The queues and causes that this process does not warn of again."""
+
+
+def expect_key_limit(queue: str) -> None:
+    """Do not warn that a queue lacks a limit per key: a worker will apply one."""
+    _warned.add((queue, "key_limit"))
+
+
+def warn_of_queue(queue: str, lacks: Iterable[str]) -> None:
+    """Log each cause once, with the caller's line. The job exists, so nothing may be raised."""
+    for cause in lacks:
+        if cause in _WARNINGS and (queue, cause) not in _warned and len(_warned) < _MAX_WARNINGS:
+            _warned.add((queue, cause))
+            log, level = logging.getLogger("timeball.client"), caller_level()
+            file, line, *_ = log.findCaller(stacklevel=level)
+            details = {"queue": queue, "file": file, "line": line}
+            log.warning("%(file)s:%(line)d: " + _WARNINGS[cause], details, stacklevel=level)
 
 
 class QueueCalls(BaseClient):
@@ -92,6 +121,19 @@ class QueueCalls(BaseClient):
             max_bytes=max_bytes,
         )
         return await self._configure("PATCH", name, "", encode_request(update), if_version)
+
+    async def declare_queues(
+        self, declarations: messages.QueueDeclarations
+    ) -> list[messages.DeclarationResult]:
+        """Declare the queue limits of a program's code. Workers do this for `App.queue`."""
+        body, reply = encode_request(declarations), messages.SchedulesDeclared
+        call = Call("POST", "/v1/queues", reply, body, repeat=Repeat.ALWAYS_SAFE)
+        try:
+            return (await self._call(call)).results
+        except MethodNotAllowed:
+            detail = "its limits are not applied until all nodes run release 0.12 or later"
+            names = [each.queue for each in declarations.queues]
+            return [messages.DeclarationResult(name, "refused", detail=detail) for name in names]
 
     async def pause_queue(
         self, name: str, *, if_version: int | None = None

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from timeball.client import messages
-from timeball.client.api.base import BaseClient, segment
+from timeball.client.api.base import BaseClient, read_call, segment
 from timeball.client.messages import Consistency
-from timeball.client.times import Duration
+from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.flow import Call, encode_request
 
 
@@ -64,6 +64,17 @@ class WorkerCalls(BaseClient):
         path, reply = f"/v1/workers/{segment(name)}", messages.WorkerRegistered
         call = Call("PUT", path, reply, encode_request(body), writes=False)
         return await self._call(call, timeout_ms)
+
+    async def cancellations(
+        self, name: str, *, after: int = 0, wait_ms: Duration = 0
+    ) -> messages.Cancellations:
+        """Wait for leases of a worker to be cancelled after a log index. `Worker` does this."""
+        wait_ms, path = (
+            duration_ms(wait_ms, "wait_ms"),
+            f"/v1/workers/{segment(name)}/cancellations",
+        )
+        call = read_call(path, messages.Cancellations, {"after": after, "wait_ms": wait_ms})
+        return await self._call(call._replace(wait_ms=wait_ms))
 
     async def remove_worker(
         self, name: str, *, timeout_ms: Duration | None = None

@@ -163,6 +163,9 @@ class JobCreated(Answer, frozen=True, omit_defaults=True):
     """Input that was accepted but probably does not mean what was intended."""
     merged: bool = False
     """Whether the request was merged into a debounced job that an earlier request had created."""
+    queue_lacks: tuple[str, ...] = ()
+    """"worker" if none has ever served the job's queue; "key_limit" if the job has a
+    `concurrency_key` and the queue has no `max_concurrency_per_key`."""
 
 
 class JobsCreated(Answer, frozen=True):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.base import Answer, Duration, Request
+from timeball.client.messages.base import MAX_BATCH, Answer, Duration, QueueName, Request
 from timeball.client.messages.durations import PlainDurations
 
 QueueState = Literal["active", "paused", "draining"]
@@ -57,6 +57,29 @@ class QueueSettings(Request, frozen=True, kw_only=True, omit_defaults=True):
     """The most scheduled executions and workflow steps. Default: a share of the cluster's limit."""
     max_bytes: Quota | None = None
     """The most memory that its unfinished work may take. Default: a share of the budget."""
+
+
+class DeclaredQueue(Request, frozen=True):
+    """The limits that an app's code gives a queue. Their `state` must be "active"."""
+
+    queue: QueueName
+    app: QueueName
+    limits: QueueSettings
+
+
+class QueueDeclarations(Request, frozen=True):
+    """The queues that a program declares. A worker repeats this request while it runs.
+
+    The program vouches that its `apps` declare no limits for the queues in `others`; `prune`
+    removes earlier ones. `force` also overrides later deploys, other apps and operators.
+    """
+
+    queues: Annotated[tuple[DeclaredQueue, ...], Meta(max_length=MAX_BATCH)] = ()
+    apps: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] = ()
+    others: Annotated[tuple[QueueName, ...], Meta(max_length=MAX_BATCH)] = ()
+    force: bool = False
+    prune: bool = False
+    dry_run: bool = False
 
 
 class QueueUpdate(Request, frozen=True, kw_only=True):
@@ -119,6 +142,10 @@ class QueueDetails(Answer, frozen=True, kw_only=True):
     """How many of the `scheduled` executions are suspended."""
     waiting_for_room: int = 0
     """How many of the `ready` executions wait because the queue has no room for what they store."""
+    declared_by: str | None = None
+    """The app whose code declares limits for it."""
+    overridden: tuple[str, ...] = ()
+    """The declared limits that an operator has changed."""
 
 
 class QueueList(Answer, frozen=True):

@@ -313,6 +313,14 @@ class HeartbeatAnswers(Answer, frozen=True):
     results: list[Heartbeat]
 
 
+class Cancellations(Answer, frozen=True):
+    """The tokens of a worker's leases that were cancelled. A heartbeat says what to do."""
+
+    tokens: list[int]
+    applied_index: int
+    """The `after` of the next request."""
+
+
 class InstructionRequest(Request, frozen=True):
     """The optional body of a worker's quiet, terminate or resume request. It has no fields."""
 

@@ -26,6 +26,7 @@ from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
 from timeball.client.tasks.names import qualified_name
 from timeball.client.tasks.options import JobDurations, TaskOptions
+from timeball.client.tasks.queues import QueueMethods
 from timeball.client.times import Duration, caller_level
 from timeball.client.values.annotations import signature_of
 
@@ -55,7 +56,7 @@ class TaskKeywords(RunSettings, TaskOptions, total=False):
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})
 
 
-class App(HookMethods):
+class App(HookMethods, QueueMethods):
     """The tasks of one application: ``app = App("shop", queue="shop")``, then ``@app.task``.
 
     An app has no connection. Its tasks use the current client; see `configure`.
@@ -108,6 +109,7 @@ class App(HookMethods):
         given = _without_none(with_ms_names(defaults, allowed))
         self._defaults = job_fields(given, allowed, f"app {name!r}")
         self._sensitive = sensitive_names(self._defaults.pop("sensitive", None), f"app {name!r}")
+        self._queues = {}
         self._tasks: dict[str, Task[..., Any]] = {}
         self._owners: dict[str, tuple[Task[..., Any], object]] = {}
         """For each name and alias, its task and the import that defined it."""

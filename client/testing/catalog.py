@@ -8,7 +8,9 @@ from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any, TypeAlias
 
+from timeball.client.messages import QueueDeclarations
 from timeball.client.tasks import App, Task
+from timeball.client.tasks.queues import queue_declarations
 from timeball.client.tasks.routing import tasks_in
 from timeball.client.worker.hosting import django_project
 
@@ -48,7 +50,10 @@ class Catalog:
     """Tasks by name: the listed ones, then those that were enqueued, then any that is imported."""
 
     def __init__(self, tasks: Tasks) -> None:
-        self._listed = _by_name(listed_tasks(tasks))
+        self._new = listed_tasks(tasks)
+        """The tasks whose queues have not been declared yet."""
+        self._used: set[tuple[str, str]] = set()
+        self._listed = _by_name(self._new)
         self._seen: dict[tuple[str, str], Task[..., Any]] = {}
         self._imported: dict[str, list[Task[..., Any]]] = {}
         self._searched_modules = 0
@@ -62,6 +67,23 @@ class Catalog:
                 f"{_path(task)}; rename one, or give it @task(name=...)"
             )
         self._seen[task.queue, task.name] = task
+        self._use(task, task.queue)
+
+    def can_run(self, queue: str, name: str) -> bool:
+        """Return whether there is a task for a job."""
+        if (task := self.find(queue, name)) is not None:
+            self._use(task, queue)
+        return task is not None
+
+    def _use(self, task: Task[..., Any], queue: str) -> None:
+        if (queue, task.name) not in self._used:
+            self._used.add((queue, task.name))
+            self._new.append(task if task.queue == queue else task.with_options(queue=queue))
+
+    def take_declarations(self) -> QueueDeclarations | None:
+        """Return the declared queues of the tasks that have come into use since the last call."""
+        new, self._new = self._new, []
+        return queue_declarations(new) if new else None
 
     def find(self, queue: str, name: str) -> Task[..., Any] | None:
         """Return the task of a job, or None if there is none or there are several."""

@@ -21,7 +21,7 @@ from timeball.cluster.dev.embedded import EmbeddedNode, ExecutionState
 
 Sender = Callable[[Send], Awaitable[Reply | NoReply]]
 
-_POLLS = ("/v1/claims", "/v1/workers/", "/v1/schedules/declare")
+_POLLS = ("/v1/claims", "/v1/workers/", "/v1/schedules/declare", "/v1/queues")
 _WITHDRAW = "/v1/claims/withdraw"
 _MIN_HOLD_MS = 10_000
 _LONG_HOLD_MS = 3_600_000
@@ -61,7 +61,8 @@ class Dormancy:
         if send.method == "GET" and send.headers.get("Prefer", "").startswith("wait="):
             return await self._wait_for_end(send, sender)
         is_poll = send.path.startswith(_POLLS) and send.method in ("POST", "PUT")
-        if not (is_poll and send.path != _WITHDRAW and is_in_worker()):
+        is_action = send.path.startswith((_WITHDRAW, "/v1/queues/"))
+        if not (is_poll and not is_action and is_in_worker()):
             self.wake()
             return await sender(send)
         sent_ms = self._time.now_ms
@@ -69,7 +70,7 @@ class Dormancy:
         if self._node.suspended() and isinstance(reply, Reply) and reply.status == 200:
             if send.path == _POLLS[0]:
                 is_idle = self._time.now_ms > sent_ms and not _is_granted(reply)
-            else:  # a worker repeats its description and its schedules
+            else:  # a worker repeats its description and its declarations
                 is_idle = (send.path, send.body) in self._sent
                 self._sent.add((send.path, send.body))
             if is_idle:

@@ -88,9 +88,7 @@ class RecordingCluster:
         start = wall_ms() if self._start is None else self._start
         cluster = OrderedCluster(start=start, queues=self._queues, seed=self._seed)
         with ExitStack() as stack:
-            node = InlineNode(
-                cluster, lambda *job: bool(self._catalog.find(*job)), self._start is None
-            )
+            node = InlineNode(cluster, self._catalog, self._start is None)
             stack.callback(node.stop)
             worker = InlineWorker(node, self._catalog, self._rules)
             redirect = _Redirect(

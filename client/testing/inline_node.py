@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, NamedTuple, TypeVar
 
+from timeball.client.api.base import log_warnings
 from timeball.client.api.client import Client
 from timeball.client.api.environment import wall_ms
 from timeball.client.errors import NotFound
@@ -26,6 +27,7 @@ from timeball.client.messages import (
     Success,
     Suspension,
 )
+from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.transport.flow import NoReply, Reply, Send
@@ -58,17 +60,15 @@ class InlineNode:
 
     Args:
         cluster: The cluster to start.
-        can_run: Whether there is a function for a queue and a task name.
+        catalog: The tasks that can run.
         follows_real_time: Move the clock up to a job's timestamp if that has really passed.
     """
 
-    def __init__(
-        self, cluster: VirtualCluster, can_run: Callable[[str, str], bool], follows_real_time: bool
-    ) -> None:
+    def __init__(self, cluster: VirtualCluster, catalog: Catalog, follows_real_time: bool) -> None:
         self.cluster = cluster
         self.recorded: dict[int, Recorded] = {}
         """By job id, in the order of creation."""
-        self._can_run = can_run
+        self._catalog = catalog
         self._follows_real_time = follows_real_time
         self._loop = SteppedLoop()
         self._lock = threading.Lock()
@@ -100,6 +100,7 @@ class InlineNode:
 
     async def send(self, send: Send, claim: bool) -> tuple[Reply | NoReply, Delivery | None]:
         """Send a request, and with `claim` then claim a due execution."""
+        await self._declare_queues()
         reply = await self.cluster.way.send(send)
         await self._record()
         return reply, await self.claim() if claim else None
@@ -132,6 +133,7 @@ class InlineNode:
             return None
         await self.cluster.advance()  # the dispatcher makes them ready
         due = self._runnable(self._node.due())
+        await self._declare_queues()
         for queue in dict.fromkeys(each.job.queue for each in due):
             options = [each.job.options for each in due if each.job.queue == queue]
             claim = {
@@ -159,6 +161,13 @@ class InlineNode:
         await self.cluster.advance_to(max(instant_ms, self.cluster.now_ms))
         await self._record()
 
+    async def _declare_queues(self) -> None:
+        if (request := self._catalog.take_declarations()) and request.queues:
+            results = await self._client.declare_queues(request)
+            log_warnings(
+                [f"queue {r.name!r}: {r.detail}" for r in results if r.status == "refused"]
+            )
+
     def _runnable(self, executions: list[Execution]) -> list[Execution]:
         return sorted(
             (
@@ -166,7 +175,7 @@ class InlineNode:
                 for each in executions
                 if each.state is ExecutionState.SCHEDULED
                 and each.job.options.task
-                and self._can_run(each.job.queue, each.job.options.task)
+                and self._catalog.can_run(each.job.queue, each.job.options.task)
             ),
             key=lambda each: (each.due_ms, each.sequence),
         )

@@ -1,4 +1,4 @@
-"""Declares a worker's periodic tasks when it starts, and confirms them for as long as it runs.
+"""Declares a worker's periodic tasks and queues when it starts, and confirms them while it runs.
 
 The confirmations keep an older worker from undoing a change (decision 0033). They write nothing to
 the cluster's log.
@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
-from timeball.client.errors import TimeballError
+from timeball.client.errors import OutcomeUnknown, Overloaded, TimeballError, Unavailable
 from timeball.client.messages import DeclarationResult
 from timeball.client.older_servers import lacks_route
 from timeball.client.tasks import Task
 from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
+from timeball.client.tasks.queues import queue_declarations
 
 log = logging.getLogger("timeball.worker")
 
@@ -74,6 +75,34 @@ class Declarer:
                 delay_s, self._last_error = FIRST_RETRY_S, ""
                 await asyncio.sleep(INTERVAL_S)
 
+    async def run_queues(self, start_claiming: Callable[[], None]) -> None:
+        """Like `run`. Claims wait until the cluster has applied or refused the declared limits."""
+        request = replace(queue_declarations(self.tasks, self.modules), force=self.force)
+        logged: list[DeclarationResult] = []
+        if not request.queues:
+            start_claiming()
+        while request.queues or request.others:
+            try:
+                results = await self._client.declare_queues(request)
+            except (Unavailable, OutcomeUnknown, Overloaded) as error:
+                if request.queues:
+                    log.warning("queue limits are not confirmed yet, retrying: %s", error)
+                await asyncio.sleep(FIRST_RETRY_S if request.queues else INTERVAL_S)
+                continue
+            except TimeballError as error:
+                detail = f"its limits are not applied: {error}"
+                results = [
+                    DeclarationResult(q.queue, "refused", detail=detail) for q in request.queues
+                ]
+            for result in results:
+                if result not in logged:
+                    _log_queue(result)
+            start_claiming()
+            if not results:
+                return
+            request, logged = replace(request, force=False), results
+            await asyncio.sleep(INTERVAL_S)
+
     def _log_error(self, periodic: PeriodicTasks, error: TimeballError) -> None:
         if (kind := type(error).__name__) == self._last_error:
             return
@@ -103,3 +132,12 @@ class Declarer:
                 advice = "; ".join(filter(None, (result.detail, remedy)))
                 what = "may not be what you meant" if in_effect else f"is {result.status}"
                 log.warning("schedule %r %s: %s", name, what, advice)
+
+
+def _log_queue(result: DeclarationResult) -> None:
+    if result.detail:
+        remedy = _APPLY if result.status == "unchanged" else _REMEDIES.get(result.status)
+        advice = "; ".join(filter(None, (result.detail, remedy)))
+        log.warning("queue %r is not as declared: %s", result.name, advice)
+    elif result.status != "unchanged":
+        log.info("the limits of queue %r were %s", result.name, result.status)

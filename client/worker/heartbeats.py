@@ -11,7 +11,7 @@ from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.messages import Beat, Heartbeat, Hold, Instruction
-from timeball.client.older_servers import NewerField
+from timeball.client.older_servers import NewerField, lacks_route
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.lease import BEATS_PER_LEASE, NEVER_MS, Lease
@@ -23,6 +23,9 @@ PROGRESS_MS = 1_000
 _BATCH_FRACTION = 18
 """Heartbeats that are due within this fraction of a lease share a request."""
 _MAX_SLEEP_MS = 60_000
+WATCH_AFTER_MS = 50
+"""Only a lease that is held this long is worth a request that waits for cancellations."""
+_WATCH_MS = 10_000
 
 
 class LeaseKeeper:
@@ -30,7 +33,7 @@ class LeaseKeeper:
 
     The callbacks run in the worker's loop. `interrupted` gets a lease that was lost or whose job
     was cancelled, `wanted` a buffered one that an idle worker could run, and `denied` the
-    rejection of the API key. Except for `run`, the methods may be called from any thread.
+    rejection of the API key. Unless they say otherwise, plain methods work in any thread.
     """
 
     def __init__(
@@ -59,6 +62,7 @@ class LeaseKeeper:
         self._clock = clock_of(self._loop)
         self._beating = False
         self._failures = 0
+        self._has_leases = asyncio.Event()
         self._wake = asyncio.Event()
         self._wake_ms = NEVER_MS
 
@@ -66,7 +70,8 @@ class LeaseKeeper:
         return int(self._clock() * 1_000)
 
     def keep(self, leases: list[Lease]) -> None:
-        """Keep these leases alive from now on."""
+        """Keep these leases alive from now on. Call it in the worker's loop."""
+        self._has_leases.set()
         kept, first_ms = self.leases, NEVER_MS
         for lease in leases:
             kept[lease.delivery.token] = lease
@@ -110,6 +115,39 @@ class LeaseKeeper:
                     self._beating = True
                     group.create_task(self._beat_in_background(due))
                 await self._sleep()
+
+    async def watch_cancellations(self, worker: str) -> None:
+        """Bring the heartbeat of a cancelled lease forward. If this fails, it comes when due."""
+        after = 0
+        while True:
+            await self._wait_for_long_lease()
+            try:
+                cancelled = await self._client.cancellations(worker, after=after, wait_ms=_WATCH_MS)
+            except TimeballError as error:
+                log.debug("could not wait for cancellations: %s", error)
+                await asyncio.sleep((_MAX_SLEEP_MS if lacks_route(error) else 1_000) / 1_000)
+                continue
+            after = cancelled.applied_index
+            unknown = self._beat_now(cancelled.tokens)
+            await asyncio.sleep(WATCH_AFTER_MS / 1_000)
+            self._beat_now(unknown)  # the response to their claim may have been slower
+
+    async def _wait_for_long_lease(self) -> None:
+        while True:
+            arrivals = [lease.arrived_ms for lease in list(self.leases.values())]
+            if not arrivals:
+                self._has_leases.clear()
+                await self._has_leases.wait()
+            left_ms = WATCH_AFTER_MS + min(arrivals, default=self.now_ms()) - self.now_ms()
+            if left_ms <= 0:
+                return
+            await asyncio.sleep(left_ms / 1_000)
+
+    def _beat_now(self, tokens: list[int]) -> list[int]:
+        """Send the heartbeats of the leases with these tokens. Return the other tokens."""
+        for lease in filter(None, map(self.leases.get, tokens)):
+            self.beat_by(lease, self.now_ms())
+        return [token for token in tokens if token not in self.leases]
 
     def expire_overdue(self) -> None:
         """Give up the leases whose local deadline has passed."""

@@ -282,6 +282,8 @@ class Session:
         services.append(self.loop.create_task(self.registration.run()))
         services.append(self.loop.create_task(self.interruptions.run()))
         services.append(self.loop.create_task(self._declarer.run()))
+        services.append(self.loop.create_task(self._declarer.run_queues(self._start_claiming)))
+        services.append(self.loop.create_task(self._keeper.watch_cancellations(self._name)))
         services.append(self.loop.create_task(self._checkpoints.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
@@ -296,8 +298,6 @@ class Session:
         )
         try:
             watchdog.start()
-            for fetcher in fetchers:
-                fetcher.wake()
             await self._wait_until(lambda: self.stopping, lambda: NEVER_MS)
             await self._drain(fetchers)
             await self._notifier.close(self.running(), REPORT_GRACE_MS)
@@ -316,6 +316,10 @@ class Session:
         await self.registration.sign_off()
         if self.error is not None:
             raise self.error
+
+    def _start_claiming(self) -> None:
+        for fetcher in self.fetchers.values():
+            fetcher.wake()
 
     def _service_ended(self, service: asyncio.Task[None]) -> None:
         if not service.cancelled() and (error := service.exception()) is not None:

@@ -1,4 +1,4 @@
-"""Requests that wait for an execution or a workflow to end (`Prefer: wait=`).
+"""Requests that wait for an execution or workflow to end (`Prefer: wait=`), or for cancellations.
 
 A waiter is woken by the log entry that ends its execution. Entries cost nothing extra while no
 request waits.
@@ -7,7 +7,9 @@ request waits.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Hashable, Iterable
+from itertools import takewhile
 
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult
@@ -19,17 +21,17 @@ from timeball.cluster.state.model.workflows import Workflow, WorkflowState
 MAX_WAITING = 4_096
 """Requests that may wait on one node; the same limit as for strong reads."""
 
-_ExecutionKey = tuple[int, int]
+_RECENT_CANCELLATIONS = 10_000
 _WHOLE = -1
 """Takes the place of the nominal time in the key of a workflow."""
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
-class CompletionWaiters(Observer):
-    """The waiting requests, by job id and nominal time."""
+class _Waiters(Observer):
+    """Requests that wait for a log entry, by a key for what it must do."""
 
     def __init__(self) -> None:
-        self._waiting: dict[_ExecutionKey, set[asyncio.Future[None]]] = {}
+        self._waiting: dict[Hashable, set[asyncio.Future[None]]] = {}
         self._count = 0
         self._closed = False
 
@@ -37,23 +39,6 @@ class CompletionWaiters(Observer):
     def has_capacity(self) -> bool:
         """Whether one more request may wait."""
         return self._count < MAX_WAITING and not self._closed
-
-    def on_applied(
-        self,
-        index: int,  # noqa: ARG002 — the interface of observers
-        term: int,  # noqa: ARG002
-        entry: bytes,  # noqa: ARG002
-        applied: Applied,
-    ) -> None:
-        """Wake the waiters whose execution has ended or was deleted."""
-        if not self._waiting:
-            return
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
-        for what, state, _, job, nominal_ms, *_ in applied.events:
-            if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
-                self._wake(self._waiting.get((job, nominal_ms), ()))
-        for workflow in applied.workflows:
-            self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
 
     def on_installed(self, index: int) -> None:  # noqa: ARG002
         """Wake all waiters: any execution may have ended in the entries that a snapshot covers."""
@@ -66,17 +51,7 @@ class CompletionWaiters(Observer):
         for waiting in self._waiting.values():
             self._wake(waiting)
 
-    async def wait(self, execution: Execution, seconds: int) -> None:
-        """Return when the execution has ended or may have, or after `seconds`."""
-        if execution.state not in TERMINAL:
-            await self._wait((execution.job.id, execution.nominal_ms), seconds)
-
-    async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:
-        """Return when the workflow has ended or may have, or after `seconds`."""
-        if workflow.state is WorkflowState.RUNNING:
-            await self._wait((workflow.id, _WHOLE), seconds)
-
-    async def _wait(self, key: _ExecutionKey, seconds: int) -> None:
+    async def _wait(self, key: Hashable, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         end: asyncio.Future[None] = loop.create_future()
         timer = loop.call_later(seconds, self._wake, (end,))
@@ -96,3 +71,60 @@ class CompletionWaiters(Observer):
         for end in waiting:
             if not end.done():
                 end.set_result(None)
+
+
+class CompletionWaiters(_Waiters):
+    """The requests that wait for an end, by job id and nominal time."""
+
+    def on_applied(
+        self,
+        index: int,  # noqa: ARG002 — the interface of observers
+        term: int,  # noqa: ARG002
+        entry: bytes,  # noqa: ARG002
+        applied: Applied,
+    ) -> None:
+        """Wake the waiters whose execution has ended or was deleted."""
+        if not self._waiting:
+            return
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
+        for what, state, _, job, nominal_ms, *_ in applied.events:
+            if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
+                self._wake(self._waiting.get((job, nominal_ms), ()))
+        for workflow in applied.workflows:
+            self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
+
+    async def wait(self, execution: Execution, seconds: int) -> None:
+        """Return when the execution has ended or may have, or after `seconds`."""
+        if execution.state not in TERMINAL:
+            await self._wait((execution.job.id, execution.nominal_ms), seconds)
+
+    async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:
+        """Return when the workflow has ended or may have, or after `seconds`."""
+        if workflow.state is WorkflowState.RUNNING:
+            await self._wait((workflow.id, _WHOLE), seconds)
+
+
+class CancelWaiters(_Waiters):
+    """The workers that wait for their leases to be cancelled, by name."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._recent: deque[tuple[int, str, str, int]] = deque(maxlen=_RECENT_CANCELLATIONS)
+        """The log index, worker, queue and token of each, for workers between two requests."""
+
+    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+        """Wake the workers whose leases the entry has cancelled."""
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
+        for worker, queue, token in applied.events.cancelled_leases:
+            self._recent.append((index, worker, queue, token))
+            self._wake(self._waiting.get(worker, ()))
+
+    async def wait(self, worker: str, after: int, wait_ms: int) -> list[tuple[str, int]]:
+        """Return the queue and token of a worker's leases that were cancelled after a log index."""
+        if wait_ms and not self._since(worker, after):
+            await self._wait(worker, wait_ms / 1_000)
+        return self._since(worker, after)
+
+    def _since(self, worker: str, after: int) -> list[tuple[str, int]]:
+        newer = takewhile(lambda each: each[0] > after, reversed(self._recent))
+        return [(queue, token) for _, holder, queue, token in newer if holder == worker]

@@ -59,7 +59,7 @@ def parse_number(query: dict[str, str], name: str, allowed: range, default: int)
     text = query.get(name)
     if text is None:
         return default
-    if text.isascii() and text.isdigit() and len(text) <= 9 and int(text) in allowed:
+    if text.isascii() and text.isdigit() and len(text) <= 19 and int(text) in allowed:
         return int(text)
     raise InvalidRequest.at(
         name, f"expected an integer from {allowed[0]} to {allowed[-1]}, got {text[:50]!r}"

@@ -12,6 +12,7 @@ from timeball.cluster.api.bulk import endpoints as bulk
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
+from timeball.cluster.api.declarations import queues as declared_queues
 from timeball.cluster.api.durable import checkpoints, reading, sending
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
@@ -68,6 +69,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *reading.endpoints,
     *workers.endpoints,
     *queues.endpoints,
+    *declared_queues.endpoints,
     *events.endpoints,
     *notifications.endpoints,
     *api_keys.endpoints,

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from timeball.client.errors import Conflict, NotFound, OutcomeUnknown
-from timeball.cluster.api.completion_waiters import CompletionWaiters
+from timeball.cluster.api.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.declarations.holds import Holds
 from timeball.cluster.api.encoding.codec import check_queue_name
@@ -84,6 +84,7 @@ class Services:
     """Finds unfinished jobs by their content. Without it, a search scans them."""
     views: DerivedViews = field(default_factory=lambda: DerivedViews(time.monotonic))
     """Receives the failures of what is only derived from the state."""
+    cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
     declaration_holds: Holds = field(default_factory=Holds)
     """Which declarations of jobs in code live workers have confirmed."""
     time_slice: TimeSlice = field(default_factory=TimeSlice)

@@ -419,11 +419,6 @@ class StateMachine:
         """Return an execution; None if it never existed or retention has removed it."""
         return self._store.execution(job_id, nominal_ms)
 
-    @property
-    def has_debounced(self) -> bool:
-        """Whether any debounced job has not ended."""
-        return self._store.debounced.count > 0
-
     def debounce_blocker(self, execution: Execution) -> Execution | None:
         """Return the run with the same debounce key that an unfinished execution waits for."""
         return self._store.debounced.blocker_of(execution)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import enum
 import functools
+import itertools
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -398,7 +399,7 @@ def durable_state():
 
 def test_the_sampled_states_have_records_in_every_snapshot_section(states):
     counts = [msgspec.msgpack.decode(list(state.dump())[-1])[1] for state in states]
-    assert all(any(section) for section in zip(*counts, strict=True))
+    assert all(any(section) for section in itertools.zip_longest(*counts))
 
 
 def test_a_snapshot_keeps_every_field(states):

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from support.clock_nodes import Nodes
+from timeball.client import Client
+from timeball.client.testing.transport import DirectTransport, VirtualNetwork
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
@@ -48,6 +50,16 @@ class AuthNodes(Nodes):
         is_json = "json" in response.content_type
         decoded = msgspec.json.decode(response.body) if is_json else response.body
         return Reply(response.status, decoded, response)
+
+    def client(self, key=ADMIN, node=None) -> Client:
+        """Return a client whose requests go to one node, by default to the current leader."""
+
+        async def handle(request: Request) -> Response:
+            request.headers["authorization"] = f"Bearer {key}"
+            served_by = self.nodes[node] if node else await self.serving()
+            return await served_by.application.handle(request)
+
+        return Client("http://nodes", transport=DirectTransport(VirtualNetwork(handle)))
 
     async def admin(self, method, target, body=None, **headers):
         reply = await self.ask(ADMIN, method, target, body, **headers)
@@ -91,6 +103,7 @@ def sample(endpoint, ids):
         "(check|apply)Schedules": {
             "jobs": [{"name": "nightly", "job": {"queue": queue, "schedule": HOURLY}}]
         },
+        "declareQueues": {"queues": [{"queue": queue, "app": "shop", "limits": {}}]},
         "declareSchedules": {
             "jobs": [
                 {

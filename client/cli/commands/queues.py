@@ -184,7 +184,8 @@ def set_limits(
 ) -> None:
     """Set a queue's concurrency, rate and archive limits, and its quotas.
 
-    The value "none" removes a limit. Omitted limits are unchanged.
+    The value "none" removes a limit. Omitted limits are unchanged. A limit that an app declares
+    keeps the new value until the declared one changes.
     """
     if burst is not None and (rate is None or rate is _NO_RATE):
         raise click.UsageError("--burst requires a --rate other than 'none'")
@@ -223,6 +224,8 @@ def _format_details(view: QueueDetails) -> str:
         ("max bytes", view.max_bytes),
         ("archive keep", view.archive_keep_ms and format_duration(view.archive_keep_ms)),
         ("archive max bytes", view.archive_max_bytes),
+        ("declared by app", view.declared_by),
+        ("differs from its code in", ", ".join(view.overridden) or None),
         ("version", view.version),
         ("waiting", view.scheduled - view.suspended),
         ("suspended", view.suspended or None),

@@ -27,6 +27,7 @@ from timeball.client.messages import (
     Time,
 )
 from timeball.client.runners.job_command import Command
+from timeball.client.tasks.queues import queue_declarations
 from timeball.client.worker.hosting.discovery import WorkerStartError, discover
 from timeball.client.worker.hosting.schedules import located_errors, periodic_tasks
 
@@ -137,7 +138,7 @@ def _previewed(response: SchedulePreviewed) -> str:
 
 @schedule.command()
 @click.argument("modules", nargs=-1, required=True, metavar="MODULE...")
-@flag("--prune", "Cancel the jobs that these modules no longer declare.")
+@flag("--prune", "Remove the jobs and queue limits that these modules no longer declare.")
 @repeatable(
     "--queue",
     "With --prune: also prune this queue, which no task of the modules uses now.",
@@ -153,11 +154,11 @@ def declare(
     dry_run: bool,
     queues: tuple[str, ...] = (),
 ) -> None:
-    """Make the cluster's periodic jobs match the schedules that these modules declare, now.
+    """Make the cluster's periodic jobs and queue limits match what these modules declare, now.
 
-    Workers declare their tasks themselves, but never remove a job, and wait before they return to
-    an earlier schedule. This command does both. It also undoes edits and cancellations, but not
-    pauses.
+    Workers declare these themselves, but never remove one, and wait before they return to an
+    earlier version. This command does both. It also undoes edits and cancellations, but not pauses.
+    Changing a queue's limits needs the role `admin`.
     """
 
     async def send(client: Client) -> list[DeclarationResult]:
@@ -165,7 +166,15 @@ def declare(
             request = await periodic.resolve(client)
             request = replace(request, force=True, prune=prune, dry_run=dry_run)
             own = (*(request.queues or ()), *queues)
-            return await client.declare_schedules(replace(request, queues=own))
+            results = await client.declare_schedules(replace(request, queues=own))
+        return results + await send_limits(client)
+
+    async def send_limits(client: Client) -> list[DeclarationResult]:
+        request = queue_declarations(application.tasks, application.modules, only_used=False)
+        others = sorted({*request.others, *queues} - {each.queue for each in request.queues})
+        request = replace(request, others=tuple(others), force=True, prune=prune, dry_run=dry_run)
+        results = await client.declare_queues(request) if request.apps else []
+        return [replace(each, name=f"queue {each.name}") for each in results]
 
     with exit_on_error(WorkerStartError):
         application = discover(modules, allow_empty=True)

@@ -63,6 +63,7 @@ from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.results import JobsCreated
 
 endpoints: Final = Endpoints("jobs")
@@ -245,8 +246,8 @@ def render_created(
     """Return the response for a job that exists."""
     job, nominal_ms = created.job, created.nominal_ms
     # A duplicate may refer to an earlier job, whose schedule has a different anchor.
-    stored = services.state.job(job) if recurs or services.state.has_debounced else None
-    if stored is not None and stored.timetable is not None:
+    stored = services.state.job(job)
+    if stored is not None and recurs and stored.timetable is not None:
         fires = render_first_fires(stored.timetable, nominal_ms)
     elif stored is not None and stored.options.debounce is not None:
         fires = [render_timestamp(one.due_ms) for one in services.state.executions_of(stored)]
@@ -262,7 +263,31 @@ def render_created(
         place,
         warnings or [],
         status is _MERGED,
+        () if stored is None else _queue_lacks(services, stored),
     )
+
+
+def _queue_lacks(services: Services, job: Job) -> tuple[str, ...]:
+    lacks: tuple[str, ...] = ()
+    if job.queue not in services.state.served and _has_never_had_worker(services, job.queue):
+        lacks = ("worker",)
+    if job.options.concurrency_key:
+        configured = services.state.configured.get(job.queue)
+        if configured is None or not configured.settings.max_concurrency_per_key:
+            return (*lacks, "key_limit")
+    return lacks
+
+
+def _has_never_had_worker(services: Services, queue: str) -> bool:
+    """Look for the traces of a worker that does not describe itself, or has not done so yet."""
+    state = services.state
+    counts = state.queues[queue]
+    if counts.leased or counts.total_succeeded or counts.total_dead or counts.suspended:
+        return False
+    remembers = (
+        state.level >= feature_levels.SERVED_QUEUES and len(state.served) < MAX_SERVED_QUEUES
+    )
+    return remembers and services.serving() and not services.dispatcher.workers().has_worker(queue)
 
 
 def _results_of(result: JobsCreated, expected: int) -> Sequence[Created]:

@@ -36,6 +36,7 @@ from timeball.cluster.api.spec import (
 from timeball.cluster.api.views.waiting import wait_reason
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import (
@@ -252,6 +253,7 @@ def _view(
     held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
     waiting = dispatcher.waiting_for_worker(name).items()
     rate = settings.rate_limit
+    declared = services.state.declarations.queues.get(name) or QueueDeclaration(name)
     view = messages.QueueDetails(
         name=name,
         state=cast("messages.QueueState", settings.state),
@@ -274,6 +276,8 @@ def _view(
         held_back_by=held_back_by if serving else None,
         waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
         waiting_for_room=dispatcher.waiting_for_room(name),
+        declared_by=declared.app if declared.has_limits else None,
+        overridden=declared.overridden_in(settings),
         applied_index=services.applied_index,
     )
     return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import cast
+from contextlib import suppress
+from typing import Annotated, cast
 
 import msgspec
 
@@ -17,16 +18,19 @@ from timeball.cluster.api.endpoints.executions import limit_page_by_size, render
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.idempotency import Write
 from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE
+from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE, Index
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import parse_queue_filter
+from timeball.cluster.api.query import parse_number, parse_queue_filter
 from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
 from timeball.cluster.api.views.workers import leases_by_worker, worker_view
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
-from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
+from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker, ServeQueues
 from timeball.cluster.state.schema.results import ChangeStatus
 
 endpoints = Endpoints("workers")
@@ -110,6 +114,34 @@ async def list_worker_executions(call: Call) -> HandlerResult:
 
 
 @endpoints.declare(
+    "GET",
+    "/v1/workers/{worker}/cancellations",
+    id="awaitCancellations",
+    summary="Wait until one of a worker's leases is cancelled",
+    permission=permissions.WORK,
+    kind="local",
+    parameters=(
+        Parameter("after", Index, "The `applied_index` of the previous response.", default=0),
+        Parameter(
+            "wait_ms", Annotated[int, msgspec.Meta(ge=0, le=60_000)], "How long to wait.", default=0
+        ),
+    ),
+    replies={200: Reply(messages.Cancellations, "Those that this node has applied recently.")},
+)
+async def await_cancellations(call: Call) -> HandlerResult:
+    """Optional: the next heartbeat reports a cancellation too, but later."""
+    name, waiters, visible = _parse_name(call.request), call.services.cancel_waiters, call.visible
+    after = parse_number(call.query, "after", range(messages.MAX_INDEX + 1), 0)
+    wait_ms = parse_number(call.query, "wait_ms", range(60_001), 0)
+    if wait_ms and not waiters.has_capacity:
+        raise cluster_full("too many workers wait for cancellations at this node")
+    call.request.long_poll = True
+    leases = await waiters.wait(name, after, wait_ms)
+    tokens = [token for queue, token in leases if visible is None or visible(queue)]
+    return HandlerResult(messages.Cancellations(tokens, call.services.applied_index))
+
+
+@endpoints.declare(
     "PUT",
     "/v1/workers/{worker}",
     id="describeWorker",
@@ -133,6 +165,15 @@ async def describe_worker(call: Call) -> HandlerResult:
         entry = registry.serves(name, served.queue, tasks, 0)
         entry.host, entry.version = body.host, body.version
         entry.concurrency = served.concurrency or 0
+    state = call.services.state
+    new = [served.queue for served in body.queues if served.queue not in state.served]
+    if (
+        new
+        and state.level >= feature_levels.SERVED_QUEUES
+        and len(state.served) < MAX_SERVED_QUEUES
+    ):
+        with suppress(ConsensusError):  # the worker repeats its description
+            await call.services.propose(ServeQueues(new))
     return HandlerResult(messages.WorkerRegistered(LISTED_MS))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from timeball.cluster.state.schema.limits import MAX_QUEUE_CHARS
-from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, QueueSettings
+from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS, LIMITS, QueueSettings
 
 REMOVED = ""
 """The fingerprint of a declaration whose job was pruned."""
@@ -52,3 +52,8 @@ class QueueDeclaration(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def has_limits(self) -> bool:
         """Whether it sets any limit."""
         return self.limits != DEFAULT_QUEUE_SETTINGS
+
+    def overridden_in(self, actual: QueueSettings) -> tuple[str, ...]:
+        """Return the names of the declared limits that have other values in `actual`."""
+        declared = [name for name in LIMITS if getattr(self.limits, name)]
+        return tuple(one for one in declared if getattr(self.limits, one) != getattr(actual, one))

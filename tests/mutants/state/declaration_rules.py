@@ -4,8 +4,41 @@ from mutants.mutant import Mutant
 
 RECONCILE = "cluster/api/declarations/code.py::CodeReconciler"
 OLD_WORKER = "test_old_worker_does_not_undo_a_schedule_change_but_a_rollback_does"
+QUEUES = "cluster/api/declarations/queues.py"
 
 RULES = (
+    Mutant(
+        "declared-queue-undoes-operator",
+        "A deploy leaves an operator's value of a limit that it does not change.",
+        "cluster/state/apply/declarations.py::declare_queue",
+        "(operation.force or wanted != old)",
+        "True",
+        ["test_operators_changes_stay_until_the_declared_value_changes"],
+    ),
+    Mutant(
+        "declared-queue-old-wins",
+        "An old worker does not undo a change of a queue's limits.",
+        f"{QUEUES}::_declare",
+        "known.app == app and limits in known.superseded",
+        "False",
+        ["test_old_worker_does_not_undo_new_limits_but_a_rollback_does"],
+    ),
+    Mutant(
+        "declared-queue-without-admin",
+        "Only the role admin changes a queue, also through a declaration.",
+        f"{QUEUES}::_obstacle",
+        "not is_permitted(call, permissions.ADMIN)",
+        "False",
+        ["test_worker_whose_key_may_not_change_queues_warns_and_works"],
+    ),
+    Mutant(
+        "declared-queue-claims-first",
+        "A worker claims only after its queues' limits have been applied.",
+        "client/worker/declarer.py::Declarer.run_queues",
+        "if not request.queues:",
+        "if True:",
+        ["test_limit_holds_from_the_first_job_even_if_the_declaration_is_delayed"],
+    ),
     Mutant(
         "declaration-old-wins",
         "An old worker does not undo a change.",

@@ -197,6 +197,17 @@ class Administrator(Client):
             queue = await self._send(method, path + suffix, messages.QueueDetails, body, headers)
             expect(f"{method} {path}{suffix}", queue.state, state)
             self._queue_version = queue.version
+        declared = messages.DeclaredQueue(
+            self.name, "sim", messages.QueueSettings(max_concurrency=limit)
+        )
+        request = messages.QueueDeclarations((declared,))
+        (result,) = (
+            await self._send("POST", "/v1/queues", messages.SchedulesDeclared, request)
+        ).results
+        queue = await self._read(path, messages.QueueDetails)
+        if result.status != "refused":  # the feature level may be too low
+            expect("the declared limit", queue.max_concurrency, limit)
+        self._queue_version = queue.version
 
     async def _worker(self) -> None:
         path = f"/v1/workers/{self.name}-worker"

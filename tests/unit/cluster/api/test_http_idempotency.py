@@ -120,7 +120,7 @@ async def test_every_write_route_has_an_idempotency_mechanism(api):
         *("/v1/cluster/members", "/v1/cluster/members/{name}", "/v1/cluster/transfer"),
         *("/v1/apikeys", "/v1/apikeys/{name}/revoke"),  # receipts; see test_api_key_endpoints
         "/v1/schedules/apply",  # a repeat finds its jobs as it wants them
-        "/v1/schedules/declare",  # a repeat finds its declarations in effect
+        *("/v1/schedules/declare", "/v1/queues"),  # a repeat finds its declarations in effect
         *("/v1/notification-rules/{name}", "/v1/notification-rules/{name}/test"),  # receipts
         *("/v1/outbox/send", "/v1/outbox/release"),  # a receipt per row
         *("/v1/bulk", "/v1/bulk/{bulk_id}/stop"),  # receipts; see the tests of bulk actions

@@ -37,6 +37,8 @@ function limitsText(queue) {
     queue.rate_limit && rateText(queue.rate_limit),
     queue.max_pending && `${count(queue.max_pending)} pending`,
     queue.max_bytes && `${bytes(queue.max_bytes)} in memory`,
+    queue.declared_by && `declared by ${queue.declared_by}`,
+    queue.overridden?.length && "changed since",
   ]
     .filter(Boolean)
     .join(", ");

@@ -17,13 +17,13 @@ ROLES = ("submit", "work", "read", "admin")
 PUBLIC = {"getHealth", "getReadiness", "getInstance"}
 GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
-    "(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
+    "declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
-    "|(describe|remove)Worker"
+    "|(describe|remove)Worker|declareQueues|awaitCancellations"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"

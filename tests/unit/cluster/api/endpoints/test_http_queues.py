@@ -10,6 +10,8 @@ from timeball.cluster.state.schema.definitions import Options
 
 QUEUE = "/v1/queues/mail"
 DEFAULTS = {
+    "declared_by": None,
+    "overridden": [],
     "name": "mail",
     "state": "active",
     "max_concurrency": None,

@@ -1,0 +1,112 @@
+"""The queue limits that apps declare: `App.queue`, and the request that applies them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from timeball.client.api.queues import expect_key_limit
+from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSettings, RateLimit
+from timeball.client.messages.validation import explain
+from timeball.client.times import duration_ms, normalized
+
+if TYPE_CHECKING:
+    from timeball.client.tasks.definition import Task
+
+
+class QueueMethods:
+    """A base of `App`."""
+
+    name: str
+    _queues: dict[str, tuple[DeclaredQueue, object]]
+    """Each with the import of the module that declared it."""
+
+    def queue(
+        self,
+        name: str,
+        *,
+        max_concurrency: int | None = None,
+        max_concurrency_per_key: int | None = None,
+        rate_limit: RateLimit | None = None,
+        max_pending: int | None = None,
+        max_bytes: int | None = None,
+        archive_keep: timedelta | None = None,
+        archive_max_bytes: int | None = None,
+    ) -> None:
+        """Declare a queue's limits. A worker applies them before it takes a job of the queue.
+
+        Call it next to `App(...)`. It sends nothing itself. A limit that an operator changes stays
+        changed until its declared value changes, and a pause always stays.
+
+        Args:
+            name: The queue's name.
+            max_concurrency: The most jobs that run at once, across all workers.
+            max_concurrency_per_key: The same, for each `concurrency_key`.
+            rate_limit: The most jobs that start in a period.
+            max_pending: The most jobs that may wait. Default: a share of the cluster's limit.
+            max_bytes: The most memory for its unfinished jobs. Default: a share of the budget.
+            archive_keep: How long finished jobs are archived. Default: the nodes' setting.
+            archive_max_bytes: The most space that they may take in each node's archive.
+
+        Raises:
+            TypeError: `archive_keep` is not a timedelta.
+            ValueError: A value is invalid, or the app already declares other limits for the queue.
+        """
+        if not isinstance(archive_keep, timedelta | None):
+            raise TypeError(f"queue {name!r}: archive_keep takes a timedelta, got {archive_keep!r}")
+        limits = QueueSettings(
+            max_concurrency=max_concurrency,
+            max_concurrency_per_key=max_concurrency_per_key,
+            rate_limit=rate_limit,
+            max_pending=max_pending,
+            max_bytes=max_bytes,
+            archive_keep_ms=None if archive_keep is None else duration_ms(archive_keep, ""),
+            archive_max_bytes=archive_max_bytes,
+        )
+        new = _validated(DeclaredQueue(name, self.name, normalized(limits)))
+        origin = sys._getframe(1).f_globals.get("__spec__")
+        old, old_origin = self._queues.get(name, (new, None))
+        is_reload = origin is not old_origin and _module(origin) == _module(old_origin)
+        if old != new and not is_reload:
+            raise ValueError(f"app {self.name!r} declares queue {name!r} twice: use one call")
+        self._queues[name] = new, origin
+        if max_concurrency_per_key:
+            expect_key_limit(name)
+
+
+def _module(spec: object) -> str | None:
+    return getattr(spec, "name", None)
+
+
+def _validated(declared: DeclaredQueue) -> DeclaredQueue:
+    document = msgspec.to_builtins(declared, enc_hook=repr)
+    try:
+        return msgspec.convert(document, DeclaredQueue)
+    except msgspec.ValidationError as error:
+        field, detail = explain(error, DeclaredQueue, document)
+        field = field.removeprefix("limits.")
+        raise ValueError(f"queue {declared.queue!r}: {field}: {detail}") from None
+
+
+def queue_declarations(
+    tasks: Sequence[Task[..., Any]], modules: Iterable[str] = (), *, only_used: bool = True
+) -> QueueDeclarations:
+    """Return the request for the queues of these tasks, or for all queues that their apps declare.
+
+    The apps are those of the tasks, and those in `modules`. A task without one, such as Django's,
+    contributes the apps in its own module.
+    """
+    found: list[Any] = [task.app for task in tasks]
+    for name in sorted({*modules, *(task.__module__ for task in tasks if task.app is None)}):
+        found += list(getattr(sys.modules.get(name), "__dict__", {}).values())
+    # `isinstance` would evaluate a lazy object.
+    apps = dict.fromkeys(each for each in found if issubclass(type(each), QueueMethods))
+    used = {task.queue for task in tasks}
+    declared = [each for app in apps for each, _ in app._queues.values()]
+    declared = [each for each in declared if each.queue in used or not only_used]
+    others = sorted(used - {each.queue for each in declared}) if apps else []
+    return QueueDeclarations(tuple(declared), tuple(app.name for app in apps), tuple(others))

@@ -1,0 +1,293 @@
+"""`App.queue` across deploys, and the warnings about queues, with real workers in virtual time."""
+
+import asyncio
+import logging
+import sys
+from datetime import timedelta
+from types import ModuleType
+
+import pytest
+from msgspec.structs import replace
+
+from support.auth_nodes import AuthNodes
+from support.raft_harness import virtual
+from timeball.client import App, NewJob, RateLimit, Worker, task
+from timeball.client.api import queues as queue_calls
+from timeball.client.errors import InvalidRequest, PermissionDenied, Unavailable
+from timeball.client.messages import DeclaredQueue, QueueDeclarations, QueueSettings
+from timeball.client.tasks.queues import queue_declarations
+from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
+from timeball.cluster.api import routes
+from timeball.cluster.state.apply import declarations
+from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.operations import SetBudget
+
+
+@pytest.fixture(autouse=True)
+def _nothing_was_warned_of(monkeypatch):
+    monkeypatch.setattr(queue_calls, "_warned", set())
+
+
+def release(name="shop", **limits):
+    """One version of an app. `app.peaks` has the number of runs at the start of each."""
+    app = App(name, queue="imports")
+    if limits:
+        app.queue("imports", **limits)
+    app.peaks, running = [], []
+
+    @app.task(name="ingest")
+    async def ingest() -> None:
+        running.append(None)
+        app.peaks.append(len(running))
+        await asyncio.sleep(0.2)
+        running.pop()
+
+    app.ingest = ingest
+    return app
+
+
+@pytest.fixture
+async def cluster():
+    async with VirtualCluster() as cluster:
+        cluster.api = cluster.client()
+        yield cluster
+
+
+async def run_briefly(client, app, seconds=1):
+    async with Worker(client, tasks=app):
+        await asyncio.sleep(seconds)
+
+
+async def limits(client):
+    queue = await client.queue("imports")
+    return queue.max_concurrency, queue.max_concurrency_per_key
+
+
+async def declare(client, app, **flags):
+    request = replace(queue_declarations(list(app.tasks.values())), **flags)
+    return [result.status for result in await client.declare_queues(request)]
+
+
+def warnings(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+async def test_limit_holds_from_the_first_job_even_if_the_declaration_is_delayed(cluster):
+    app, client = release(max_concurrency_per_key=1), cluster.client()
+    for _ in range(3):
+        await app.ingest.with_options(concurrency_key="tenant").aenqueue()
+    send, failures = client.declare_queues, [Unavailable("no leader")]
+
+    async def delayed(request):
+        if failures:
+            raise failures.pop()
+        return await send(request)
+
+    client.declare_queues = delayed
+    await run_briefly(client, app, seconds=3)
+    assert app.peaks == [1, 1, 1]
+
+
+async def test_every_limit_reaches_the_cluster():
+    numbers = {"max_concurrency": 3, "max_concurrency_per_key": 2, "max_pending": 9}
+    numbers |= {"max_bytes": 10**6, "archive_max_bytes": 10**7}
+    rate = RateLimit(executions=5, per=timedelta(minutes=1))
+    app = release(**numbers, rate_limit=rate, archive_keep=timedelta(days=1))
+    async with VirtualCluster(tasks=app) as cluster:
+        await cluster.advance()
+        queue = await cluster.client().queue("imports")
+    assert {name: getattr(queue, name) for name in numbers} == numbers
+    assert queue.rate_limit == RateLimit(executions=5, per_ms=60_000, burst=5)
+    assert (queue.archive_keep_ms, queue.declared_by, queue.overridden) == (86_400_000, "shop", ())
+
+
+async def test_operators_changes_stay_until_the_declared_value_changes(cluster, caplog):
+    api = cluster.api
+    await run_briefly(api, release(max_concurrency=5, max_concurrency_per_key=1))
+    await api.update_queue("imports", state="paused", max_concurrency=2, max_pending=7)
+    await run_briefly(api, release(max_concurrency=5, max_concurrency_per_key=1), seconds=60)
+    (warning,) = warnings(caplog)
+    assert "an operator has changed max_concurrency;" in warning
+    await run_briefly(api, release(max_concurrency=5, max_concurrency_per_key=3))
+    assert await limits(api) == (2, 3)
+    assert (await api.queue("imports")).overridden == ("max_concurrency",)
+    await run_briefly(api, release(max_concurrency=6))
+    queue = await api.queue("imports")
+    assert (await limits(api), queue.state, queue.max_pending) == ((6, None), "paused", 7)
+
+
+async def test_forced_declaration_undoes_a_changed_limit_but_not_a_pause(cluster):
+    api, app = cluster.api, release(max_concurrency=5)
+    assert await declare(api, app) == ["created"]
+    await api.put_queue("imports", QueueSettings(state="paused"))
+    assert await declare(api, app, force=True, dry_run=True) == ["changed"]
+    assert await limits(api) == (None, None)
+    assert await declare(api, app, force=True) == ["changed"]
+    assert (await limits(api), (await api.queue("imports")).state) == ((5, None), "paused")
+
+
+async def test_old_worker_does_not_undo_new_limits_but_a_rollback_does(cluster, caplog):
+    api = cluster.api
+    async with Worker(api, tasks=release(max_concurrency=1)):
+        await asyncio.sleep(1)
+        await run_briefly(api, release(max_concurrency=2), seconds=150)
+        assert await limits(api) == (2, None)
+        await asyncio.sleep(140)
+        assert await limits(api) == (1, None)
+    assert ["a later deploy" in each for each in warnings(caplog)] == [True]
+
+
+async def test_removed_declaration_stays_until_it_is_pruned(cluster, caplog):
+    api, old, new = cluster.api, release(max_concurrency=1), release()
+    await declare(api, old)
+    async with Worker(api, tasks=new):
+        await asyncio.sleep(1)
+        assert await limits(api) == (1, None)
+        assert await declare(api, release("other"), prune=True) == []
+        assert await declare(api, new, force=True, prune=True) == ["removed"]
+        await asyncio.sleep(150)
+        assert await declare(api, old) == ["superseded"]
+    queue = await api.queue("imports")
+    assert (queue.version, queue.declared_by) == (0, None)
+    assert ["--prune" in each for each in warnings(caplog)] == [True]
+
+
+async def test_second_app_cannot_change_limits_that_the_first_holds(cluster):
+    api = cluster.api
+    await declare(api, release("shop", max_concurrency=1))
+    assert await declare(api, release("blog", max_concurrency=1)) == ["unchanged"]
+    assert await declare(api, release("blog", max_concurrency=2)) == ["refused"]
+    await asyncio.sleep(121)
+    assert await declare(api, release("blog", max_concurrency=2)) == ["changed"]
+
+
+async def test_full_table_forgets_only_removed_declarations(cluster, monkeypatch):
+    monkeypatch.setattr(declarations, "MAX_DECLARATIONS", 1)
+    api, one = cluster.api, QueueSettings(max_concurrency=1)
+    second = QueueDeclarations((DeclaredQueue("mail", "shop", one),))
+    await declare(api, release(max_concurrency=1))
+    assert (await api.declare_queues(second))[0].status == "refused"
+    await declare(api, release(), force=True, prune=True)
+    assert (await api.declare_queues(second))[0].status == "created"
+
+
+async def test_declaration_cannot_pause_a_queue(cluster):
+    paused = DeclaredQueue("mail", "shop", QueueSettings(state="paused"))
+    with pytest.raises(InvalidRequest, match="only limits"):
+        await cluster.api.declare_queues(QueueDeclarations((paused,)))
+
+
+@pytest.mark.parametrize("lacks", ["route", "level"])
+@virtual
+async def test_worker_warns_once_and_works_with_an_older_cluster(caplog, monkeypatch, lacks):
+    nodes, app = AuthNodes(), release(max_concurrency=1)
+    nodes.levels["a"] = 10
+    if lacks == "route":
+        older = tuple(each for each in routes.ENDPOINTS if each.id != "declareQueues")
+        monkeypatch.setattr(routes, "ENDPOINTS", older)
+    client = (await nodes.start()).client()
+    assert (await client.create(queue="unserved")).queue_lacks == ()
+    await app.ingest.submit(client)
+    await run_briefly(client, app, seconds=40)
+    assert (app.peaks, sum("release 0.12" in each for each in warnings(caplog))) == ([1], 1)
+
+
+@virtual
+async def test_worker_whose_key_may_not_change_queues_warns_and_works(caplog):
+    nodes, app = await AuthNodes().start(), release(max_concurrency=1)
+    client = nodes.client(await nodes.create_key("worker", "work", "submit"))
+    await app.ingest.submit(client)
+    await run_briefly(client, app, seconds=40)
+    assert (app.peaks, await limits(nodes.client())) == ([1], (None, None))
+    assert sum("lacks the role `admin`" in each for each in warnings(caplog)) == 1
+    with pytest.raises(PermissionDenied):
+        await declare(nodes.client(await nodes.create_key("far", "admin", queues=["x"])), app)
+    assert await declare(nodes.client(), app) == ["created"]
+    assert await declare(client, app) == ["unchanged"]
+
+
+@virtual
+async def test_declarations_and_served_queues_survive_a_failover():
+    nodes = await AuthNodes("abc").start()
+    api = nodes.client()
+    await run_briefly(api, release(max_concurrency=1))
+    await run_briefly(api, release(max_concurrency=2))
+    nodes.kill(next(name for name, node in nodes.nodes.items() if node.group.serving))
+    await asyncio.sleep(3)
+    assert await declare(api, release(max_concurrency=1)) == ["superseded"]
+    assert (await api.create(queue="imports")).queue_lacks == ()
+    assert (await api.create(queue="improts")).queue_lacks == ("worker",)
+
+
+@virtual
+async def test_limits_are_applied_while_the_budget_is_full():
+    nodes = await AuthNodes().start()
+    await (await nodes.serving()).group.commit.propose(SetBudget(Budget(1)))
+    assert await declare(nodes.client(), release(max_concurrency=1)) == ["created"]
+
+
+@pytest.mark.parametrize("kind", [RecordingCluster, ImmediateCluster])
+def test_inline_clusters_apply_limits_before_the_first_job(kind):
+    app = release(rate_limit=RateLimit(executions=1, per=timedelta(hours=1)))
+    with kind() as cluster:
+        app.ingest.enqueue_many([(), ()])
+        cluster.run_due()
+        assert len(app.peaks) == 1
+        cluster.run_until_idle()
+        assert len(app.peaks) == 2
+
+
+async def test_app_without_tasks_limits_the_other_tasks_of_its_module(cluster, monkeypatch):
+    async def plain() -> None: ...
+
+    module = ModuleType("shop_tasks")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    module.app, plain.__module__ = App("shop"), module.__name__
+    module.app.queue("imports", max_concurrency=4)
+    await run_briefly(cluster.api, [task(queue="imports")(plain)])
+    assert await limits(cluster.api) == (4, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "error", "text"),
+    [
+        ("a b", {}, ValueError, "queue 'a b'"),
+        ("q", {"max_concurrency": 0}, ValueError, "max_concurrency: "),
+        ("q", {"max_pending": "3"}, ValueError, "max_pending: "),
+        ("q", {"rate_limit": 5}, ValueError, "rate_limit: "),
+        ("q", {"archive_keep": 60}, TypeError, "timedelta"),
+        ("q", {"archive_keep": timedelta()}, ValueError, "archive_keep"),
+        ("imports", {"max_concurrency": 2}, ValueError, "twice"),
+    ],
+)
+def test_bad_declaration_raises_at_the_call(name, given, error, text):
+    with pytest.raises(error, match=text):
+        release(max_concurrency=1).queue(name, **given)
+
+
+def test_key_without_a_limit_is_logged_once_with_the_callers_line(caplog):
+    keyed = release().ingest.with_options(concurrency_key="tenant")
+    with RecordingCluster():
+        line = sys._getframe().f_lineno + 1
+        keyed.enqueue()
+        keyed.enqueue_many([(), ()])
+    (warning,) = warnings(caplog)
+    assert warning.startswith(f"{__file__}:{line}: concurrency_key limits nothing")
+    assert caplog.records[-1].lineno == line
+
+
+async def test_key_is_not_warned_of_if_a_limit_is_set_or_declared(cluster, caplog):
+    await cluster.api.update_queue("mail", max_concurrency_per_key=1)
+    await cluster.api.create(queue="mail", concurrency_key="tenant")
+    await release(max_concurrency_per_key=1).ingest.with_options(concurrency_key="t").aenqueue()
+    assert warnings(caplog) == []
+
+
+async def test_queue_that_no_worker_has_served_is_logged_once(cluster, caplog):
+    await run_briefly(cluster.api, release())
+    await cluster.api.claim(worker="by-http", queue="raw")
+    client = cluster.client()
+    client.direct_urls = ("http://as-if-real",)
+    for _ in range(2):
+        await client.create_many([NewJob(queue=name) for name in ("imports", "raw", "improts")])
+    assert ["served queue 'improts'" in each for each in warnings(caplog)] == [True]
