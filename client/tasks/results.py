@@ -32,7 +32,6 @@ J = TypeVar("J", bound=JobCreated)
 JobState = Literal[
     "scheduled", "running", "retry", "suspended", "succeeded", "dead", "cancelled", "skipped"
 ]
-"""The state of a job. `scheduled` waits for its time or a worker, `retry` for another attempt."""
 
 Decode = Callable[[Any, ResultTypes | None], Any]
 """Converts a stored result to the task's return type."""
@@ -172,7 +171,7 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
     """The handle of a job, as `enqueue` and `Task.job` return it. Its methods block."""
 
     def state(self) -> JobState:
-        """Return the state now. The last four of `JobState` are final, unless it is replayed."""
+        """Return the state. `scheduled` waits for its time or a worker, `retry` to run again."""
         return run_sync(self._state())
 
     def progress(self) -> Any:

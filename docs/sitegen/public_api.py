@@ -26,7 +26,7 @@ PAGES = {
     "tasks": Page(
         "Tasks",
         {
-            CLIENT: "App task Task TaskJob SyncTaskJob TaskFailed InvalidArguments UnknownTask "
+            CLIENT: "App task Task SyncTaskJob TaskJob TaskFailed InvalidArguments UnknownTask "
             "Envelope"
         },
     ),
@@ -53,7 +53,7 @@ PAGES = {
         },
     ),
     "workflows": Page(
-        "Workflows", {CLIENT: "Workflow Step WorkflowRun SyncWorkflowRun WorkflowFailed"}
+        "Workflows", {CLIENT: "Workflow Step SyncWorkflowRun WorkflowRun WorkflowFailed"}
     ),
     "outbox": Page("Outbox", {CLIENT: "Outbox OutboxStatus StoredRow NotCommitted RowRefused"}),
     "notifications": Page(
@@ -115,7 +115,7 @@ PAGES = {
     "testing": Page(
         "Testing",
         {
-            f"{CLIENT}.testing": "ImmediateCluster RecordingCluster Enqueued VirtualCluster "
+            "timeball.testing": "ImmediateCluster RecordingCluster Enqueued VirtualCluster "
             "SyncVirtualCluster forbid_real_clusters allow_real_cluster RealClusterForbidden "
             "NotIdle TimeStood Instant"
         },

@@ -12,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import timeball
 from sitegen import public_api
 from sitegen.definitions import Definition, all_members, bases, find, own_members
 from sitegen.markdown import code_block, table
@@ -91,7 +92,9 @@ class Reference:
     def _render(self, entry: Entry) -> str:
         definition = entry.definition
         parts = [f"## `{entry.title}` {{#{entry.title}}}"]
-        if entry.module != CLIENT:
+        if entry.name in timeball.__all__:
+            parts.append("In `timeball`.")
+        elif entry.module != CLIENT:
             parts.append(f"In `{entry.module}`.")
         if isinstance(definition.node, ast.ClassDef):
             return _join(parts + self._class(entry))

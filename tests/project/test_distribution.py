@@ -106,31 +106,49 @@ def test_the_installed_command_runs(installed: Path, tmp_path: Path) -> None:
         assert command in done.stdout
 
 
-def test_a_users_program_is_type_checked_against_the_installed_package(
-    installed: Path, tmp_path: Path
-) -> None:
-    """py.typed is in the wheel, and mypy --strict sees what is right and what is wrong."""
-    program = tmp_path / "program.py"
-    text = Path(__file__).with_name("user_program.txt").read_text("utf-8")
-    program.write_text(text, "utf-8")
-    check = ("-m", "mypy", "--strict", "--python-executable", installed, program)
-    done = run(sys.executable, *check, cwd=tmp_path)
-    reported = {int(line.split(":")[1]) for line in done.stdout.splitlines() if ": error:" in line}
-    wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
-    assert reported == wanted, done.stdout
-    assert len(wanted) == 26
+def lines_that_mypy_rejects(python: Path, directory: Path) -> tuple[set[int], str]:
+    check = ("-m", "mypy", "--strict", "--python-executable", python, "program.py")
+    output = run(sys.executable, *check, cwd=directory).stdout
+    return {int(line.split(":")[1]) for line in output.splitlines() if ": error:" in line}, output
 
 
-def test_pyright_agrees_about_the_users_program(installed: Path, tmp_path: Path) -> None:
-    """A package that it could not resolve would be an error, and would hide the wanted ones."""
-    text = Path(__file__).with_name("user_program.txt").read_text("utf-8")
-    (tmp_path / "program.py").write_text(text, "utf-8")
+def lines_that_pyright_rejects(python: Path, directory: Path) -> tuple[set[int], str]:
     pyright = ROOT / "node_modules/.bin/pyright"
     assert pyright.exists(), "pyright is not installed: run `make node_modules`"
-    done = run(pyright, "--outputjson", "--pythonpath", installed, "program.py", cwd=tmp_path)
+    done = run(pyright, "--outputjson", "--pythonpath", python, "program.py", cwd=directory)
     errors = [x for x in json.loads(done.stdout)["generalDiagnostics"] if x["severity"] == "error"]
-    wanted = {n for n, line in enumerate(text.splitlines()) if line.endswith("# error")}
-    assert {error["range"]["start"]["line"] for error in errors} == wanted, done.stdout
+    return {error["range"]["start"]["line"] + 1 for error in errors}, done.stdout
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A user's directory. Its checks share mypy's cache."""
+    return tmp_path_factory.mktemp("project")
+
+
+@pytest.mark.parametrize("rejected_lines", [lines_that_mypy_rejects, lines_that_pyright_rejects])
+@pytest.mark.parametrize(
+    ("install", "program"),
+    [("wheel", "user_program.txt"), ("wheel", "application.txt"), ("editable", "application.txt")],
+)
+def test_type_checker_rejects_exactly_the_marked_lines_of_a_users_program(
+    request: pytest.FixtureRequest, project: Path, install: str, program: str, rejected_lines
+) -> None:
+    """A package that it could not resolve would be an error, and would hide the wanted ones."""
+    python = request.getfixturevalue("installed") if install == "wheel" else sys.executable
+    text = Path(__file__).with_name(program).read_text("utf-8")
+    (project / "program.py").write_text(text, "utf-8")
+    wanted = {n for n, line in enumerate(text.splitlines(), 1) if line.endswith("# error")}
+    rejected, output = rejected_lines(python, project)
+    assert rejected == wanted != set(), output
+
+
+def test_editable_install_is_imported_in_the_checkout_and_beside_it(tmp_path: Path) -> None:
+    (tmp_path / "timeball").symlink_to(ROOT)
+    program = "from timeball import App; from timeball.testing import RecordingCluster"
+    for directory in (ROOT, tmp_path):
+        done = run(sys.executable, "-c", program, cwd=directory, PYTHONSAFEPATH="")
+        assert done.returncode == 0, done.stderr
 
 
 def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -> None:

@@ -1,0 +1,46 @@
+"""Rules of handles, and of the ids that find them."""
+
+from mutants.mutant import Mutant
+
+RULES = (
+    Mutant(
+        "handle-for-another-task",
+        "A stored id gives no handle for another task's job.",
+        "client/tasks/results.py::find_job",
+        "name in (task.name, *task.aliases) and ",
+        "",
+        ["test_no_id_of_other_work_gives_a_handle", "test_row_of_other_work_gives_no_handle"],
+    ),
+    Mutant(
+        "handle-for-another-queue",
+        "A task of the same name in another queue is another task.",
+        "client/tasks/results.py::find_job",
+        " and queue == task.queue",
+        "",
+        ["test_no_id_of_other_work_gives_a_handle"],
+    ),
+    Mutant(
+        "handle-for-another-workflow",
+        "A stored id gives no handle for another workflow's run.",
+        "client/workflows/workflow.py::Workflow._find",
+        "if is_own:",
+        "if True:",
+        ["test_workflow_finds_only_its_own_runs"],
+    ),
+    Mutant(
+        "result-of-another-task",
+        "`get_result` does not return another task's result.",
+        "client/tasks/definition.py::Task.result",
+        'execution.task not in ("", self.name, *self.aliases)',
+        "False",
+        ["test_get_result_refuses_the_job_of_another_task"],
+    ),
+    Mutant(
+        "run-cancels-its-schedule",
+        "The id of one run does not cancel a recurring job.",
+        "client/api/executions.py::ExecutionCalls._job_id_to_change",
+        "job_id != given and",
+        "False and",
+        ["test_run_of_a_schedule_cannot_cancel_the_schedule"],
+    ),
+)
