@@ -69,6 +69,7 @@ WAITING_RUNS: Final = 10  # retention spares what a replayed run of a schedule n
 SHARED_SETTINGS: Final = 10  # the jobs of a batch have their retry policy and options logged once
 
 DEAD_LENDERS: Final = 11  # a holder lends its key to descendants that are created while it is dead
+EARLY_FORCE_WARNING: Final = 11  # a forced cancel warns even before the first checkpoint
 
 DECLARED_QUEUES: Final = 11  # their limits are in code
 SERVED_QUEUES: Final = 11  # those that have ever had a worker

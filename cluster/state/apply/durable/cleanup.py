@@ -21,6 +21,7 @@ from timeball.cluster.state.apply.executions import finish_cancelled, request_ca
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TransitionEvent
+from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import INTERRUPTED, CheckpointStatus, Cleanup
 from timeball.cluster.state.store import Store
@@ -48,10 +49,14 @@ def cancel(store: Store, execution: Execution, why: str = "", *, force: bool = F
 
 
 def _skip_cleanups(store: Store, execution: Execution) -> None:
-    table = execution.table
+    timeout_ms = execution.job.options.cleanup_timeout_ms
+    # A worker may store its first checkpoint before it learns of the cancellation.
+    is_beginning = bool(timeout_ms) and execution.state is not ExecutionState.SCHEDULED
+    is_beginning = is_beginning and store.level >= feature_levels.EARLY_FORCE_WARNING
+    table = tables.table_of(store, execution) if is_beginning else execution.table
     if table is None:
         return
-    if table.checkpoints and (table.cleanup or execution.job.options.cleanup_timeout_ms):
+    if is_beginning or (table.checkpoints and (table.cleanup or timeout_ms)):
         table.warn(_SKIPPED)
         store.recharge(execution)
     table.cleanup = None

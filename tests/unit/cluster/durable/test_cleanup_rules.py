@@ -86,6 +86,17 @@ def test_force_ends_the_cleanups_of_all_descendants(driver, parent_cleans):
     assert (parent.state, grandchild.state) == (CANCELLED, CANCELLED)
 
 
+def test_force_warns_of_the_skipped_cleanup_when_the_first_checkpoint_follows_it(driver):
+    run = driver.submit(options=CLEANS)
+    hold = driver.lease(run)
+    cancel(driver, run, force=True)
+    driver.write(run, "create")
+    driver.apply(op.Release([hold]))
+    driver.check()
+    assert (run.state, list(run.table.checkpoints)) == (CANCELLED, ["create"])
+    assert "skipped its clean-up" in run.table.warnings[0]
+
+
 def test_a_cleanup_runs_in_a_full_cluster(driver):
     run = waiting(driver, driver.submit(options=CLEANS))
     driver.apply(op.SetBudget(Budget(1_000, 90, "a")))
