@@ -85,7 +85,7 @@ class Recurring(Request, frozen=True, kw_only=True, metaclass=PlainDurations):
     `start` and `until` are inclusive bounds on nominal times. `max_runs` limits the number of
     occurrences. `jitter_ms` delays every occurrence of a job by the same fraction of that time; the
     fraction differs between jobs. `catch_up` says which occurrences run after an outage, and
-    `overlap` what happens to one that is due during another; see docs/guides/timetables.md.
+    `overlap` what happens to one that is due during another; see docs/guides/schedules.md.
     """
 
     start: Instant | None = None
@@ -174,8 +174,8 @@ class Cron(Recurring, frozen=True, tag_field="type", tag="cron"):
     """Run on a cron expression, evaluated in `time_zone` (an IANA name).
 
     `expression` has five fields (minute hour day-of-month month day-of-week), or six with the
-    seconds FIRST, or is a name such as `@daily`; see docs/guides/cron.md. The response to a create
-    lists the next occurrences.
+    seconds FIRST, or is a name such as `@daily`; see docs/guides/schedules.md. The response to a
+    create lists the next occurrences.
     """
 
     expression: CronText

@@ -22,7 +22,7 @@ DOCS = Path(__file__).resolve().parents[1]
 LINE_WIDTH = 80
 SORT_ABOVE = 20
 """A class with more methods than this lists them by name."""
-OTHER_KEYWORDS = "[The other keywords](../../guides/client.md#submitting-jobs)"
+OTHER_KEYWORDS = "[The other keywords](../../guides/tasks.md#options)"
 SECTION = re.compile(r"^(Args|Attributes|Raises)([^\n:]*):\n((?: {4}.*\n?)+)", re.MULTILINE)
 ITEM = re.compile(r"^ {4}(\S[^:\n]*): (.*(?:\n {8}.*)*)", re.MULTILINE)
 

@@ -2,10 +2,12 @@
 
 from collections import Counter
 
-from timeball.client import task
+from timeball import App
+
+jobs = App("texts")
 
 
-@task(queue="texts")
+@jobs.task(queue="texts")
 def count_words(text: str) -> dict[str, int]:
     """Count how often each word occurs."""
     return dict(Counter(text.lower().split()))

@@ -171,7 +171,7 @@ def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -
         finally:
             dev.send_signal(signal.SIGINT)
             dev.communicate()
-    assert (done.returncode, done.stdout, done.stderr) == (0, "hello, ann\nHELLO, BOB\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "payment 7, approved by Ann\n", "")
     assert dev.returncode == 0
 
 

@@ -45,7 +45,7 @@ LOGGING = {
 }
 
 if sys.argv[1:2] == ["test"]:
-    from timeball.client.testing import forbid_real_clusters
+    from timeball.testing import forbid_real_clusters
 
     forbid_real_clusters()  # a test without a test cluster fails, and sends nothing
 elif os.environ.get("SENTRY_DSN"):

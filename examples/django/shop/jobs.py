@@ -2,10 +2,12 @@
 
 import logging
 import time
+from datetime import timedelta
 
 from shop.models import OrderEvent
 from shop.request_ids import request_id
-from timeball.client import App, ExecutionContext, OutgoingJob, Retry, TaskRun
+from timeball import App, Retry, TaskRun
+from timeball.client import ExecutionContext, OutgoingJob
 from timeball.client.middleware import Handle
 
 log = logging.getLogger(__name__)
@@ -27,7 +29,7 @@ app = App(
     "shop",
     queue="shop",
     retry=Retry(max_attempts=4),
-    timeout_ms=60_000,
+    timeout=timedelta(minutes=1),
     middleware=[warn_if_slow],
 )
 

@@ -9,7 +9,7 @@ from django.core.mail import send_mail
 from shop import payments
 from shop.jobs import app
 from shop.models import Order, Product, Subscription
-from timeball.client import Cron, Debounce, Retry, TaskRun, Workflow, current_execution
+from timeball import Cron, Debounce, Retry, TaskRun, Workflow, current_execution
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ def checkout(order_id: int, card: str) -> Workflow[None]:
     return Workflow(send_invoice.step(order_id, invoice.output), name="checkout")
 
 
-@app.task(retry_on=ConnectionError, soft_timeout_ms=20_000, sensitive=["card"])
+@app.task(retry_on=ConnectionError, soft_timeout=timedelta(seconds=20), sensitive=["card"])
 def charge(order_id: int, card: str) -> str:
     """Take the payment. A task may run twice; the idempotency key prevents a second payment."""
     order = Order.objects.get(pk=order_id)
@@ -60,7 +60,7 @@ async def notify_warehouse(order_id: int) -> None:
     await sync_to_async(send_mail)(subject, order.product.name, None, ["warehouse@example.com"])
 
 
-@app.task(debounce=Debounce(delay_ms=2_000, max_wait_ms=timedelta(minutes=1), per="name"))
+@app.task(debounce=Debounce(delay=timedelta(seconds=2), max_wait=timedelta(minutes=1), per="name"))
 def render_listing(name: str) -> None:
     """Render a product's line of the catalogue, once after a burst of changes."""
     price_cents = Product.objects.get(name=name).price_cents

@@ -10,8 +10,7 @@ from django.test import TestCase
 
 from shop import payments, tasks
 from shop.models import Order, OrderEvent, Product
-from timeball.client import current_sync_client
-from timeball.client.testing import ImmediateCluster, RecordingCluster
+from timeball.testing import ImmediateCluster, RecordingCluster
 
 CARD = "4242424242424242"
 
@@ -76,7 +75,7 @@ class CheckoutTests(TestCase):
         order = Order.objects.create(email="a@example.com", product_id="tea", total_cents=350)
         call = {"task": "shop.tasks.send_receipt", "args": {"order_id": order.pk, "invoice": "tea"}}
 
-        current_sync_client().create(queue="shop", payload=call)
+        self.cluster.client().create(queue="shop", payload=call)
 
         self.assertEqual(subjects(), [f"Order {order.pk}"])
 

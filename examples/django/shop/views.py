@@ -41,7 +41,7 @@ async def set_price(request: HttpRequest, name: str) -> JsonResponse:
         return JsonResponse(form.errors, status=400)
     await Product.objects.aupdate_or_create(name=name, defaults=form.cleaned_data)
     job = await tasks.render_listing.aenqueue(name)
-    return JsonResponse({"execution_id": job.execution_id}, status=202)
+    return JsonResponse({"job": job.id}, status=202)
 
 
 @require_POST

@@ -10,14 +10,16 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from support.building import ROOT
+from timeball.client import SyncClient
 from timeball.cluster.dev.local_cluster import free_ports
 
 BIN = Path(sys.executable).parent
 EXAMPLES = ROOT / "examples"
 
 
-def fetch(port, path, body=None, content_type="application/json"):
-    request = Request(f"http://127.0.0.1:{port}{path}", body, {"Content-Type": content_type})
+def fetch(port, path, body=None, content_type="application/json", method=None):
+    headers = {"Content-Type": content_type, "User": "ann"}
+    request = Request(f"http://127.0.0.1:{port}{path}", body, headers, method=method)
     try:
         with build_opener(ProxyHandler({})).open(request, timeout=60) as response:
             return response.status, json.load(response)
@@ -26,9 +28,9 @@ def fetch(port, path, body=None, content_type="application/json"):
             return error.code, error.read().decode()
 
 
-def outcome(port, path):
+def poll(port, path, until):
     by = time.monotonic() + 60
-    while (response := fetch(port, path))[0] == 202:
+    while not until(*(response := fetch(port, path))):
         assert time.monotonic() < by
         time.sleep(0.05)
     return response
@@ -43,18 +45,24 @@ def wait_for_port(port, server):
             time.sleep(0.05)
 
 
-def test_fastapi_example_returns_task_results_and_errors(start):
+def test_fastapi_example_returns_a_result_and_cancels_a_running_job(start):
     [port], directory = free_ports(1), EXAMPLES / "fastapi"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", cwd=directory))
-    tea, cake = ({"item": item, "quantity": 2} for item in ("tea", "cake"))
-    ids = [fetch(port, "/orders", json.dumps(order).encode())[1]["id"] for order in (tea, cake)]
-    assert outcome(port, f"/orders/{ids[0]}") == (200, {"order": tea, "total_cents": 700})
-    assert outcome(port, f"/orders/{ids[1]}") == (409, '{"detail":"we do not sell cake"}')
+    orders = [{"item": "tea", "quantity": quantity} for quantity in (1, 100)]
+    ids = [fetch(port, "/orders", json.dumps(order).encode())[1]["id"] for order in orders]
+    small, large = (f"/orders/{each}" for each in ids)
+
+    poll(port, large, lambda _, shown: shown["progress"])
+    assert fetch(port, large, method="DELETE")[0] == 202
+    poll(port, large, lambda _, shown: shown["state"] == "cancelled")
+
+    _, shown = poll(port, small, lambda _, shown: shown["state"] == "succeeded")
+    assert shown["receipt"] == {"order": orders[0], "total_cents": 350}
     assert fetch(port, "/orders/nonsense")[0] == 404
 
 
-def test_flask_example_works_under_gunicorn_with_preload(start, tmp_path):
+def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, tmp_path):
     [port], directory = free_ports(1), EXAMPLES / "flask"
     start(BIN / "timeball", "worker", "tasks", cwd=directory)
     options = ("--preload", "--workers=4", "--threads=2", f"--bind=127.0.0.1:{port}")
@@ -63,8 +71,13 @@ def test_flask_example_works_under_gunicorn_with_preload(start, tmp_path):
 
     def count(number):
         _, job = fetch(port, "/counts", f"a A {number}".encode(), "text/plain")
-        return outcome(port, f"/counts/{job['id']}")
+        return poll(port, f"/counts/{job['id']}", lambda status, _: status != 202)
 
     with ThreadPoolExecutor(8) as threads:
         counts = list(threads.map(count, range(100)))
     assert counts == [(200, {"a": 2, str(number): 1}) for number in range(100)]
+
+    with SyncClient(shared_cluster.urls) as client:
+        other = client.create(queue="texts", payload={"task": "payroll", "args": {}})
+        assert fetch(port, f"/counts/{other.execution_id}")[0] == 404
+        client.cancel(other.job_id)

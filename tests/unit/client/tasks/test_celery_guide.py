@@ -30,12 +30,8 @@ def test_callers_and_the_schedule_run_on_a_worker(names, timeball_sync_cluster):
     assert sent == {"sent to ann", "sent to bob", "sent to ops"}
 
 
-def test_example_of_the_immediate_cluster_passes(names, timeball_immediate):
-    names["test_mail_is_sent"](timeball_immediate)
-
-
-def test_example_of_the_recording_cluster_passes(names, timeball_recording):
-    names["test_mail_is_enqueued"](timeball_recording)
+def test_the_test_of_the_guide_passes(names, timeball_recording):
+    names["test_mail_is_sent"](timeball_recording)
 
 
 @pytest.mark.timeball(raise_errors=False, retry=True)

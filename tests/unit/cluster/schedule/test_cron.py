@@ -135,7 +135,7 @@ def test_cron_expressions_match_the_expected_times(
     assert first(expression, after, len(wanted)) == wanted
 
 
-GUIDE = (Path(__file__).resolve().parents[4] / "docs" / "guides/cron.md").read_text("utf-8")
+GUIDE = (Path(__file__).resolve().parents[4] / "docs" / "reference/cron.md").read_text("utf-8")
 EXAMPLES = re.findall(r"^\| `([^`]+)` \| [^|]+ \| (\d[^|]*) \|$", GUIDE, re.MULTILINE)
 
 
