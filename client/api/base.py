@@ -19,7 +19,7 @@ from timeball.client.messages import Consistency, HistoryStatus, SearchPage
 from timeball.client.older_servers import comparing_headers
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
-from timeball.client.transport.async_http import AsyncTransport
+from timeball.client.transport.call_state import LongPolls, SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import (
     Call,
@@ -33,11 +33,9 @@ from timeball.client.transport.flow import (
     flow,
     target,
 )
-from timeball.client.transport.long_polls import LongPolls
+from timeball.client.transport.http import AsyncTransport, SyncTransport
 from timeball.client.transport.scopes import PerProcess, running_loop
-from timeball.client.transport.seen_index import SeenIndex
 from timeball.client.transport.sse import ResponseStream
-from timeball.client.transport.sync_http import SyncTransport
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Page")

@@ -34,8 +34,8 @@ from timeball.client.messages import After, At, NewJob
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
+from timeball.client.transport.http import SyncTransport
 from timeball.client.transport.scopes import PerLoop, PerProcess
-from timeball.client.transport.sync_http import SyncTransport
 
 _ONE_TIME = (type(None), At, After)
 

@@ -28,7 +28,7 @@ from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.times import Duration
 from timeball.client.transport.failover import Backoff
-from timeball.client.transport.sync_http import SyncTransport
+from timeball.client.transport.http import SyncTransport
 
 P = ParamSpec("P")
 T = TypeVar("T")

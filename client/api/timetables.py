@@ -16,8 +16,8 @@ from timeball.client.api.replayable import replayable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant
-from timeball.client.transport.async_http import AsyncTransport
 from timeball.client.transport.flow import Call, Repeat, encode_request
+from timeball.client.transport.http import AsyncTransport
 
 log = logging.getLogger("timeball.client")
 

@@ -16,8 +16,7 @@ from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, 
 from timeball.client.outbox.sender import Sender, log
 from timeball.client.outbox.table import StoredRow, Table, now_ms
 from timeball.client.transport import guards
-from timeball.client.transport.async_http import AsyncTransport
-from timeball.client.transport.sync_http import SyncTransport
+from timeball.client.transport.http import AsyncTransport, SyncTransport
 
 ID_PREFIX = "outbox:"
 """With a row's key after it, this stands for the ids that the cluster has yet to assign."""

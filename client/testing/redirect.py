@@ -15,11 +15,11 @@ from timeball.client.api.current import configured_middleware, use_client
 from timeball.client.api.environment import Environment
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport import guards
+from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, Nodes
 from timeball.client.transport.flow import Policy
 from timeball.client.transport.guards import Guard, Route
-from timeball.client.transport.seen_index import SeenIndex
-from timeball.client.transport.sync_http import SyncTransport
+from timeball.client.transport.http import SyncTransport
 from timeball.cluster.dev.embedded import URL
 
 _for_good = ExitStack()

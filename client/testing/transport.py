@@ -12,9 +12,9 @@ from typing import Any, Protocol, TypeVar
 
 from timeball.client.api.executions import MAX_WAIT_S
 from timeball.client.testing.dormancy import Dormancy
-from timeball.client.transport.async_http import drive
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
+from timeball.client.transport.http import drive
 from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroken
 
 T = TypeVar("T")

@@ -7,9 +7,7 @@ import contextlib
 import socket
 import struct
 
-from timeball.client.transport.flow import NoReply
-from timeball.client.transport.http1 import Response, interrupted
-from timeball.client.transport.sse import SILENCE_MS
+from timeball.client.transport.http1 import Response
 
 MAX_UNREAD_BYTES = 256 * 1024
 """A stream stops reading from its socket when its reader is this far behind."""
@@ -138,25 +136,3 @@ class Connection(asyncio.Protocol):
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
-
-
-class OpenedStream:
-    """A response that arrives in parts, on a connection of its own."""
-
-    def __init__(self, connection: Connection, response: Response) -> None:
-        self._connection = connection
-        self._response = response
-
-    async def read(self) -> bytes | NoReply:
-        """Wait for the next part: empty at the end, NoReply when the stream broke."""
-        until_s = asyncio.get_running_loop().time() + SILENCE_MS / 1_000
-        try:
-            while not (part := self._response.take()) and not self._response.complete:
-                await self._connection.wait(until_s)
-        except OSError as error:
-            return interrupted(error, SILENCE_MS)
-        return part
-
-    async def close(self) -> None:
-        """Stop reading."""
-        self._connection.close()

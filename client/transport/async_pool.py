@@ -21,7 +21,7 @@ NEXT_ADDRESS_S = 0.25
 """Delay before a host's next address is tried as well (RFC 8305)."""
 
 
-class Pool:
+class AsyncPool:
     """Opens connections, keeps idle ones, and closes all of them when its loop ends."""
 
     def __init__(self, endpoints: Endpoints, connections: int) -> None:
@@ -34,6 +34,10 @@ class Pool:
         self._idle: defaultdict[str, deque[Connection]] = defaultdict(deque)
         self._lookups: dict[Endpoint, tuple[float, asyncio.Task[Sequence[AddrInfoType]]]] = {}
         self._lifetime: AsyncGenerator[None, None] | None = None
+
+    def now_s(self) -> float:
+        """Read the clock of all time limits."""
+        return self.loop.time()
 
     def take(self, url: str) -> Connection | None:
         """Remove and return the most recently used idle connection to a node."""

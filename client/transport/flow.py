@@ -21,8 +21,8 @@ from timeball.client import errors
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_INDEX, Problem
 from timeball.client.messages.validation import explain_encoding
 from timeball.client.times import all_normalized, encode_time, normalized
+from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Attempts, Backoff, FailureKind, Nodes
-from timeball.client.transport.seen_index import SeenIndex
 from timeball.client.values import pydantic_models
 
 T = TypeVar("T")

@@ -16,9 +16,9 @@ from timeball.client import Client
 from timeball.client.api.environment import Surroundings
 from timeball.client.handlers import outcomes
 from timeball.client.transport import scopes
-from timeball.client.transport.async_http import drive
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
+from timeball.client.transport.http import drive
 from timeball.client.worker import registration
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from timeball.client import errors
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, JobCancelled, JobView
+from timeball.client.transport.call_state import SeenIndex
 from timeball.client.transport.failover import Backoff, FailureKind, Nodes
 from timeball.client.transport.flow import (
     Call,
@@ -22,7 +23,6 @@ from timeball.client.transport.flow import (
     flow,
     in_batches,
 )
-from timeball.client.transport.seen_index import SeenIndex
 
 CREATE = Call("POST", "/v1/jobs", JobCancelled, b"body", request_id="r1")
 READ = Call("GET", "/v1/jobs/1", JobView, writes=False)

@@ -384,8 +384,8 @@ def test_another_thread_repeats_the_request_of_one_that_is_interrupted(busy_thre
     transport = client.stepped._transport
     send = transport.send
 
-    def interrupted_once(request):
-        reply = send(request)
+    async def interrupted_once(request):
+        reply = await send(request)
         if request.path == BATCH and len(peer.to(BATCH)) == 1:
             raise KeyboardInterrupt
         return reply

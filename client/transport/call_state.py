@@ -1,10 +1,13 @@
-"""How many `wait` calls of a client hold a connection, and how often the others poll."""
+"""What the calls of a client share: its long polls, and the highest log index that it has seen."""
 
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+from timeball.client.transport.scopes import PerProcess
 
 MAX_OPEN = 1_024
 """A node holds 4,096 waiting requests, for all its clients."""
@@ -52,3 +55,30 @@ class LongPolls:
             yield min(longest_ms, MIN_PAUSE_MS << min(max(0, early_returns - 1), 16))
         finally:
             self._pausing.discard(call)
+
+
+class SeenIndex:
+    """The index that read-your-writes depends on; safe to share between threads.
+
+    It only rises, unless the cluster is replaced.
+    """
+
+    def __init__(self) -> None:
+        self.value = 0
+        self._locks = PerProcess(threading.Lock)
+
+    def advance(self, index: int) -> None:
+        """Record the position of a response."""
+        if index > self.value:
+            with self._locks.get():
+                self.value = max(self.value, index)
+
+    def confirm(self, index: int, seen_before: int) -> None:
+        """Record the position of a strong read.
+
+        If that is below what was seen before the request, the URLs now lead to another log (a
+        new `timeball dev`, a recovered cluster), and reads must stop waiting for the old one.
+        """
+        if 0 < index < seen_before:
+            with self._locks.get():
+                self.value = index

@@ -1,0 +1,245 @@
+"""The transports of `Client` and `SyncClient`, which run a flow over keep-alive connections.
+
+Only their pools differ: one waits in an event loop, and the other blocks its thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from timeball.client.transport.async_connection import Connection
+from timeball.client.transport.async_pool import AsyncPool
+from timeball.client.transport.failover import FailureKind
+from timeball.client.transport.flow import NoReply, Pause, Reply, Send, Steps, needs_another_node
+from timeball.client.transport.http1 import (
+    Endpoints,
+    Response,
+    closed_error,
+    interrupted,
+    unreachable,
+)
+from timeball.client.transport.scopes import PerLoop, PerProcess
+from timeball.client.transport.sse import SILENCE_MS
+from timeball.client.transport.sync_pool import SyncConnection, SyncPool
+from timeball.client.transport.tls import TrustStore
+
+T = TypeVar("T")
+C = TypeVar("C", bound=Connection | SyncConnection)
+
+
+class Pool(Protocol[C]):
+    """What a transport needs of `AsyncPool` and `SyncPool`, which describe the methods."""
+
+    def now_s(self) -> float: ...
+    def take(self, url: str) -> C | None: ...
+    def put(self, url: str, connection: C) -> None: ...
+    def avoid(self, url: str, failed: C) -> None: ...
+    async def connect(self, url: str, until_s: float) -> C: ...
+
+
+async def drive(
+    steps: Steps[T],
+    send: Callable[[Send], Awaitable[Reply | NoReply]],
+    sleep: Callable[[float], Awaitable[None]] | None = None,
+) -> T:
+    """Run a flow; return its value or raise its exception. By default it sleeps in the loop."""
+    try:
+        step = next(steps)
+        while True:
+            if isinstance(step, Pause):
+                await (sleep or asyncio.sleep)(step.pause_ms / 1_000)
+                step = steps.send(None)
+            else:
+                step = steps.send(await send(step))
+    except StopIteration as stop:
+        value: T = stop.value
+        return value
+    finally:
+        steps.close()
+
+
+class HttpTransport:
+    """Makes HTTP exchanges on the connections of the caller's pool."""
+
+    _pools: PerLoop[AsyncPool] | PerProcess[SyncPool]
+
+    def __init__(self, trust: TrustStore) -> None:
+        self._endpoints = Endpoints(trust)
+        self._closed = False
+
+    async def open(self, send: Send) -> OpenedStream | Reply | NoReply:
+        """Send a request for a stream; anything but a success is read whole."""
+        pool: Pool[Any] = self._pools.get()
+        until_s = pool.now_s() + send.timeout_ms / 1_000
+        connection = await self._connect(pool, send.url, until_s)
+        if isinstance(connection, NoReply):
+            return connection
+        stream = None
+        try:
+            response = connection.request(self._endpoints[send.url].encode(send), streaming=True)
+            while not (response.complete or 200 <= response.status < 300):
+                await connection.wait(until_s)
+            if response.status >= 300:
+                return _noted(response.reply(), send, pool, connection)
+            stream = OpenedStream(connection, response, pool.now_s)
+            return stream
+        except OSError as error:
+            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
+        finally:
+            if stream is None:
+                connection.close()
+
+    async def _exchange(self, pool: Pool[C], send: Send) -> Reply | NoReply:
+        if self._closed:
+            raise closed_error()
+        until_s = pool.now_s() + send.timeout_ms / 1_000
+        connection = pool.take(send.url) or await self._connect(pool, send.url, until_s)
+        if isinstance(connection, NoReply):
+            return connection
+        try:
+            response = connection.request(self._endpoints[send.url].encode(send))
+            while not response.complete:
+                await connection.wait(until_s)
+        except OSError as error:
+            if self._closed:
+                raise closed_error() from None
+            return _noted(interrupted(error, send.timeout_ms), send, pool, connection)
+        except asyncio.CancelledError:
+            connection.discard_response()
+            raise
+        finally:
+            pool.put(send.url, connection)
+        return _noted(response.reply(), send, pool, connection)
+
+    async def _connect(self, pool: Pool[C], url: str, until_s: float) -> C | NoReply:
+        if not self._closed:
+            try:
+                connection = await pool.connect(url, until_s)
+            except OSError as error:
+                return unreachable(error, self._endpoints.trust)
+            if not self._closed:
+                return connection
+            connection.close()
+        raise closed_error()
+
+
+class AsyncTransport(HttpTransport):
+    """Sends requests over a separate pool for each event loop and process that uses it.
+
+    In each pool at most `connections` requests per `Lane` are in flight, not counting long polls.
+    """
+
+    _pools: PerLoop[AsyncPool]
+
+    def __init__(self, connections: int, trust: TrustStore) -> None:
+        super().__init__(trust)
+        self._pools = PerLoop(partial(AsyncPool, self._endpoints, connections))
+        self._connections = connections
+
+    async def drive(self, steps: Steps[T]) -> T:
+        """Run a flow; return its value or raise its exception."""
+        return await drive(steps, self.send)
+
+    async def send(self, send: Send) -> Reply | NoReply:
+        """Send one request to one node, once; redirects are never followed."""
+        pool = self._pools.get()
+        slots = pool.slots.get(send.lane)
+        if slots is None:
+            return await self._exchange(pool, send)
+        if slots.locked():
+            # Waiting here counts against the whole call, not against the node's attempt.
+            deadline_s = pool.loop.time() + send.left_ms / 1_000
+            try:
+                async with asyncio.timeout_at(deadline_s):
+                    await slots.acquire()
+            except TimeoutError:
+                busy = f"all {self._connections} connections were busy; raise `connections`"
+                return NoReply(FailureKind.UNREACHABLE, busy)
+            left_ms = max(1, int((deadline_s - pool.loop.time()) * 1_000))
+            send = send._replace(timeout_ms=min(send.timeout_ms, left_ms))
+        else:
+            await slots.acquire()
+        try:
+            return await self._exchange(pool, send)
+        finally:
+            slots.release()
+
+    async def close(self) -> None:
+        """Close all connections. Requests in flight fail, and further ones are refused."""
+        self._closed = True
+        for pool in self._pools.all():
+            await pool.close()
+
+
+class SyncTransport(HttpTransport):
+    """Sends requests from any thread, and keeps at most `connections` idle connections.
+
+    Its coroutines never suspend, so one step finishes them; see `SyncClient`.
+    """
+
+    _pools: PerProcess[SyncPool]
+
+    def __init__(
+        self,
+        connections: int,
+        now_ms: Callable[[], int],
+        pause: Callable[[float], None],
+        trust: TrustStore,
+    ) -> None:
+        super().__init__(trust)
+        self._pools = PerProcess(partial(SyncPool, self._endpoints, connections, now_ms))
+        self._pause = pause
+
+    async def drive(self, steps: Steps[T]) -> T:
+        """Run a flow; return its value or raise its exception."""
+        return await drive(steps, self.send, self._sleep)
+
+    async def send(self, send: Send) -> Reply | NoReply:
+        """Send one request to one node, once; redirects are never followed."""
+        return await self._exchange(self._pools.get(), send)
+
+    async def close(self) -> None:
+        """Close this process's idle connections, and refuse further requests."""
+        self._closed = True
+        self._pools.get().close()
+
+    async def _sleep(self, seconds: float) -> None:
+        self._pause(seconds)
+
+
+class OpenedStream:
+    """A response that arrives in parts, on a connection of its own."""
+
+    def __init__(
+        self,
+        connection: Connection | SyncConnection,
+        response: Response,
+        now_s: Callable[[], float],
+    ) -> None:
+        self._connection = connection
+        self._response = response
+        self._now_s = now_s
+
+    async def read(self) -> bytes | NoReply:
+        """Wait for the next part: empty at the end, NoReply when the stream broke."""
+        until_s = self._now_s() + SILENCE_MS / 1_000
+        try:
+            while not (part := self._response.take()) and not self._response.complete:
+                await self._connection.wait(until_s)
+        except OSError as error:
+            return interrupted(error, SILENCE_MS)
+        return part
+
+    async def close(self) -> None:
+        """Stop reading."""
+        self._connection.close()
+
+
+def _noted(reply: Reply | NoReply, send: Send, pool: Pool[C], connection: C) -> Reply | NoReply:
+    """Return the reply. If its node has failed, the retry gets a connection to another."""
+    if needs_another_node(send, reply):
+        pool.avoid(send.url, connection)
+    return reply

@@ -1,0 +1,185 @@
+"""The blocking connections of one client in one process.
+
+They are kept alive and shared by all threads. A connection belongs to one thread while its request
+is in flight.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable
+
+from timeball.client.transport.http1 import (
+    CONNECT_TIMEOUT_MS,
+    MAX_IDLE_S,
+    AddressInfo,
+    Endpoints,
+    Response,
+)
+
+READ_BYTES = 64 * 1024
+
+
+class SyncConnection:
+    """Has the methods of an event loop's `Connection`, but `wait` blocks and never suspends."""
+
+    _response: Response
+
+    def __init__(self, sock: socket.socket, address: str, now_ms: Callable[[], int]) -> None:
+        self.sock = sock
+        self.address = address
+        self.idle_since_s = 0.0
+        self._now_ms = now_ms
+        self._unsent = b""
+        self._is_refused = self._streaming = False
+
+    def request(self, data: bytes, *, streaming: bool = False) -> Response:
+        """Begin an exchange. The first `wait` writes the request."""
+        self._unsent, self._response, self._streaming = data, Response(), streaming
+        return self._response
+
+    async def wait(self, until_s: float) -> None:
+        """Wait for more of the response. Raises OSError."""
+        if data := self._unsent:
+            self._unsent = b""
+            try:
+                self._timed(until_s).sendall(data)
+            except (ConnectionError, ssl.SSLEOFError):
+                # A proxy may respond (413, say) and close before it has read the whole request.
+                # Reading then gives that response, or the error.
+                self._is_refused = True
+        self._response.feed(self._timed(until_s).recv(READ_BYTES))
+
+    def release(self) -> bool:
+        """End an exchange; return whether the connection can carry another."""
+        return self._response.reusable and not self._is_refused
+
+    def is_quiet(self) -> bool:
+        """Whether an idle connection is still open and has received nothing.
+
+        A non-blocking read works on every platform: Windows has no `select.poll`, and
+        `select.select` fails for high descriptors elsewhere.
+        """
+        self.sock.settimeout(0)
+        try:
+            self.sock.recv(1)
+        except OSError as error:
+            return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+        return False
+
+    def close(self) -> None:
+        """Close at once. The node sees it even if a forked child has inherited the socket.
+
+        A stream closes only this process's descriptor, because this may be that child.
+        """
+        if not self._streaming:
+            with contextlib.suppress(OSError):
+                self.sock.shutdown(socket.SHUT_RDWR)
+        self.sock.close()
+
+    discard_response = close
+
+    def _timed(self, until_s: float) -> socket.socket:
+        """Limit the socket's next operation to the time that is left."""
+        if (left_s := until_s - self._now_ms() / 1_000) <= 0:
+            raise TimeoutError
+        self.sock.settimeout(left_s)
+        return self.sock
+
+
+class SyncPool:
+    """Opens connections, and keeps at most `max_idle` idle ones."""
+
+    def __init__(self, endpoints: Endpoints, max_idle: int, now_ms: Callable[[], int]) -> None:
+        self._endpoints = endpoints
+        self._max_idle = max_idle
+        self._now_ms = now_ms
+        self._idle: list[tuple[str, SyncConnection]] = []
+        """Each with its node's URL, oldest first."""
+        self._lock = threading.Lock()
+
+    def __del__(self) -> None:
+        for _, connection in self._idle:  # closes only this process's descriptor
+            connection.sock.close()
+
+    def now_s(self) -> float:
+        """Read the clock of all time limits."""
+        return self._now_ms() / 1_000
+
+    def take(self, url: str) -> SyncConnection | None:
+        """Remove and return the most recently used idle connection to a node."""
+        while (connection := self._pop(url)) is not None:
+            if time.monotonic() - connection.idle_since_s < MAX_IDLE_S and connection.is_quiet():
+                return connection
+            connection.close()
+        return None
+
+    def put(self, url: str, connection: SyncConnection) -> None:
+        """Keep a connection for the next request, or close it if its exchange did not finish."""
+        if connection.release():
+            connection.idle_since_s = time.monotonic()
+            with self._lock:
+                self._idle.append((url, connection))
+                if len(self._idle) <= self._max_idle:
+                    return
+                _, connection = self._idle.pop(0)
+        connection.close()
+
+    def avoid(self, url: str, failed: SyncConnection) -> None:
+        """Close the idle connections to a connection's address, and prefer other addresses."""
+        self._endpoints.avoid(url, failed.address)
+        self._close_idle(failed.address)
+
+    async def connect(self, url: str, until_s: float) -> SyncConnection:
+        """Connect to the first address of the host that works. Raises OSError."""
+        limit_s = max(0.001, min(CONNECT_TIMEOUT_MS / 1_000, until_s - self.now_s()))
+        endpoint = self._endpoints[url]
+        tls = self._endpoints.tls() if endpoint.tls else None
+        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        ordered = self._endpoints.in_order(url, found)
+        for info in ordered:
+            try:
+                sock = _open_socket(info, endpoint.host, tls, limit_s)
+                return SyncConnection(sock, info[4][0], self._now_ms)
+            except OSError as error:
+                self._endpoints.avoid(url, info[4][0])
+                if info is ordered[-1] or isinstance(error, ssl.SSLError):
+                    raise
+        raise OSError(f"{endpoint.host} has no address")
+
+    def close(self) -> None:
+        """Close the idle connections, and each of the others when its exchange ends."""
+        self._max_idle = 0
+        self._close_idle(None)
+
+    def _pop(self, url: str) -> SyncConnection | None:
+        with self._lock:
+            for place in reversed(range(len(self._idle))):
+                if self._idle[place][0] == url:
+                    return self._idle.pop(place)[1]
+        return None
+
+    def _close_idle(self, address: str | None) -> None:
+        with self._lock:
+            closing = [one for one in self._idle if address in (None, one[1].address)]
+            self._idle = [one for one in self._idle if one not in closing]
+        for _, connection in closing:
+            connection.close()
+
+
+def _open_socket(
+    info: AddressInfo, host: str, tls: ssl.SSLContext | None, limit_s: float
+) -> socket.socket:
+    sock = socket.socket(*info[:3])
+    try:
+        sock.settimeout(limit_s)
+        sock.connect(info[4])
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return sock if tls is None else tls.wrap_socket(sock, server_hostname=host.rstrip("."))
+    except BaseException:
+        sock.close()
+        raise
