@@ -18,7 +18,7 @@ from timeball.client.outbox.adapters import borrow
 from timeball.client.outbox.adapters.base import Borrowed, Database
 from timeball.client.outbox.outbox import django_outboxes
 from timeball.client.outbox.waiting import ID_PREFIX
-from timeball.client.outbox.writer import SyncWriter, Writer
+from timeball.client.outbox.writer import Writer
 
 _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 
@@ -30,12 +30,12 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
 
         alias = django_transactions.choose_outbox()
         if alias is not None:
-            return SyncWriter(borrow(alias), ())
+            return Writer(borrow(alias), ()).sync_client()
     if connection is None:
         return current_sync_client()
     if (connection := _present(connection)).is_async:
         raise TypeError("this connection is asynchronous: use `await ….aenqueue(...)`")
-    return SyncWriter(connection, _databases(app))
+    return Writer(connection, _databases(app)).sync_client()
 
 
 async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Client:
@@ -45,10 +45,10 @@ async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Clie
 
         alias = await django_transactions.choose_outbox_async()
         if alias is not None:
-            return Writer(borrow(alias).for_async_caller(), ())
+            return Writer(borrow(alias).for_async_caller(), ()).client()
     if connection is None:
         return current_client()
-    return Writer(_present(connection).for_async_caller(), _databases(app))
+    return Writer(_present(connection).for_async_caller(), _databases(app)).client()
 
 
 def _present(connection: Borrowed) -> Borrowed:
@@ -57,7 +57,7 @@ def _present(connection: Borrowed) -> Borrowed:
 
 def refuse_other_use(name: str, client: object = None) -> None:
     """Raise TypeError, unless `client` writes to an outbox. Call it for what `using` returned."""
-    if not isinstance(client, Writer | SyncWriter):
+    if not getattr(getattr(client, "stepped", client), "is_transactional", False):
         raise TypeError(
             f"{name}: after using(), only the enqueue methods join the transaction; "
             "for steps, call using() on the Workflow"
@@ -67,13 +67,13 @@ def refuse_other_use(name: str, client: object = None) -> None:
 def reading_sync_client(execution_id: str, app: Any) -> SyncClient:
     """Return the client for `get_result`, whose id may name a row."""
     databases = _searched(execution_id, app)
-    return SyncWriter(None, databases) if databases else current_sync_client()
+    return Writer(None, databases).sync_client() if databases else current_sync_client()
 
 
 def reading_client(execution_id: str, app: Any) -> Client:
     """Return the client for `aget_result`."""
     databases = _searched(execution_id, app)
-    return Writer(None, databases) if databases else current_client()
+    return Writer(None, databases).client() if databases else current_client()
 
 
 def finding_client(given: str, app: Any, blocking: bool) -> Client | SyncClient:

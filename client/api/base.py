@@ -7,9 +7,9 @@ import os
 import re
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from random import Random, SystemRandom
+from random import SystemRandom
 from types import TracebackType
-from typing import NoReturn, Protocol, Self, TypeVar
+from typing import Any, NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
 from timeball.client.api.connection import ConnectionSettings
@@ -19,23 +19,11 @@ from timeball.client.messages import Consistency, HistoryStatus, SearchPage
 from timeball.client.older_servers import comparing_headers
 from timeball.client.times import Duration, Time, caller_level, duration_ms, query_value
 from timeball.client.transport import guards
-from timeball.client.transport.call_state import LongPolls, SeenIndex
-from timeball.client.transport.failover import Backoff, Nodes
-from timeball.client.transport.flow import (
-    Call,
-    NoReply,
-    Policy,
-    Repeat,
-    Reply,
-    Secret,
-    Send,
-    Steps,
-    flow,
-    target,
-)
-from timeball.client.transport.http import AsyncTransport, SyncTransport
+from timeball.client.transport.call_state import LongPolls
+from timeball.client.transport.flow import Call, Policy, Repeat, Steps, flow, target
+from timeball.client.transport.http import HttpTransport
 from timeball.client.transport.scopes import PerProcess, running_loop
-from timeball.client.transport.sse import ResponseStream
+from timeball.client.transport.sse import StreamTransport
 
 T = TypeVar("T")
 P = TypeVar("P", bound="Page")
@@ -56,20 +44,31 @@ class Page(Protocol):
         """Selects the next page; None on the last."""
 
 
-class Transport(Protocol):
+class Transport(StreamTransport, Protocol):
     """Performs the I/O of a request flow; see `timeball.client.transport`."""
-
-    async def drive(self, steps: Steps[T]) -> T:
-        """Run a flow; return its value or raise its exception."""
-        ...
-
-    async def open(self, send: Send) -> ResponseStream | Reply | NoReply:
-        """Send a request for a stream. An error response is read completely."""
-        ...
 
     async def close(self) -> None:
         """Close all connections."""
         ...
+
+
+class Forwarder:
+    """A transport that takes whole calls of its client's `methods`, and not their requests.
+
+    It passes them on to another client, whose middleware and overridden methods then apply.
+    """
+
+    methods: dict[str, Callable[..., Any]]
+    origin: Any = None
+    """Has the `seen_index` and the `_middleware` of that client, if they stand for its own."""
+
+    async def drive(self, _: Steps[T], /) -> T:
+        raise TypeError("this client sends no requests itself: use current_client()")
+
+    open: Any = drive
+
+    async def close(self) -> None:
+        """Leave the other client to its owner."""
 
 
 def loop_ms() -> int:
@@ -83,38 +82,34 @@ class BaseClient:
     def __init__(
         self,
         settings: ConnectionSettings,
-        *,
-        timeout_ms: Duration = 30_000,
-        attempt_timeout_ms: Duration = 5_000,
-        connections: int = 100,
-        read_your_writes: bool = True,
-        backoff: Backoff | None = None,
-        rng: Random | None = None,
-        now_ms: Callable[[], int] = loop_ms,
-        transport: Transport | None = None,
-        surroundings: Environment | None = None,
+        route: guards.Route,
+        timeout_ms: Duration,
+        attempt_timeout_ms: Duration,
+        read_your_writes: bool,
     ) -> None:
         self.timeout_ms = duration_ms(timeout_ms, "timeout_ms")
         self.attempt_timeout_ms = duration_ms(attempt_timeout_ms, "attempt_timeout_ms")
-        if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
-            raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
-        self.rng = rng or SystemRandom()
+        self.rng = route.policy.rng
         self.read_your_writes = read_your_writes
         self._pid = os.getpid()
         self.connection_settings = settings
         """The resolved URLs, API key and CA file. Its repr hides the key."""
-        nodes = Nodes(settings.urls)
-        self.direct_urls = nodes.urls if transport is None else ()
+        self.direct_urls: tuple[str, ...] = ()
         """The URLs at which another client reaches this cluster; none with a custom transport."""
-        authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
-        self._own = guards.Route(
-            transport or AsyncTransport(connections, settings.trust),
-            Policy(nodes, backoff or Backoff(), self.rng, now_ms, SeenIndex(), authorization),
-            surroundings or Environment(),
-        )
-        self._uses_network = isinstance(self._own.transport, AsyncTransport | SyncTransport)
+        self._own = route
+        self._uses_network = isinstance(route.transport, HttpTransport)
         self._named_by_test = settings.is_given and guards.is_constructed_by_test()
         self._long_polls = PerProcess(LongPolls)
+        self._forwarded: Mapping[str, Callable[..., Any]] = {}
+        self._origin: Any = None
+        if isinstance(route.transport, Forwarder):
+            self._origin = route.transport.origin
+            self._forward(route.transport.methods)
+
+    def _forward(self, methods: Mapping[str, Callable[..., Any]]) -> None:
+        """Replace methods of this client, and those of a `SyncClient` that steps it."""
+        self._forwarded = methods
+        vars(self).update(methods)
 
     @property
     def _route(self) -> guards.Route:
@@ -144,11 +139,14 @@ class BaseClient:
     @property
     def seen_index(self) -> int:
         """The highest log index that this client has seen in a response."""
-        return self._policy.seen.value
+        return self._policy.seen.value if self._origin is None else int(self._origin.seen_index)
 
     @seen_index.setter
     def seen_index(self, index: int) -> None:
-        self._policy.seen.value = index
+        if self._origin is None:
+            self._policy.seen.value = index
+        else:
+            self._origin.seen_index = index
 
     def __enter__(self) -> NoReturn:
         raise TypeError("Client is asynchronous: use `async with`, or use SyncClient")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from random import Random
-from typing import Any, ClassVar, Unpack
+from random import Random, SystemRandom
+from typing import Any, Unpack
 
 import msgspec
 
@@ -32,9 +32,18 @@ from timeball.client.errors import TimeballError
 from timeball.client.headers import ignoring_headers
 from timeball.client.messages import After, At, NewJob
 from timeball.client.times import Duration, duration_ms
-from timeball.client.transport.failover import Backoff
-from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
-from timeball.client.transport.http import SyncTransport
+from timeball.client.transport.call_state import SeenIndex
+from timeball.client.transport.failover import Backoff, Nodes
+from timeball.client.transport.flow import (
+    Call,
+    Policy,
+    Repeat,
+    Secret,
+    encode_batches,
+    encode_request,
+)
+from timeball.client.transport.guards import Route
+from timeball.client.transport.http import AsyncTransport, SyncTransport
 from timeball.client.transport.scopes import PerLoop, PerProcess
 
 _ONE_TIME = (type(None), At, After)
@@ -95,7 +104,7 @@ class Client(
         ValueError: A URL, the key, a file or a limit is invalid, or there is a key but no URL.
     """
 
-    is_transactional: ClassVar[bool] = False
+    is_transactional: bool = False
     """Whether its creates write to an outbox (for the worker)."""
 
     def __init__(
@@ -117,18 +126,19 @@ class Client(
         transport: Transport | None = None,
         surroundings: Environment | None = None,
     ) -> None:
-        super().__init__(
-            resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None),
-            timeout_ms=timeout_ms,
-            attempt_timeout_ms=attempt_timeout_ms,
-            connections=connections,
-            read_your_writes=read_your_writes,
-            backoff=backoff,
-            rng=rng,
-            now_ms=now_ms,
-            transport=transport,
-            surroundings=surroundings,
+        settings = resolve(urls, api_key, api_key_file, ca_file, use_environment=transport is None)
+        authorization = Secret(f"Bearer {settings.api_key}") if settings.api_key else None
+        nodes, backoff, rng = Nodes(settings.urls), backoff or Backoff(), rng or SystemRandom()
+        route = Route(
+            transport or AsyncTransport(connections, settings.trust),
+            Policy(nodes, backoff, rng, now_ms, SeenIndex(), authorization),
+            surroundings or Environment(),
         )
+        super().__init__(settings, route, timeout_ms, attempt_timeout_ms, read_your_writes)
+        if self.timeout_ms < 1 or self.attempt_timeout_ms < 1 or connections < 1:
+            raise ValueError("timeout_ms, attempt_timeout_ms and connections must be at least 1")
+        if transport is None:
+            self.direct_urls = nodes.urls
         self._middleware = tuple(middleware)
         gather_ms = None
         if gather_creates_ms is not None:

@@ -26,7 +26,7 @@ from timeball.client.api import connection
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, resolve
 from timeball.client.api.create_middleware import CreateMiddleware
-from timeball.client.api.pairs import LoopPair, Pair, SharedClient, SharedSyncClient
+from timeball.client.api.pairs import LoopPair, Pair, shared_pair
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.messages.durations import either
 from timeball.client.times import Duration
@@ -57,9 +57,7 @@ class Configuration:
         """Return the clients, which are new if the environment has changed."""
         variables, cached = [os.environ.get(name) for name in _VARIABLES], self._cached
         if cached is None or cached[0] != variables:
-            settings, options = self.connection(), self.options
-            pair = Pair(SharedSyncClient(settings, **options), SharedClient(settings, **options))
-            cached = self._cached = variables, pair
+            cached = self._cached = variables, shared_pair(self.connection(), **self.options)
         return cached[1]
 
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import Future
 from typing import Any
 
+from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
-from timeball.client.api.proxy import ClientProxy, ProxyTarget, Request
-from timeball.client.api.sync_client import SyncClient, blocking, iterating, run_sync
-from timeball.client.messages import JobCreated, NewJob
+from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.proxy import ProxyTarget, Request, client_proxy, forwarded_methods
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport.scopes import PerProcess, current_loop
 
 _WAITS = ("wait", "wait_for_workflow")
@@ -23,7 +24,7 @@ class Pair:
 
     def __init__(self, sync_client: SyncClient, client: Client | None = None) -> None:
         self.sync_client = sync_client
-        self._client = client or ThreadedClient(sync_client)
+        self._client = client or _threaded(sync_client, sync_client.stepped)
 
     @property
     def client(self) -> Client:
@@ -43,7 +44,7 @@ class LoopPair(Pair):
     """
 
     def __init__(self, client: Client, *, is_worker: bool = False) -> None:
-        super().__init__(ClientProxy(self._perform), client)
+        super().__init__(client_proxy(self._perform), client)
         self._loop = current_loop()
         self._own = None if self._loop is None else ProxyTarget(client)
         self._pid = os.getpid()
@@ -54,7 +55,7 @@ class LoopPair(Pair):
     def client(self) -> Client:
         if self._client.direct_urls or self._loop is None or current_loop() in (self._loop, None):
             return self._client
-        return ThreadedClient(self.sync_client)
+        return _threaded(self.sync_client, self._client)
 
     @property
     def is_running(self) -> bool:
@@ -83,57 +84,25 @@ class LoopPair(Pair):
             )
 
 
-class ThreadedClient(Client):
-    """A `Client` whose calls are made by a `SyncClient` in threads. Closing it does nothing."""
+class _InThreads(Forwarder):
+    """Has a `SyncClient` make each call in a thread."""
 
     def __init__(self, sync_client: SyncClient) -> None:
         self._sync_client = sync_client
+        self.origin = sync_client.stepped._origin or sync_client.stepped
+        self.methods = forwarded_methods(self._call, self._iterate)
+        self.methods["new_request_id"] = sync_client.new_request_id
 
-    @property
-    def seen_index(self) -> int:
-        return self._sync_client.seen_index
+    def _start(self, name: str, args: Any, kwargs: Any) -> Any:
+        if name.startswith("_"):
+            return self._sync_client._invoke(getattr(Client, name), args, kwargs)
+        return getattr(self._sync_client, name)(*args, **kwargs)
 
-    @seen_index.setter
-    def seen_index(self, index: int) -> None:
-        self._sync_client.stepped.seen_index = index
+    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return await asyncio.to_thread(self._start, name, args, kwargs)
 
-    def new_request_id(self) -> str:
-        return self._sync_client.new_request_id()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self)["_sync_client"].stepped, name)
-
-    async def _create_one(self, request_id: str | None, job: NewJob) -> JobCreated:
-        create = self._sync_client.stepped._create_one
-        return await asyncio.to_thread(lambda: run_sync(create(request_id, job)))
-
-    async def close(self) -> None:
-        """Leave the `SyncClient` to its owner."""
-
-
-class SharedClient(Client):
-    """A client of the whole process. Closing it, as `async with` would, does nothing."""
-
-    async def close(self) -> None:
-        """Keep the connections. Each event loop closes its own when it ends."""
-
-
-class SharedSyncClient(SyncClient):
-    """A blocking client of the whole process. Closing it, as `with` would, does nothing."""
-
-    close = blocking(SharedClient.close)  # type: ignore[arg-type]
-
-
-def _in_thread(name: str) -> Callable[..., Any]:
-    async def call(self: ThreadedClient, /, *args: Any, **kwargs: Any) -> Any:
-        return await asyncio.to_thread(getattr(self._sync_client, name), *args, **kwargs)
-
-    return call
-
-
-def _iterated_in_thread(name: str) -> Callable[..., Any]:
-    async def iterate(self: ThreadedClient, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        items, end = getattr(self._sync_client, name)(*args, **kwargs), object()
+    async def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        items, end = self._start(name, args, kwargs), object()
         try:
             while (item := await asyncio.to_thread(next, items, end)) is not end:
                 yield item
@@ -141,13 +110,32 @@ def _iterated_in_thread(name: str) -> Callable[..., Any]:
             if not items.gi_running:
                 await asyncio.to_thread(items.close)
 
-    return iterate
+
+def _threaded(sync_client: SyncClient, like: Client) -> Client:
+    """Return a client with the settings of `like`, whose calls `sync_client` makes in threads."""
+    client = Client(
+        like.connection_settings,
+        timeout_ms=like.timeout_ms,
+        attempt_timeout_ms=like.attempt_timeout_ms,
+        read_your_writes=like.read_your_writes,
+        rng=like.rng,
+        transport=_InThreads(sync_client),
+        surroundings=like.surroundings,
+    )
+    client.direct_urls = like.direct_urls
+    return client
 
 
-for _name, _method in vars(SyncClient).items():
-    if isinstance(_method, blocking | iterating) and _name != "close":
-        _wrap = _in_thread if isinstance(_method, blocking) else _iterated_in_thread
-        setattr(ThreadedClient, _name, _wrap(_name))
+def shared_pair(settings: ConnectionSettings, **options: Any) -> Pair:
+    """Return clients for the whole process. Closing them, as `with` would, does nothing."""
+
+    async def keep_open() -> None:
+        """Each event loop closes its own connections when it ends."""
+
+    pair = Pair(SyncClient(settings, **options), Client(settings, **options))
+    for client in (pair.client, pair.sync_client.stepped):
+        client._forward({"close": keep_open})
+    return pair
 
 
 class _BackgroundLoop:

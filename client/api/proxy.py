@@ -3,7 +3,7 @@
 Handlers in threads and processes use their worker's client this way. They share its connections,
 API key and middleware, and it also works in the virtual cluster, which has no address.
 
-    ClientProxy ── Request ──▶ (thread or pipe) ──▶ ProxyTarget, in the worker's event loop
+    SyncClient ── Request ──▶ (thread or pipe) ──▶ ProxyTarget, in the worker's event loop
 """
 
 from __future__ import annotations
@@ -12,14 +12,24 @@ import asyncio
 import copy
 import inspect
 import itertools
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Literal, NamedTuple, cast
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
+from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.replayable import LOGGED, through_log
-from timeball.client.api.sync_client import SyncClient, run_sync
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.running import EXECUTION
+
+_METHODS = [
+    (name, inspect.isasyncgenfunction(method))
+    for name, method in inspect.getmembers(Client)
+    if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method)
+    if name != "close" and not name.startswith("__")
+]
+"""The name of each method that may make requests, and whether it is an iterator."""
 
 
 class Request(NamedTuple):
@@ -99,17 +109,41 @@ class ProxyTarget:
         return await value if inspect.iscoroutine(value) else value
 
 
-def _call(
-    perform: Callable[[Request], Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Any:
-    async def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        return perform(Request("call", method, args, kwargs))
-
-    return run_sync(through_log(method, args, kwargs, send))
+def forwarded_methods(
+    call: Callable[..., Awaitable[Any]], iterate: Callable[..., AsyncIterator[Any]]
+) -> dict[str, Callable[..., Any]]:
+    """Return the `methods` of a `Forwarder` of all calls. Both functions get the name first."""
+    return {name: partial(iterate if is_iterator else call, name) for name, is_iterator in _METHODS}
 
 
-class _SteppedProxy:
-    """Stands in for `SyncClient.stepped`: a `Client` whose coroutines block and never suspend."""
+class _Proxy(Forwarder):
+    """Passes each call to `perform`. Its coroutines block, and never suspend."""
+
+    def __init__(self, perform: Callable[[Request], Any]) -> None:
+        self._perform = perform
+        self.origin = _Attributes(perform)
+        self.methods = forwarded_methods(self._call, self._iterate)
+        self.methods["new_request_id"] = partial(perform, Request("call", "new_request_id"))
+
+    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        async def send(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+            return self._perform(Request("call", name, args, kwargs))
+
+        return await through_log(name, args, kwargs, send)
+
+    async def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        number = await self._call(name, *args, **kwargs)
+        try:
+            while items := self._perform(Request("next", number)):
+                yield items[0]
+        finally:
+            self._perform(Request("close", number))
+
+
+class _Attributes:
+    """Reads the attributes of the target's client."""
+
+    __slots__ = ("_perform",)
 
     def __init__(self, perform: Callable[[Request], Any]) -> None:
         self._perform = perform
@@ -117,42 +151,9 @@ class _SteppedProxy:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        if not inspect.iscoroutinefunction(getattr(Client, name, None)):
-            return self._perform(Request("call", name))
-
-        async def call(*args: Any, **kwargs: Any) -> Any:
-            return _call(self._perform, name, args, kwargs)
-
-        return call
+        return self._perform(Request("call", name))
 
 
-class ClientProxy(SyncClient):
-    """Passes each call to `perform`. Closing it does nothing: the worker owns the client."""
-
-    def __init__(self, perform: Callable[[Request], Any]) -> None:
-        self._perform = perform
-        self.stepped = cast("Client", _SteppedProxy(perform))
-
-    @property
-    def seen_index(self) -> int:
-        return int(self._perform(Request("call", "seen_index")))
-
-    def new_request_id(self) -> str:
-        return str(self._perform(Request("call", "new_request_id")))
-
-    def _invoke(
-        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Any:
-        if method is Client.close:
-            return None
-        return _call(self._perform, method.__name__, args, kwargs)
-
-    def _iterate(
-        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Iterator[Any]:
-        number = self._invoke(method, args, kwargs)
-        try:
-            while items := self._perform(Request("next", number)):
-                yield items[0]
-        finally:
-            self._perform(Request("close", number))
+def client_proxy(perform: Callable[[Request], Any]) -> SyncClient:
+    """Return a client that passes each call to `perform`. Closing it does nothing."""
+    return SyncClient(transport=_Proxy(perform))

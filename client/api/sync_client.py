@@ -20,7 +20,17 @@ from collections.abc import (
 )
 from random import Random
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    NoReturn,
+    ParamSpec,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
@@ -34,51 +44,45 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _described(call: Callable[P, T], method: Callable[..., object]) -> Callable[P, T]:
-    """Give a wrapper the name, docstring and signature of a `Client` method, for `help()`."""
-    call.__name__, call.__doc__ = method.__name__, method.__doc__
-    vars(call)["__signature__"] = inspect.signature(method)
-    return call
+class _Wrapper:
+    """A method of `SyncClient` with the name, docstring and signature of one of `Client`."""
 
-
-class blocking(Generic[P, T]):  # noqa: N801 - named like a decorator
-    """Wraps a coroutine method of `Client` as a blocking method of `SyncClient`."""
-
-    def __init__(self, method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]) -> None:
+    def __init__(self, method: Callable[..., Any]) -> None:
         def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
             return client._invoke(method, args, kwargs)
 
-        self.method = method
-        self.__doc__ = method.__doc__
-        self._call = _described(call, method)
+        self.method, self._call = method, call
+        self.__doc__ = call.__doc__ = method.__doc__
+        call.__name__, vars(call)["__signature__"] = method.__name__, inspect.signature(method)
 
-    @overload
-    def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
-    @overload
-    def __get__(self, client: SyncClient, owner: type[SyncClient]) -> Callable[P, T]: ...
-    def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Self | Callable[P, T]:
+    def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any:
         return self if client is None else MethodType(self._call, client)
 
 
-class iterating(Generic[P, T]):  # noqa: N801 - named like a decorator
+class blocking(_Wrapper, Generic[P, T]):  # noqa: N801 - named like a decorator
+    """Wraps a coroutine method of `Client` as a blocking method of `SyncClient`."""
+
+    if TYPE_CHECKING:
+
+        def __init__(self, method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]): ...
+        @overload
+        def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
+        @overload
+        def __get__(self, client: SyncClient, owner: type[SyncClient]) -> Callable[P, T]: ...
+        def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any: ...
+
+
+class iterating(_Wrapper, Generic[P, T]):  # noqa: N801 - named like a decorator
     """Wraps an async iterator method of `Client` as an iterator method of `SyncClient`."""
 
-    def __init__(self, method: Callable[Concatenate[Client, P], AsyncIterator[T]]) -> None:
-        def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
-            return client._iterate(method, args, kwargs)
+    if TYPE_CHECKING:
 
-        self.method = method
-        self.__doc__ = method.__doc__
-        self._call = _described(call, method)
-
-    @overload
-    def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
-    @overload
-    def __get__(self, client: SyncClient, owner: type[SyncClient]) -> Callable[P, Iterator[T]]: ...
-    def __get__(
-        self, client: SyncClient | None, owner: type[SyncClient]
-    ) -> Self | Callable[P, Iterator[T]]:
-        return self if client is None else MethodType(self._call, client)
+        def __init__(self, method: Callable[Concatenate[Client, P], AsyncIterator[T]]): ...
+        @overload
+        def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
+        @overload
+        def __get__(self, client: SyncClient, owner: Any) -> Callable[P, Iterator[T]]: ...
+        def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any: ...
 
 
 class SyncClient:
@@ -157,21 +161,9 @@ class SyncClient:
     def _invoke(
         self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
-        return run_sync(method(self.stepped, *args, **kwargs))
-
-    def _iterate(
-        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Iterator[Any]:
-        items = method(self.stepped, *args, **kwargs)
-        try:
-            while True:
-                try:
-                    item = run_sync(_next(items))
-                except StopAsyncIteration:
-                    return
-                yield item
-        finally:
-            run_sync(_close(items))
+        bound = self.stepped._forwarded.get(method.__name__) or MethodType(method, self.stepped)
+        started = bound(*args, **kwargs)
+        return _stepped(started) if inspect.isasyncgen(started) else run_sync(started)
 
     close = blocking(Client.close)
 
@@ -286,14 +278,15 @@ class SyncClient:
     take_snapshot = blocking(Client.take_snapshot)
 
 
-async def _close(items: AsyncIterator[Any]) -> None:
-    """Close an iterator that may be unfinished, and release its connection."""
-    if isinstance(items, AsyncGenerator):
-        await items.aclose()
-
-
-async def _next(items: AsyncIterator[T]) -> T:
-    return await anext(items)
+def _stepped(items: AsyncGenerator[T, None]) -> Iterator[T]:
+    """Iterate over items whose generator never suspends. Closing it releases its connection."""
+    try:
+        while True:
+            yield run_sync(items.asend(None))
+    except StopAsyncIteration:
+        return
+    finally:
+        run_sync(items.aclose())
 
 
 def run_sync(coroutine: Coroutine[Any, Any, T]) -> T:

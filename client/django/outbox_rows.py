@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 from django.db import connections
 
+from timeball.client.api.sync_client import SyncClient
 from timeball.client.django import jobs, values
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base
@@ -16,7 +17,7 @@ from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
 from timeball.client.outbox.adapters import django_transactions
 from timeball.client.outbox.table import StoredRow, Table
-from timeball.client.outbox.writer import SyncWriter
+from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope
 
 
@@ -52,9 +53,9 @@ def open_outbox(urls: Sequence[str] | str | None, *, warns: bool) -> str | None:
     return django_transactions.choose_outbox() if warns else alias
 
 
-def writer(alias: str, result_id: str) -> SyncWriter:
+def writer(alias: str, result_id: str) -> SyncClient:
     """Return a client that writes one job, under its result's id."""
-    return SyncWriter(adapters.borrow(alias), (), result_id)
+    return Writer(adapters.borrow(alias), (), result_id).sync_client()
 
 
 def when_committed(alias: str | None, action: Callable[[], object]) -> None:

@@ -36,7 +36,7 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from timeball.client.api.current import use_client
-from timeball.client.api.proxy import ClientProxy
+from timeball.client.api.proxy import client_proxy
 from timeball.client.errors import LeaseLost
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.attempt_output import ForwardedOutput
@@ -214,7 +214,7 @@ class _Child:
         self._send_lock = threading.RLock()  # a finalizer may log during a send
         self._progress_changed = threading.Event()
         self._calls = ChildCalls(self._send)
-        self.client = ClientProxy(self._calls.perform)
+        self.client = client_proxy(self._calls.perform)
         threading.Thread(target=self._listen, daemon=True).start()
         threading.Thread(target=self._send_progress, daemon=True).start()
 

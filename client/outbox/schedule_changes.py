@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -17,26 +16,22 @@ from timeball.client.outbox.sender import Sender
 from timeball.client.outbox.table import NewRow, Table
 from timeball.client.outbox.validation import schedule_row
 from timeball.client.outbox.writer import Writer
-from timeball.client.transport.flow import Call
-
-T = TypeVar("T")
 
 _REPLACED = RowResult("refused", problem=errors.Conflict("a later change replaced it").problem())
 
 
 class ScheduleWriter(Writer):
-    """A client for one `put_job` or `cancel`, which it writes to the outbox as this `change`."""
+    """The transport of one `put_job` or `cancel`, which it writes as this `change`."""
 
-    cancel = Client.cancel
+    forwarded = ()
 
     def __init__(self, connection: Borrowed, change: ScheduleChange) -> None:
         super().__init__(connection, ())
         self._schedule_change = change
 
-    async def _call(self, call: Call[T], timeout_ms: object = None) -> T:  # noqa: ARG002
-        job: Any = call.body and msgspec.Raw(call.body)
+    async def _respond(self, _path: str, body: bytes, /) -> None:
+        job = msgspec.Raw(body) if body else None
         await self._write([schedule_row(msgspec.structs.replace(self._schedule_change, job=job))])
-        return cast("T", None)
 
 
 async def takes_schedule_rows(client: Client) -> bool:

@@ -16,7 +16,7 @@ from timeball.client.outbox.errors import NotCommitted, RowPending, RowRefused, 
 from timeball.client.outbox.sender import Sender, log
 from timeball.client.outbox.table import StoredRow, Table, now_ms
 from timeball.client.transport import guards
-from timeball.client.transport.http import AsyncTransport, SyncTransport
+from timeball.client.transport.http import HttpTransport
 
 ID_PREFIX = "outbox:"
 """With a row's key after it, this stands for the ids that the cluster has yet to assign."""
@@ -30,15 +30,15 @@ _MIN_POLL_S, _MAX_POLL_S = 0.002, 0.1
 
 def underlying_client() -> Client | None:
     """Return the current client's own state; None in a task's process, which has only a proxy."""
-    client = getattr(current_sync_client(), "stepped", None)
-    if not isinstance(client, Client):
+    client = current_sync_client().stepped
+    if client._origin is not None:
         client = current_client()
-    return client if "direct_urls" in vars(client) else None
+    return client if client._origin is None else None
 
 
 def uses_network(client: Client) -> bool:
     """Whether a client reaches a real cluster, and not a test's."""
-    return isinstance(client._transport, AsyncTransport | SyncTransport)
+    return isinstance(client._transport, HttpTransport)
 
 
 def is_test_cluster() -> bool:

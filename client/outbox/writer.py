@@ -1,8 +1,8 @@
-"""Clients whose creates insert rows instead of sending requests.
+"""The transport of clients whose creates insert rows instead of sending requests.
 
-A task or workflow uses one in place of the current client, so encoding, hooks and middleware are
-those of a direct enqueue. The ids in their results name rows. A wait for such an id first waits for
-the row's job, and then continues with the current client.
+A task or workflow uses such a client in place of the current one, so encoding, hooks and middleware
+are those of a direct enqueue. The ids in its results name rows. A wait for such an id first waits
+for the row's job, and then continues with the current client.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import closing
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from timeball.client.api.base import Forwarder
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import SyncClient
@@ -36,7 +39,7 @@ from timeball.client.outbox.waiting import (
     wait_for_row,
 )
 from timeball.client.times import duration_ms
-from timeball.client.transport.flow import Call
+from timeball.client.transport.flow import Send, Steps
 
 T = TypeVar("T")
 
@@ -70,13 +73,13 @@ class _Batch(msgspec.Struct):
     jobs: list[msgspec.Raw]
 
 
-class Writer(Client):
+class Writer(Forwarder):
     """Writes to `connection`. Its handles look for their rows in `databases`, or else there.
 
     `key` is for a caller that writes one job, and needs to know the row's key beforehand.
     """
 
-    is_transactional = True
+    forwarded: Sequence[str] = _READS
 
     def __init__(
         self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
@@ -85,26 +88,43 @@ class Writer(Client):
         self._connection = connection
         self._databases = databases
         self._current = underlying_client()
-        self._middleware = getattr(self._current, "_middleware", ())
-        self._batchers = None
+        self._middleware = () if self._current is None else self._current._middleware
         self._ids: dict[str, str] = {}
 
-    def new_request_id(self) -> str:
-        return "unused"
+    def client(self) -> Client:
+        """Return the client that uses this transport."""
+        self.methods = {name: partial(self._read, name) for name in self.forwarded}
+        client = Client(middleware=self._middleware, now_ms=lambda: 0, transport=self)
+        client.is_transactional = True
+        return client
 
-    async def _call(self, call: Call[T], timeout_ms: object = None) -> T:  # noqa: ARG002
-        assert call.body is not None
-        if call.path == "/v1/workflows":
-            [name] = await self._write([workflow_row(call.body)])
-            return cast("T", WorkflowCreated("created", name))
-        if call.path == "/v1/jobs":
-            row = job_row(call.body)
+    def sync_client(self) -> SyncClient:
+        """Return its blocking form instead."""
+        self.methods = {name: partial(self._read_blocking, name) for name in self.forwarded}
+        client = SyncClient(middleware=self._middleware, transport=self)
+        client.stepped.is_transactional = True
+        return client
+
+    async def drive(self, steps: Steps[T], /) -> T:
+        """Write the flow's request, which is never retried, and return its response."""
+        with closing(steps):
+            request = next(steps)
+        assert isinstance(request, Send), "a flow begins with a request"
+        return cast("T", await self._respond(request.path, request.body or b""))
+
+    async def _respond(self, path: str, body: bytes, /) -> object:
+        if path == "/v1/workflows":
+            [name] = await self._write([workflow_row(body)])
+            return WorkflowCreated("created", name)
+        if path == "/v1/jobs":
+            row = job_row(body)
             [name] = await self._write([row._replace(key=self._key or row.key)])
-            return cast("T", JobCreated("created", name, name))
-        assert call.path == "/v1/jobs/batch", call.path
-        jobs = msgspec.msgpack.decode(call.body, type=_Batch).jobs
+            return JobCreated("created", name, name)
+        if path != "/v1/jobs/batch":
+            raise TypeError("this client only writes to an outbox: use current_client()")
+        jobs = msgspec.msgpack.decode(body, type=_Batch).jobs
         names = await self._write([job_row(bytes(job)) for job in jobs])
-        return cast("T", JobsCreated([JobCreated("created", name, name) for name in names], 0))
+        return JobsCreated([JobCreated("created", name, name) for name in names], 0)
 
     async def _write(self, rows: Sequence[table.NewRow]) -> list[str]:
         connection = self._connection
@@ -132,7 +152,12 @@ class Writer(Client):
             )
         return self._ids.get(given, given)
 
-    async def _read(self, name: str, given: str, options: Mapping[str, Any]) -> Any:
+    async def _read_blocking(self, name: str, given: str, /, **options: Any) -> Any:
+        limit = _Limit(name, options)
+        given = self.resolve(given, limit.left_ms())
+        return getattr(current_sync_client(), name)(given, **limit.options())
+
+    async def _read(self, name: str, given: str, /, **options: Any) -> Any:
         limit = _Limit(name, options)
         in_thread = self._databases[0].in_test_thread if is_test_cluster() else asyncio.to_thread
         while given.startswith(ID_PREFIX):
@@ -178,35 +203,6 @@ async def _active_relay(connection: Borrowed, dialect: str, outbox: tuple[str, H
     relay = holder if silent_ms < 3 * table.LEASE_MS else ""
     _sightings[outbox] = _Sighting(relay, time_s, warned_s)
     return relay
-
-
-def _reading(name: str) -> Callable[..., Any]:
-    async def read(self: Writer, given: str, /, **options: Any) -> Any:
-        return await self._read(name, given, options)
-
-    return read
-
-
-for _name in _READS:
-    setattr(Writer, _name, _reading(_name))
-
-
-class SyncWriter(SyncClient):
-    """The blocking form of `Writer`."""
-
-    def __init__(
-        self, connection: Borrowed | None, databases: Sequence[Database], key: str = ""
-    ) -> None:
-        self.stepped = self._writer = Writer(connection, databases, key)
-
-    def _invoke(
-        self, method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> Any:
-        if method.__name__ not in _READS:
-            return super()._invoke(method, args, kwargs)
-        limit = _Limit(method.__name__, kwargs)
-        resolved = self._writer.resolve(args[0], limit.left_ms())
-        return getattr(current_sync_client(), method.__name__)(resolved, **limit.options())
 
 
 class _Limit:

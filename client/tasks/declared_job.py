@@ -109,7 +109,7 @@ async def submit_declared(
                     raise
         return await client._create_one(request_id, job)
 
-    return await chain(client._middleware, last)(job)
+    return await chain((client._origin or client)._middleware, last)(job)
 
 
 def form_in_use(forms: Sequence[DeclaredJob], results: Iterable[DeclarationResult]) -> DeclaredJob:

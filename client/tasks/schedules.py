@@ -223,7 +223,7 @@ async def _write(
         seen_job_id=None if seen is None else seen.job_id,
         seen_version=0 if seen is None else seen.version,
     )
-    writer = schedule_changes.ScheduleWriter(connection, change)
+    writer = schedule_changes.ScheduleWriter(connection, change).client()
     await (writer.cancel(change.name) if job is None else writer.put_job(change.name, **job))
 
 

@@ -7,7 +7,7 @@ been sent. After any interruption, the next node continues after the last frame.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterator
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -26,6 +26,8 @@ from timeball.client.transport.flow import (
     with_key_hint,
     with_last_response,
 )
+
+T = TypeVar("T")
 
 SILENCE_MS = 15_000
 """A node sends a frame at least every 5 s. After this much silence the client fails over."""
@@ -48,8 +50,8 @@ class ResponseStream(Protocol):
 class StreamTransport(Protocol):
     """The part of a transport that an event stream needs."""
 
-    async def drive(self, steps: Steps[None]) -> None:
-        """Run a flow to completion."""
+    async def drive(self, steps: Steps[T], /) -> T:
+        """Run a flow; return its value or raise its exception."""
         ...
 
     async def open(self, send: Send) -> ResponseStream | Reply | NoReply:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from timeball.client.api.client import Client
-from timeball.client.api.proxy import ClientProxy, ProxyTarget
+from timeball.client.api.proxy import ProxyTarget, client_proxy
 from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.client.durable.run import DurableRun
 from timeball.client.durable.writers import writer_of
@@ -117,7 +117,7 @@ class Session:
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
             options.name,
-            ClientProxy(target.perform),
+            client_proxy(target.perform),
             target,
             is_caused_by_signal,
             durable,
