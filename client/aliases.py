@@ -17,6 +17,7 @@ MOVED = {
     "handlers.durable.errors": "durable.errors",
     "handlers.durable.methods": "handlers.durable_methods",
     "handlers.durable.suspension": "handlers.suspension",
+    "messages.attention": "messages.cluster",
     "messages.bulk.requests": "messages.bulk",
     "messages.bulk.views": "messages.bulk",
     "messages.changes": "messages.job_updates",
@@ -25,7 +26,7 @@ MOVED = {
     "messages.durable.inspection": "messages.durable",
     "messages.fields": "messages.base",
     "processes": "handlers.process_pool",
-    "surroundings": "api.environment",
+    "surroundings": "api.base",
     "task_arguments": "tasks.arguments",
     "testing.blocking": "testing.sync_cluster",
 }

@@ -5,15 +5,16 @@ from __future__ import annotations
 import logging
 import os
 import re
+import time
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from random import SystemRandom
 from types import TracebackType
-from typing import Any, NoReturn, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Protocol, Self, TypeVar
 from urllib.parse import quote
 
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.api.environment import Environment
 from timeball.client.errors import IncompleteHistoryWarning, InvalidRequest
 from timeball.client.messages import Consistency, HistoryStatus, SearchPage
 from timeball.client.older_servers import comparing_headers
@@ -34,6 +35,8 @@ EXECUTION_ID = re.compile(r"([0-9]{1,16})-[0-9]{1,16}")
 
 _UUID_FIXED_BITS = 0xF << 76 | 0x3 << 62
 _UUID_VERSION_4 = 0x4 << 76 | 0x2 << 62
+GATHER_MS = 2
+"""The default time for which a worker collects reports into one batch."""
 
 
 class Page(Protocol):
@@ -74,6 +77,28 @@ class Forwarder:
 def loop_ms() -> int:
     """Read the running loop's monotonic clock."""
     return int(running_loop().time() * 1_000)
+
+
+def wall_ms() -> int:
+    """Read the wall clock, in epoch milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+class Environment(NamedTuple):
+    """A worker's wall clock, report batching time, and hook for work outside the event loop.
+
+    The worker enters `elsewhere` around each handler that runs in a thread or a process, because
+    the event loop cannot see that work. A worker takes these from its client, so that the virtual
+    cluster can replace them.
+    """
+
+    wall_clock_ms: Callable[[], int] = wall_ms
+    gather_ms: int = GATHER_MS
+    elsewhere: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
+Surroundings = Environment
+"""The released name, which matches the `surroundings` argument of `Client`."""
 
 
 class BaseClient:

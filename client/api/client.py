@@ -11,20 +11,23 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.api_keys import ApiKeyCalls
-from timeball.client.api.base import Transport, loop_ms
+from timeball.client.api.backup import BackupCalls
+from timeball.client.api.base import Environment, Transport, loop_ms
 from timeball.client.api.batching import LoopBatcher, ThreadBatcher
 from timeball.client.api.bulk import BulkCalls
 from timeball.client.api.cluster import ClusterCalls
 from timeball.client.api.connection import FilePath, Urls, resolve
-from timeball.client.api.create_middleware import CreateMiddleware, around_create_many, chain
+from timeball.client.api.create_middleware import (
+    CreateMiddleware,
+    around_create_many,
+    chain,
+    replayable,
+)
 from timeball.client.api.dead_letters import DeadLetterCalls
 from timeball.client.api.durable import DurableCalls
-from timeball.client.api.environment import Environment
 from timeball.client.api.job_keywords import CreateKeywords, job_fields, shows_keywords
 from timeball.client.api.notifications import NotificationCalls
-from timeball.client.api.outbox import OutboxCalls
 from timeball.client.api.queues import QueueCalls, warn_of_queue
-from timeball.client.api.replayable import replayable
 from timeball.client.api.timetables import TimetableCalls
 from timeball.client.api.workers import WorkerCalls
 from timeball.client.api.workflows import WorkflowCalls
@@ -51,12 +54,12 @@ _ONE_TIME = (type(None), At, After)
 
 class Client(
     ApiKeyCalls,
+    BackupCalls,
     BulkCalls,
     ClusterCalls,
     DeadLetterCalls,
     DurableCalls,
     NotificationCalls,
-    OutboxCalls,
     QueueCalls,
     TimetableCalls,
     WorkerCalls,

@@ -1,18 +1,16 @@
-"""Client methods for the cluster's events, state, members, backups and snapshots."""
+"""Client methods for the cluster's events, state, members and snapshots."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from os import PathLike
-from pathlib import Path
 
 from timeball.client import messages
-from timeball.client.api.backup import download_backup
 from timeball.client.api.base import BaseClient, job_id_of, segment
-from timeball.client.messages import Consistency
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import OLDEST, Consistency
 from timeball.client.transport.flow import Call, Repeat, encode_request
-from timeball.client.transport.sse import EventFollower, stream_query
+from timeball.client.transport.sse import follow_events
 
 
 class ClusterCalls(BaseClient):
@@ -51,11 +49,19 @@ class ClusterCalls(BaseClient):
             Unavailable: No node could be reached.
             Overloaded: The nodes accept no more streams.
         """
-        job = job and job_id_of(job)
-        query = stream_query(after, queue, job, tuple(types), tuple(states), follow)
-        query["task"] = task or ""
-        following = EventFollower(self._transport, self._policy, query, self.timeout_ms)
-        async with aclosing(following.events(follow)) as events:
+        if isinstance(after, int) and after < 0:
+            raise InvalidRequest.at("after", f"expected an event id, a log index or {OLDEST!r}")
+        query = {
+            "after": "" if after is None else str(after),
+            "queue": queue,
+            "job": job and job_id_of(job),
+            "type": ",".join(types),
+            "state": ",".join(states),
+            "follow": "" if follow else "false",
+            "task": task,
+        }
+        following = follow_events(self._transport, self._policy, query, self.timeout_ms)
+        async with aclosing(following) as events:
             async for event in events:
                 yield event
 
@@ -150,37 +156,6 @@ class ClusterCalls(BaseClient):
         return await self._call(
             Call("POST", path, messages.TimeRepaired, writes=True, repeat=Repeat.ALWAYS_SAFE)
         )
-
-    async def backup(
-        self,
-        path: str | PathLike[str],
-        *,
-        overwrite: bool = False,
-        progress: Callable[[int, int], None] | None = None,
-        archive: bool | None = None,
-    ) -> messages.BackupInfo:
-        """Save a backup that contains every write acknowledged before this call.
-
-        The file appears, with mode 0600, only when it is complete and verified. The client's
-        `timeout_ms` limits the search for a node, not the download. Writing and syncing the file
-        block the calling thread. Needs an admin key if authentication is on.
-
-        Args:
-            path: The file to write.
-            overwrite: Whether to replace an existing file.
-            progress: Called with the number of jobs received and the total number.
-            archive: Whether to include the node's archive, which has the dead letters and other
-                finished executions that have left memory. Default: if the node keeps one.
-
-        Raises:
-            OSError: The file cannot be written; `FileExistsError` if it exists.
-            Unavailable: No node has a quorum and a whole archive, or three downloads failed.
-            Conflict: `archive` is True, but the node keeps none.
-        """
-        return await download_backup(
-            self._transport, self._policy, self.timeout_ms, Path(path),
-            overwrite=overwrite, progress=progress, archive=archive,
-        )  # fmt: skip
 
     async def take_snapshot(self) -> messages.SnapshotBegun:
         """Make the responding node write a snapshot. To choose the node, use a single URL.

@@ -1,4 +1,4 @@
-"""Client methods that read, list, rerun and cancel jobs."""
+"""Client methods that read, list, rerun and cancel jobs, and that create those of outbox rows."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from msgspec import UNSET
 
 from timeball.client import messages
 from timeball.client.api.base import job_segment, segment
+from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
-from timeball.client.api.replayable import replayable
 from timeball.client.messages import Consistency
 from timeball.client.times import Time
-from timeball.client.transport.flow import Call, encode_request
+from timeball.client.transport.flow import Call, Repeat, encode_request
 
 
 class JobCalls(ExecutionCalls):
-    """The methods of `Client` for existing jobs."""
+    """The methods of `Client` for existing jobs, and for the relays of an outbox."""
 
     async def job(
         self, job_id: str, *, consistency: Consistency = "applied", min_index: int = 0
@@ -110,3 +110,22 @@ class JobCalls(ExecutionCalls):
         path = f"/v1/jobs/{segment(await self._job_id_to_change(job_id))}/cancel"
         body = encode_request(messages.JobCancel(force, children)) if force or children else None
         return await self._call(Call("POST", path, messages.JobCancelled, body))
+
+    async def send_outbox_rows(
+        self, rows: Sequence[messages.OutboxRow], *, seen_index: int
+    ) -> messages.RowsSent:
+        """Create the job or workflow of each row, unless the row has one. For relays.
+
+        Args:
+            rows: Up to 1,000 rows that the database has not marked as sent.
+            seen_index: An `applied_index` that was received before the rows were read.
+        """
+        body = encode_request({"rows": list(rows), "seen_index": seen_index})
+        path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
+        return await self._call(Call("POST", path, messages.RowsSent, body, repeat=safe))
+
+    async def release_outbox_rows(self, keys: Sequence[str]) -> messages.RowsReleased:
+        """Let the cluster forget up to 1,000 rows that are durably marked as sent. For relays."""
+        body = encode_request({"keys": list(keys)})
+        path, safe = "/v1/outbox/release", Repeat.ALWAYS_SAFE
+        return await self._call(Call("POST", path, messages.RowsReleased, body, repeat=safe))

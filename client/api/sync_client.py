@@ -278,7 +278,7 @@ class SyncClient:
     take_snapshot = blocking(Client.take_snapshot)
 
 
-def _stepped(items: AsyncGenerator[T, None]) -> Iterator[T]:
+def _stepped(items: AsyncGenerator[Any, Any]) -> Iterator[Any]:
     """Iterate over items whose generator never suspends. Closing it releases its connection."""
     try:
         while True:

@@ -10,9 +10,9 @@ from msgspec import UNSET, UnsetType
 
 from timeball.client import messages, older_servers
 from timeball.client.api.base import job_segment, segment
+from timeball.client.api.create_middleware import replayable
 from timeball.client.api.job_keywords import JobKeywords, as_tags, job_fields, shows_keywords
 from timeball.client.api.jobs import JobCalls
-from timeball.client.api.replayable import replayable
 from timeball.client.errors import TimeballError
 from timeball.client.messages import Consistency, Retry, Schedule, Timetable
 from timeball.client.times import Duration, Time, duration_ms, instant

@@ -10,8 +10,8 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.base import log_warnings, paginate, segment
+from timeball.client.api.create_middleware import replayable
 from timeball.client.api.executions import ExecutionCalls
-from timeball.client.api.replayable import replayable
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep

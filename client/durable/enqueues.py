@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from timeball.client.api.replayable import RESULT_TYPES, Send
+from timeball.client.api.create_middleware import RESULT_TYPES, Send
 from timeball.client.durable.hashes import hash_of, hash_of_job
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import INSIDE

@@ -1,4 +1,4 @@
-"""Messages that describe the cluster, its nodes and its queue depths."""
+"""Messages that describe the cluster, its nodes, its queue depths and what needs attention."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from timeball.client.messages.attention import Severity
 from timeball.client.messages.base import QUEUE_NAME, Answer, Request
 from timeball.client.messages.executions import HistoryState
 
@@ -19,6 +18,7 @@ Standing = Literal["blank", "joining", "voter"]
 NodeName = Annotated[str, Meta(pattern=QUEUE_NAME)]
 NodeAddress = Annotated[str, Meta(max_length=300)]
 """`host:port`, as other nodes reach it."""
+Severity = Literal["critical", "warning", "info"]
 
 
 class NewMember(Request, frozen=True, kw_only=True, omit_defaults=True):
@@ -248,3 +248,22 @@ class TimeRepaired(Answer, frozen=True):
     rewound_ms: int
     """How far this request moved log time back; 0 if it was not ahead."""
     log_time_ms: int
+
+
+class Finding(Answer, frozen=True):
+    """One thing that needs attention. Its texts are plain, and may contain users' names."""
+
+    severity: Severity
+    title: str
+    detail: str
+    subject: str
+    """`cluster`, `queues`, `schedules`, `dead` or `executions`. Later releases may add others."""
+    id: str | None = None
+    """The name of the queue, the job id of the schedule, or the id of the execution."""
+
+
+class FindingList(Answer, frozen=True):
+    """Up to 100 of `total` findings, the most severe first."""
+
+    findings: list[Finding]
+    total: int

@@ -12,8 +12,8 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from timeball.client.api.base import Environment
 from timeball.client.api.client import Client
-from timeball.client.api.environment import Environment
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.client.messages.durations import either
 from timeball.client.middleware import CreateMiddleware

@@ -9,19 +9,14 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self
 
+from timeball.client.api.base import wall_ms
 from timeball.client.api.client import Client
-from timeball.client.api.environment import wall_ms
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient, run_sync
 from timeball.client.handlers.context import WorkerAccess
 from timeball.client.testing import enqueued as calls
 from timeball.client.testing.catalog import Catalog, Tasks, as_task
-from timeball.client.testing.cluster import (
-    DAY,
-    Instant,
-    NotIdle,
-    describe_unfinished,
-)
+from timeball.client.testing.cluster import DAY, Instant, NotIdle, describe_unfinished
 from timeball.client.testing.enqueued import Enqueued
 from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules

@@ -11,9 +11,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, NamedTuple, TypeVar
 
-from timeball.client.api.base import log_warnings
+from timeball.client.api.base import log_warnings, wall_ms
 from timeball.client.api.client import Client
-from timeball.client.api.environment import wall_ms
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
     MAX_INSTANT_MS,

@@ -8,11 +8,10 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from random import Random
 
-from timeball.client.api.base import Transport
+from timeball.client.api.base import Environment, Transport
 from timeball.client.api.client import Client
 from timeball.client.api.connection import parse_urls
 from timeball.client.api.current import configured_middleware, use_client
-from timeball.client.api.environment import Environment
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport import guards
 from timeball.client.transport.call_state import SeenIndex

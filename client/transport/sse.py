@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from timeball.client import errors
-from timeball.client.messages import OLDEST, Event
+from timeball.client.messages import Event
 from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
@@ -94,45 +94,32 @@ class FrameParser:
             ) from error
 
 
-class EventFollower:
-    """One reader of the event stream, across reconnects."""
-
-    def __init__(
-        self, transport: StreamTransport, policy: Policy, query: dict[str, str], timeout_ms: int
-    ) -> None:
-        """`timeout_ms` limits each attempt to find a node."""
-        self._transport = transport
-        self._policy = policy
-        self._query = query
-        self._timeout_ms = timeout_ms
-        self._empty_streams = 0
-
-    async def events(self, follow: bool) -> AsyncGenerator[Event, None]:
-        """Yield events. Without `follow`, stop after the latest one."""
-        while True:
-            path = target("/v1/events", {k: v for k, v in self._query.items() if v})
-            request = stream_request("GET", path, EVENT_STREAM)
-            opened = await open_stream(self._transport, self._policy, request, self._timeout_ms)
-            url = self._policy.nodes.preferred
-            frames = FrameParser()
-            try:
-                while not isinstance(part := await opened.read(), NoReply):
-                    if not part and not follow and not frames.is_partial:
-                        return
-                    if not part:
-                        break
-                    for event in frames.feed(part):
-                        self._query["after"] = event.id
-                        self._empty_streams = 0
-                        yield event
-                    self._query["after"] = frames.last_id or self._query.get("after", "")
-            finally:
-                await opened.close()
-            self._policy.nodes.failed(url, "")
-            self._empty_streams += 1
-            if self._empty_streams > 1:  # do not spin on a node that breaks every stream
-                pause_ms = self._policy.backoff.draw_ms(self._empty_streams, self._policy.rng)
-                await self._transport.drive(pausing(pause_ms))
+async def follow_events(
+    transport: StreamTransport, policy: Policy, query: dict[str, str | None], timeout_ms: int
+) -> AsyncGenerator[Event, None]:
+    """Yield a query's events across reconnects. `timeout_ms` limits each search for a node."""
+    empty_streams = 0
+    while True:
+        path = target("/v1/events", {name: value for name, value in query.items() if value})
+        request = stream_request("GET", path, EVENT_STREAM)
+        opened = await open_stream(transport, policy, request, timeout_ms)
+        url, frames = policy.nodes.preferred, FrameParser()
+        try:
+            while not isinstance(part := await opened.read(), NoReply):
+                if not part and query["follow"] == "false" and not frames.is_partial:
+                    return
+                if not part:
+                    break
+                for event in frames.feed(part):
+                    query["after"], empty_streams = event.id, 0
+                    yield event
+                query["after"] = frames.last_id or query["after"]
+        finally:
+            await opened.close()
+        policy.nodes.failed(url, "")
+        empty_streams += 1
+        if empty_streams > 1:  # do not spin on a node that breaks every stream
+            await transport.drive(pausing(policy.backoff.draw_ms(empty_streams, policy.rng)))
 
 
 async def open_stream(
@@ -187,24 +174,3 @@ def stream_request(method: str, path: str, media_type: str, limit_ms: int = SILE
 def _longest_history(gone: dict[str, errors.EventsGone]) -> errors.EventsGone:
     """Return the error of the node that retains the most events."""
     return min(gone.values(), key=lambda error: error.oldest_index or 0)
-
-
-def stream_query(
-    after: str | int | None,
-    queue: str | None,
-    job: str | None,
-    types: tuple[str, ...],
-    states: tuple[str, ...],
-    follow: bool,
-) -> dict[str, str]:
-    """Build the query of a stream request. Raises `InvalidRequest` for a negative index."""
-    if isinstance(after, int) and after < 0:
-        raise errors.InvalidRequest.at("after", f"expected an event id, a log index or {OLDEST!r}")
-    return {
-        "after": "" if after is None else str(after),
-        "queue": queue or "",
-        "job": job or "",
-        "type": ",".join(types),
-        "state": ",".join(states),
-        "follow": "" if follow else "false",
-    }

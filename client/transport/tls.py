@@ -7,7 +7,7 @@ import re
 import ssl
 from pathlib import Path
 
-from timeball.client.messages.text import decode_text
+from timeball.client.messages.validation import decode_text
 
 MAX_CA_BYTES = 4 * 1024 * 1024
 _CERTIFICATE = re.compile(

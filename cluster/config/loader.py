@@ -12,8 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from timeball.client.messages.text import decode_text
-from timeball.client.messages.validation import explain
+from timeball.client.messages.validation import decode_text, explain
 from timeball.cluster.config.address import Address, parse_address, parse_listen_address
 from timeball.cluster.config.environment import REFERENCE, Expander
 from timeball.cluster.config.schema import ConfigError, ConfigFile, NodeTable

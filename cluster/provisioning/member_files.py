@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from timeball.client.messages import Membership, MemberView
-from timeball.client.messages.text import decode_text
+from timeball.client.messages.validation import decode_text
 from timeball.cluster.config import ConfigError, Settings, load_settings
 from timeball.cluster.config.address import parse_address
 from timeball.cluster.config.editing import Addresses, with_members

@@ -12,8 +12,7 @@ import click
 import msgspec
 
 from timeball.client.messages import MAX_BODY_BYTES
-from timeball.client.messages.text import decode_text
-from timeball.client.messages.validation import explain, explain_json
+from timeball.client.messages.validation import decode_text, explain, explain_json
 
 
 def read_text(

@@ -13,7 +13,7 @@ from support.sim.clients.base import Environment
 from support.sim.http import Lost, Refused, node_at, render_request
 from support.sim.loop import Process, SimLoop
 from timeball.client import Client
-from timeball.client.api.environment import Surroundings
+from timeball.client.api.base import Surroundings
 from timeball.client.handlers import outcomes
 from timeball.client.transport import scopes
 from timeball.client.transport.failover import FailureKind

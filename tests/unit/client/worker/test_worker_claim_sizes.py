@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from timeball.client import At, Client, NewJob, Worker, Workflow, current_execution, task
-from timeball.client.api.environment import Environment
+from timeball.client.api.base import Environment
 from timeball.client.testing import VirtualCluster
 from timeball.client.transport.http import drive
 from timeball.client.worker.upcoming import TICK_MS
