@@ -1,7 +1,7 @@
 """Remembers every execution of a run, and decides which of them a node may have forgotten.
 
 The evidence is each entry's records, as the first node applies it. The rules of retention are those
-of docs/guides/archive.md and memory.md. A search is compared with a scan of these records.
+of docs/reference/archive.md and memory.md. A search is compared with a scan of these records.
 """
 
 from __future__ import annotations
