@@ -17,10 +17,8 @@ from functools import partial
 
 from timeball.cluster import derived
 from timeball.cluster.api import openapi
-from timeball.cluster.api.completion_waiters import CancelWaiters, CompletionWaiters
 from timeball.cluster.api.consistency import CatchUp
 from timeball.cluster.api.proposals import Proposals
-from timeball.cluster.api.services import Services
 from timeball.cluster.archive.commands import Limits
 from timeball.cluster.archive.interface import Archive
 from timeball.cluster.archive.links import Location
@@ -53,6 +51,8 @@ from timeball.cluster.roster import Roster
 from timeball.cluster.runtime.resources import MemoryPlan
 from timeball.cluster.runtime.timers import Timers
 from timeball.cluster.search.pending import PendingIndex
+from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.budget import Budget
@@ -207,7 +207,7 @@ class RaftGroup(Observer):
             state=self.state,
             replica=self.consensus,
             roster=self.roster,
-            catch_up=catch_up,
+            catch_up=catch_up.wait,
             event_log=self.event_log,
             completion_waiters=self.completion_waiters,
             cancel_waiters=self.cancel_waiters,

@@ -11,12 +11,12 @@ from typing import Any, Final
 from timeball.client import messages
 from timeball.client.errors import TimeballError
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.payloads import pack_value
-from timeball.cluster.api.views.execution_warnings import warnings_of
+from timeball.cluster.api.views.durable import warnings_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import MAX_WARNING_CHARS, WARNINGS_KEPT, Annotation
 from timeball.cluster.state.schema.operations import Annotate
+from timeball.cluster.wire.ids import decode_execution_id
 
 _OPERATION_BYTES: Final = 128 * 1024
 """An operation ends with the item that makes it this large."""

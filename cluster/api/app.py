@@ -25,8 +25,8 @@ from timeball.client.errors import (
     Unavailable,
     UnsupportedMediaType,
 )
-from timeball.cluster.api.auth.open_requests import OpenRequests
-from timeball.cluster.api.auth.principal import Principal
+from timeball.cluster.api.auth.permissions import Principal
+from timeball.cluster.api.auth.revocation import OpenRequests
 from timeball.cluster.api.encoding.codec import (
     CONTENT_TYPES,
     body_format,

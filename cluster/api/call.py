@@ -7,107 +7,25 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
-from timeball.cluster.api.auth.principal import Principal, QueueScope
+from timeball.cluster.api.auth.permissions import Principal
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
+from timeball.cluster.api.errors import no_such_job
 from timeball.cluster.api.handler import Deferred, HandlerResult
-from timeball.cluster.api.job_errors import no_such_job
 from timeball.cluster.api.parsing.jobs import parse_job_id
-from timeball.cluster.api.query import parse_query
-from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.byte_semaphore import ByteSemaphore
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.sorted_names import SortedNames
-from timeball.cluster.state.model.durable import Table
-from timeball.cluster.state.model.records import Execution, Job
-from timeball.cluster.state.queries import QueuePredicate, is_visible
-from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.durable import Checkpoint
-from timeball.cluster.state.schema.operations import AnyOperation, Scoped
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.wire.query import parse_query
 
 _NO_QUERY: Final[dict[str, str]] = {}
 DECODED_BODY_BYTES: Final = 1024 * 1024
 """The bodies that one endpoint handles at a time. Decoded, they may be 25 times as large."""
 _SMALL_BODY_BYTES: Final = 4_096
-NO_JOB: Final = 0
-"""No job has this id, because ids derive from log indexes, which start at 1."""
-
-
-class ScopedCall:
-    """Work on behalf of an API key: a request, or a step of a bulk action.
-
-    It reaches jobs and queues through these methods, which hide everything outside the queues that
-    the key is limited to.
-    """
-
-    __slots__ = ("archived_steps", "scope", "services", "warnings")
-
-    def __init__(self, services: Services, scope: QueueScope | None) -> None:
-        self.services: Final = services
-        """The Raft group that does the work."""
-        self.scope: Final = scope
-        """None if the caller may use every queue."""
-        self.archived_steps: dict[int, tuple[int, str]] | None = None
-        """The workflow and step of each job that this call has read from the archive."""
-        self.warnings: tuple[str, ...] = ()
-        """What a replay has found that the caller should be told."""
-
-    @property
-    def visible(self) -> QueuePredicate | None:
-        """The filter to apply to lists; None if the caller may see every queue."""
-        return None if self.scope is None else self.scope.allows
-
-    def require_access(self, queue: str | None) -> None:
-        """Raise PermissionDenied if the request names a queue that the caller may not use."""
-        if self.scope is not None and queue is not None:
-            self.scope.require(queue)
-
-    def job(self, job_id: int) -> Job | None:
-        """Return a job, or None if it does not exist or is hidden from the caller."""
-        return self._unless_hidden(self.services.state.job(job_id))
-
-    def named_job(self, name: str) -> Job | None:
-        """Return the job with a name, or None if there is none or it is hidden from the caller."""
-        return self._unless_hidden(self.services.state.named(name))
-
-    def _unless_hidden(self, job: Job | None) -> Job | None:
-        if job is None or self.scope is None or is_visible(job, self.scope.allows):
-            return job
-        return None
-
-    def may_see_relative(self, table: Table, job_id: int) -> bool:
-        """Return whether the caller may see the parent or a child of the execution with `table`."""
-        if self.scope is None:
-            return True
-        job = self.services.state.job(job_id)
-        return self.scope.allows(table.last_queue(job_id) if job is None else job.queue)
-
-    def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool:
-        """Return whether a worker gets a checkpoint. It gets the calls that it could have made."""
-        table = execution.table
-        if self.scope is None or checkpoint.child is None or table is None:
-            return True
-        job_id = checkpoint.child[0]
-        if job_id in table.queues:
-            return any(map(self.scope.allows, table.queues[job_id]))
-        job = self.services.state.job(job_id)  # a call from before feature level 9
-        return job is None or self.scope.allows(job.queue)
-
-    def propose(self, operation: AnyOperation) -> Promise[Any]:
-        """Propose an operation on existing jobs. Its effects stay within the caller's queues."""
-        if self.scope is not None and self.services.state.level >= feature_levels.SCOPED_OPERATIONS:
-            operation = Scoped(self.scope.patterns, operation)
-        return self.services.propose(operation)
-
-    def accessible_id(self, job_id: int) -> int:
-        """Return the job id to use in an operation: `NO_JOB` unless the caller can see the job.
-
-        The request then takes exactly the path of one for a job that does not exist. An id that
-        is unknown now is replaced too: it may be another queue's when the operation is applied.
-        """
-        return job_id if self.scope is None or self.job(job_id) is not None else NO_JOB
 
 
 class Call(ScopedCall):
@@ -132,7 +50,7 @@ class Call(ScopedCall):
         """The query parameters that were given, all of them declared. Read-only."""
         self._decoder: Final = decoder
         self.action: Final = action
-        """The endpoint's id if the request is an admin action; see `audit`."""
+        """The endpoint's id if the request is an admin action; see `writes`."""
 
     @property
     def key_name(self) -> str:

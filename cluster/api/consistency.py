@@ -8,11 +8,11 @@ from timeball.client.errors import InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import MAX_INDEX, Consistency
 from timeball.cluster.api.handler import Deferred, Handler, HandlerResult
 from timeball.cluster.api.problems import ELECTION_MS
-from timeball.cluster.api.query import parse_choice
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.wire.query import parse_choice
 
 
 class CatchUp(Observer):

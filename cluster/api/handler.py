@@ -1,4 +1,8 @@
-"""What a handler returns, and the request and response headers that Timeball defines."""
+"""What a handler returns, and the request and response headers that Timeball defines.
+
+A preference is optional: the node ignores one that it cannot parse or has no capacity for. Only a
+response that honours a preference has the header `APPLIED`.
+"""
 
 # Compiled with mypyc.
 
@@ -6,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
@@ -15,6 +20,10 @@ from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.http.interface import RequestRules
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.runtime.promise import Promise
+
+APPLIED: Final = "Preference-Applied"
+MAX_WAIT_S: Final = 60
+MINIMAL: Final = "return=minimal"
 
 
 class HandlerResult:
@@ -103,3 +112,50 @@ def parse_request_id(request: Request, field: str | None = None) -> str:
     value = request.headers.get(REQUEST_ID)
     header = "" if value is None else _checked(REQUEST_ID, value, MAX_REQUEST_ID)
     return field or header
+
+
+# --- the Prefer header (RFC 7240) --------------------------------------------------------------
+
+
+def preferred_wait_s(prefer: str) -> int:
+    """Return the wait that the client requests, at most `MAX_WAIT_S`; 0 if absent or invalid."""
+    return min(_number(_preferred(prefer, "wait")), MAX_WAIT_S)
+
+
+def prefers_minimal(request: Request) -> bool:
+    """Return whether the client wants a batch response to list only the items that failed."""
+    prefer = request.headers.get("prefer")
+    return prefer is not None and _preferred(prefer, "return") == "minimal"
+
+
+def prefers_deferring(request: Request) -> bool:
+    """Return whether the client of a replay by filter replays the debounced letters itself."""
+    return _preferred(request.headers.get("prefer", ""), "debounced") == "deferred"
+
+
+class ClaimPreferences:
+    """What a worker asks for in a claim; see `ClaimRequest`."""
+
+    def __init__(self, prefer: str) -> None:
+        self.prefetch: Final = _preferred(prefer, "lease") == "reserved"
+        self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
+        self.share: Final = _number(_preferred(prefer, "share"))
+
+
+@lru_cache(maxsize=64)
+def claim_preferences(prefer: str) -> ClaimPreferences:
+    """Parse the header of a claim."""
+    return ClaimPreferences(prefer)
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 9 else 0
+
+
+def _preferred(prefer: str, wanted: str) -> str:
+    """Return a preference's value, or "" if it has none. If repeated, the first one counts."""
+    for preference in prefer.split(","):
+        name, _, value = preference.partition(";")[0].partition("=")
+        if name.strip().lower() == wanted:
+            return value.strip().strip('"')
+    return ""

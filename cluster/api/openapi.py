@@ -19,11 +19,11 @@ from timeball.client.errors import PROBLEM_PREFIX
 from timeball.client.messages import Problem
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.encoding.codec import CONTENT_TYPES, PROBLEM_TYPES
+from timeball.cluster.api.endpoints.events import EVENT_STREAM
 from timeball.cluster.api.handler import IDEMPOTENT
-from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import Endpoint, ErrorReply, Parameter, Reply
-from timeball.cluster.api.views.events import EVENT_STREAM
+from timeball.cluster.api.spec import Endpoint, ErrorReply, Reply
+from timeball.cluster.wire.parameters import Parameter
 
 OPENAPI = "3.1.0"
 _SCHEMAS = "#/components/schemas/{name}"
@@ -145,7 +145,7 @@ def _portable(schema: Any) -> Any:
 def _types() -> list[Any]:
     found: list[Any] = [Problem]
     for endpoint in ENDPOINTS:
-        found += [parameter.kind for parameter in all_parameters(endpoint)]
+        found += [parameter.kind for parameter in endpoint.all_parameters()]
         found += [reply.message for reply in endpoint.replies.values() if reply.message]
         found += [endpoint.body] if endpoint.body else []
     return list(dict.fromkeys(found))
@@ -158,7 +158,7 @@ def _operation(endpoint: Endpoint, schemas: _Schemas, responses: dict[str, Any])
         "summary": endpoint.summary,
         **_security(endpoint.permission),
     }
-    if parameters := all_parameters(endpoint):
+    if parameters := endpoint.all_parameters():
         described["parameters"] = [_parameter(each, schemas) for each in parameters]
     if endpoint.body is not None:
         schema = schemas.of(endpoint.body)

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Mapping
 from http import HTTPStatus
 
 from timeball.client.errors import PermissionDenied
+from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.http.messages import Request, Response
 
-UI_PATH = "/ui/"
 PREFLIGHT_MAX_AGE_S = 600
 _METHODS = "GET, HEAD, POST, PUT, PATCH, DELETE"
 _LOCAL_NAMES = frozenset({"localhost", "host.docker.internal", "host.containers.internal"})

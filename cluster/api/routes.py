@@ -6,67 +6,60 @@ line in `ENDPOINTS`.
 
 from __future__ import annotations
 
-from timeball.cluster.api.archive import dead_groups, names, search, statistics
-from timeball.cluster.api.attention import endpoint as attention
-from timeball.cluster.api.bulk import endpoints as bulk
 from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
 from timeball.cluster.api.declarations import queues as declared_queues
-from timeball.cluster.api.durable import checkpoints, reading, sending
+from timeball.cluster.api.durable import checkpoints, outside
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
+    attention,
     backup,
+    bulk,
     claims,
     cluster,
     dead_letters,
     events,
     executions,
-    explain,
     health,
+    history,
     job_updates,
     jobs,
+    members,
+    notifications,
     outbox,
     queues,
     reports,
-    reruns,
     schedules,
+    statistics,
     triggers,
     workers,
     workflows,
 )
 from timeball.cluster.api.handler import Handler
-from timeball.cluster.api.idempotency import marking_idempotent
-from timeball.cluster.api.membership import endpoints as membership
-from timeball.cluster.api.notifications import endpoints as notifications
-from timeball.cluster.api.parameters import all_parameters
 from timeball.cluster.api.router import Route
-from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import Endpoint
+from timeball.cluster.api.writes import marking_idempotent
+from timeball.cluster.services.node import Services
 
 ENDPOINTS: tuple[Endpoint, ...] = (
     *jobs.endpoints,
     *job_updates.endpoints,
     *triggers.endpoints,
-    *reruns.endpoints,
-    *explain.endpoints,
     *schedules.endpoints,
     *declarations.endpoints,
     *executions.endpoints,
-    *search.endpoints,
-    *names.endpoints,
+    *history.endpoints,
     *statistics.endpoints,
     *workflows.endpoints,
     *outbox.endpoints,
     *dead_letters.endpoints,
-    *dead_groups.endpoints,
     *bulk.endpoints,
     *claims.endpoints,
     *reports.endpoints,
     *checkpoints.endpoints,
-    *sending.endpoints,
-    *reading.endpoints,
+    *outside.endpoints,
     *workers.endpoints,
     *queues.endpoints,
     *declared_queues.endpoints,
@@ -74,7 +67,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *notifications.endpoints,
     *api_keys.endpoints,
     *cluster.endpoints,
-    *membership.endpoints,
+    *members.endpoints,
     *attention.endpoints,
     *backup.endpoints,
     *health.endpoints,
@@ -115,7 +108,7 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
 def _query_names(endpoint: Endpoint) -> frozenset[str] | None:
     if endpoint.ignores_query:
         return None
-    return frozenset(each.name for each in all_parameters(endpoint) if each.location == "query")
+    return frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
 
 
 def _decoder(endpoint: Endpoint) -> BodyDecoder | None:

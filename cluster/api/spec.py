@@ -1,4 +1,4 @@
-"""How an endpoint is declared.
+"""How an endpoint is declared, and the headers and path segments that endpoints share.
 
 A declaration sits directly above its handler. Routing, the check for unknown query parameters,
 body decoding and the OpenAPI document are all derived from it.
@@ -6,15 +6,18 @@ body decoding and the OpenAPI document are all derived from it.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
+from msgspec import Meta
 
-from timeball.client import errors
+from timeball.client import errors, messages
 from timeball.client.errors import TimeballError
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.call import EndpointHandler
+from timeball.cluster.wire.parameters import Identifier, Parameter
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
 """Which node serves a request, and from what. The default is `read` for GET, otherwise `write`.
@@ -25,9 +28,72 @@ Kind = Literal["read", "write", "leader", "local", "plain"]
 - `local`: the node that receives it.
 - `plain`: like `local`, but in one fixed format, without content negotiation.
 """
-
-Location = Literal["path", "query", "header"]
 H = TypeVar("H", bound=EndpointHandler)
+
+Index = Annotated[int, Meta(ge=0, le=messages.MAX_INDEX)]
+_TAG = r'(W/)?"[!#-~]*"'
+EntityTags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
+"""The value of `If-Match` (RFC 9110)."""
+
+CONSISTENCY = (
+    Parameter("min_index", Index, "Wait until the node has applied the log up to this index."),
+    Parameter(
+        "consistency",
+        messages.Consistency,
+        "`applied`: read the node's current state, which may lag. `strong`: include every write"
+        " that was acknowledged before this request.",
+        default="applied",
+    ),
+)
+"""Accepted by every read."""
+PATHS = {
+    parameter.name: parameter
+    for parameter in (
+        Parameter("job_id", Identifier, "The job id, as returned when it was created.", "path"),
+        Parameter("execution_id", Identifier, "The execution id, from a create or claim.", "path"),
+        Parameter("workflow_id", Identifier, "The workflow id, from its creation.", "path"),
+        Parameter("bulk_id", Identifier, "The bulk action's id, from its start.", "path"),
+        Parameter("request_id", Identifier, "The `request_id` in the claim's response.", "path"),
+        Parameter("queue", messages.QueueName, "The queue name.", "path"),
+        Parameter("worker", messages.WorkerName, "The name that the worker claims under.", "path"),
+        Parameter("name", messages.JobName, "The name of the resource.", "path"),
+    )
+}
+"""The variable segments of all paths, by name."""
+IDEMPOTENCY_KEY_HEADER = Parameter(
+    "Idempotency-Key",
+    messages.Key,
+    "Alternative to the body's `idempotency_key`. Printable UTF-8, bare or in double quotes.",
+    "header",
+)
+REQUEST_ID_HEADER = Parameter(
+    "Timeball-Request-Id",
+    messages.RequestId,
+    "A unique id chosen by the client. A retry with the same id takes effect at most once."
+    " Printable UTF-8.",
+    "header",
+)
+PREFER_MINIMAL = Parameter(
+    "Prefer",
+    str,
+    "`return=minimal`: omit the items that succeeded from the response.",
+    "header",
+)
+PREFER_DEFERRING = Parameter(
+    "Prefer",
+    str,
+    "`debounced=deferred`: list the debounced dead letters in `deferred` and leave them dead.",
+    "header",
+)
+IF_MATCH_HEADER = Parameter(
+    "If-Match",
+    EntityTags,
+    "Apply the change only if the current version has one of these entity tags; `*` matches any.",
+    "header",
+)
+IF_NONE_MATCH_HEADER = Parameter(
+    "If-None-Match", Literal["*"], "`*`: create only, and fail if the name is taken.", "header"
+)
 
 
 class ErrorReply(NamedTuple):
@@ -35,16 +101,6 @@ class ErrorReply(NamedTuple):
 
     kind: type[TimeballError]
     status: int
-
-
-class Parameter(msgspec.Struct, frozen=True):
-    """A path, query or header parameter. `kind` is its msgspec type."""
-
-    name: str
-    kind: Any
-    description: str
-    location: Location = "query"
-    default: Any = None
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -61,7 +117,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     method: str
     path: str
-    """Segments in braces match any one segment. Each is described in `parameters.PATHS`."""
+    """Segments in braces match any one segment. Each is described in `PATHS`."""
     handler: EndpointHandler
     id: str
     """The OpenAPI `operationId`. Generated clients use it, so it never changes."""
@@ -81,7 +137,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     body_required: bool = True
     """If false, a missing body is decoded as `body()`."""
     idempotent: bool = False
-    """Whether the handler proposes through `idempotency.Write`."""
+    """Whether the handler proposes through `writes.Write`."""
     prefers_leader: bool = False
     """For a read: followers forward it while there is a leader, which knows more."""
     long_poll: bool = False
@@ -98,6 +154,15 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     def is_admin_action(self) -> bool:
         """Whether it changes something that only the admin role may change."""
         return self.method != "GET" and self.permission.roles == ("admin",)
+
+    def all_parameters(self) -> list[Parameter]:
+        """Return the declared parameters and those implied by the path and kind."""
+        return [
+            *(PATHS[name] for name in re.findall(r"{(\w+)}", self.path)),
+            *(CONSISTENCY if self.kind == "read" else ()),
+            *self.parameters,
+            *((REQUEST_ID_HEADER,) if self.idempotent else ()),
+        ]
 
     def all_problems(self) -> list[ErrorReply]:
         """Return every error that the endpoint can respond with, sorted by status."""

@@ -15,14 +15,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.client.errors import Unavailable
-from timeball.cluster.api.archive.dead_moves import MAX_ARCHIVED, replay_of
-from timeball.cluster.api.archive.dead_pages import Letter
-from timeball.cluster.api.archive.letter_records import exclusive_letters, may_replay_run
-from timeball.cluster.api.bulk.selection import Matches, Selection
-from timeball.cluster.api.services import Services
 from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.background.debounced_letters import DebouncedLetters, is_debounced
+from timeball.cluster.background.selection import Matches, Selection
+from timeball.cluster.history.dead_pages import Letter
+from timeball.cluster.history.letter_records import exclusive_letters, may_replay_run
+from timeball.cluster.history.replays import MAX_ARCHIVED, replay_of
 from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.bulk import obstacles, steps
 from timeball.cluster.state.model.records import Execution

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from timeball.cluster.api.archive.dead_pages import Letter
-from timeball.cluster.api.bulk.selection import Selection
-from timeball.cluster.api.pagination import PagePosition
+from timeball.cluster.background.selection import Selection
+from timeball.cluster.history.dead_pages import Letter
+from timeball.cluster.wire.query import PagePosition
 
 
 def is_debounced(letter: Letter) -> bool:

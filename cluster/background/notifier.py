@@ -11,11 +11,11 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from timeball.cluster.api.notifications.content import Composer
-from timeball.cluster.api.services import Services
+from timeball.cluster.background.notifications import Composer
 from timeball.cluster.background.observer import Found, Observer
 from timeball.cluster.derived import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.apply.notifications.rules import is_on_its_way
 from timeball.cluster.state.schema.notifications import (
     COUNTED,

@@ -9,13 +9,11 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from timeball.client.messages import NotificationExample, QueueDetails
-from timeball.cluster.api.endpoints.cluster import memory_warning
-from timeball.cluster.api.endpoints.queues import queue_details
-from timeball.cluster.api.notifications.content import has_sensitive
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.waiting import wait_reason
+from timeball.cluster.background.notifications import has_sensitive
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.schedule_health import UNHEALTHY
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.queues import memory_warning, queue_details, wait_reason
 from timeball.cluster.state.apply.notifications.counting import schedule_name, watches
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.indexes.recurring_jobs import listing_key

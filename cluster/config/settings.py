@@ -12,6 +12,8 @@ from timeball.cluster.config.address import Address
 from timeball.cluster.config.schema import Archive, Auth, ConfigError, Limits, Process, Tls
 from timeball.cluster.raft.members import ClusterMember, Members
 
+UI_PATH = "/ui/"
+
 
 class TlsFiles(NamedTuple):
     """The paths of one node's TLS files."""

@@ -17,8 +17,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
@@ -27,6 +25,8 @@ from timeball.cluster.node import DISPATCH, Node
 from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.timestamps import parse_timestamp
 
 __all__ = [
     "AT_INSTANT",

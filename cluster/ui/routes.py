@@ -16,8 +16,8 @@ from pathlib import Path, PurePosixPath
 from timeball.client.errors import NotFound
 from timeball.cluster.api.auth.permissions import PUBLIC
 from timeball.cluster.api.handler import Handler
-from timeball.cluster.api.origins import UI_PATH
 from timeball.cluster.api.router import Route
+from timeball.cluster.config.settings import UI_PATH
 from timeball.cluster.http.messages import Request, Response
 
 STATIC = Path(__file__).with_name("static")

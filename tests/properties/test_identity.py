@@ -8,11 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from timeball.cluster.api.encoding.ids import (
-    decode_execution_id,
-    decode_job_id,
-    encode_execution_id,
-)
+from timeball.cluster.wire.ids import decode_execution_id, decode_job_id, encode_execution_id
 
 NUMBER = r"([0-9]{1,16})"
 NUMBERS = st.integers(0, 10**16 - 1)

@@ -9,10 +9,10 @@ import pytest
 
 from timeball.cluster.api.router import Router
 from timeball.cluster.api.routes import all_routes
-from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema.definitions import RetryPolicy
 from timeball.cluster.state.schema.operations import (

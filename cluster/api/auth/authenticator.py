@@ -11,14 +11,13 @@ from functools import partial
 from hashlib import sha256
 
 from timeball.client.errors import PermissionDenied, Unauthenticated
-from timeball.cluster.api.auth.freshness import KeyFreshness, cannot_verify
-from timeball.cluster.api.auth.permissions import PUBLIC, Permission
-from timeball.cluster.api.auth.principal import Principal
+from timeball.cluster.api.auth.permissions import PUBLIC, Permission, Principal
+from timeball.cluster.api.auth.revocation import KeyFreshness, cannot_verify
 from timeball.cluster.api.handler import AUTHORIZATION
 from timeball.cluster.api.router import Route
-from timeball.cluster.api.services import Services
 from timeball.cluster.config.schema import StaticKey
 from timeball.cluster.http.messages import Request
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.api_keys import ApiKey
 
 MAX_CACHED_PRINCIPALS = 10_000

@@ -1,11 +1,14 @@
-"""The permissions that endpoints declare, and the roles that grant them."""
+"""The permissions that endpoints declare, and the API keys whose roles grant them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import get_args
 
+from timeball.client.errors import PermissionDenied
 from timeball.client.messages import ApiKeyRole
+from timeball.cluster.services.scope import QueueScope
 
 
 @dataclass(frozen=True)
@@ -32,3 +35,41 @@ WORK_OR_READ = Permission(("work", "read", "admin"))
 ADMIN = Permission(("admin",))
 READ_CLUSTER = Permission(("read", "admin"), cluster_wide=True)
 ADMIN_CLUSTER = Permission(("admin",), cluster_wide=True)
+
+
+class Principal:
+    """One API key that has been authenticated. It never holds the key's text."""
+
+    def __init__(
+        self,
+        name: str,
+        roles: Sequence[str],
+        queues: Sequence[str] = (),
+        revalidate: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.name = name
+        self.roles = frozenset(roles)
+        self.scope = QueueScope(queues) if queues else None
+        """None if the key may use every queue."""
+        self.revalidate = revalidate
+        """Raises a TimeballError if the key can no longer be honoured."""
+
+    def has(self, permission: Permission) -> bool:
+        """Return whether the key has a permission."""
+        if permission.cluster_wide and self.scope is not None:
+            return False
+        return not self.roles.isdisjoint(permission.roles)
+
+    def require(self, permission: Permission) -> None:
+        """Raise PermissionDenied unless the key has a permission."""
+        if self.has(permission):
+            return
+        if self.roles.isdisjoint(permission.roles):
+            raise PermissionDenied(
+                f"this request needs the role {' or '.join(permission.roles)}; API key"
+                f" {self.name!r} has {' and '.join(sorted(self.roles))}"
+            )
+        raise PermissionDenied(
+            f"this request concerns the whole cluster; API key {self.name!r} is limited to some"
+            " queues"
+        )

@@ -23,7 +23,6 @@ from timeball.client.messages.schedule_list import ANY_MODULE
 from timeball.client.schedule_rules import owner_conflict
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.declarations.holds import HOLD_S
 from timeball.cluster.api.declarations.reconcile import (
     Reconciler,
     is_permitted,
@@ -31,17 +30,16 @@ from timeball.cluster.api.declarations.reconcile import (
     recurring_jobs,
     result_for,
 )
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import decode_value
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES
 from timeball.cluster.api.parsing.tasks import called_task
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.views.descriptions import describe_timetable
-from timeball.cluster.api.views.schedules import render_fires
+from timeball.cluster.api.views.schedules import describe_timetable, render_fires
+from timeball.cluster.services.node import HOLD_S, Services
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS, REMOVED, Declaration
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.wire.ids import encode_execution_id
 
 _OWNER = messages.OWNER_TAG + messages.CODE_OWNER
 

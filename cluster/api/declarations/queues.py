@@ -12,10 +12,10 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import DeclarationResult
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.declarations.holds import HOLD_S
 from timeball.cluster.api.declarations.reconcile import is_permitted
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Reply
+from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.operations import Audited, DeclareQueue

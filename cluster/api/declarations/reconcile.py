@@ -17,12 +17,7 @@ from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballEr
 from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
 from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.job_errors import (
-    change_error,
-    no_capacity,
-    no_room,
-    too_many_requirements,
-)
+from timeball.cluster.api.errors import change_error, no_capacity, no_room, too_many_requirements
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
     changed_fields,
@@ -31,9 +26,9 @@ from timeball.cluster.api.parsing.job_changes import (
     require_same_keys,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.services import Services, all_results
-from timeball.cluster.api.views.descriptions import describe_timetable
+from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
+from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import Job

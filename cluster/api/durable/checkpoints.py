@@ -12,25 +12,37 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PermissionDenied, TimeballError
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    PermissionDenied,
+    TimeballError,
+    TooLarge,
+)
 from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import NO_JOB, Call
-from timeball.cluster.api.durable.errors import require_level, write_error
-from timeball.cluster.api.encoding.ids import decode_execution_id
+from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.endpoints.reports import MAX_OPERATION_BYTES, pack_output, render_report
+from timeball.cluster.api.errors import (
+    BEYOND_LIMITS,
+    MAX_ID_SHOWN,
+    conflict_at,
+    no_room,
+    refusal_error,
+    require_durable_tasks,
+)
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import MAX_ID_SHOWN, conflict_at, no_room
-from timeball.cluster.api.pagination import count_fitting
 from timeball.cluster.api.parsing.jobs import JobParser, weight_of
-from timeball.cluster.api.services import all_results
 from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
+from timeball.cluster.services.node import all_results
+from timeball.cluster.services.scope import NO_JOB
+from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, definition_of
-from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema import durable, feature_levels, operations
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import (
     CheckpointKind,
@@ -39,6 +51,9 @@ from timeball.cluster.state.schema.durable import (
     WriteStatus,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
+from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.wire.ids import decode_execution_id
+from timeball.cluster.wire.query import count_fitting
 
 endpoints = Endpoints("durable tasks")
 
@@ -106,7 +121,7 @@ async def _propose(
 ) -> list[Any]:
     """Return each item's result, or the error that `parse` raised. `parse` also gives a size."""
     services, time_slice = call.services, call.services.time_slice
-    require_level(services)
+    require_durable_tasks(services)
     errors: dict[int, TimeballError] = {}
     parts: list[list[Any]] = []
     free_bytes = 0
@@ -301,3 +316,32 @@ def _render_suspension(
     if outcome is ItemResult.ACCEPTED and item.warnings is not None:
         return replace(report, warnings=other_warnings(call, item.execution_id, item.warnings))
     return report
+
+
+def write_error(state: StateMachine, written: Written, queue: str) -> TimeballError:
+    """Return the error for a refused checkpoint or message. `queue` is where it needed room."""
+    match written.status:
+        case WriteStatus.OTHER_KIND:
+            stored = written.checkpoint
+            assert stored is not None
+            what = KIND_NAMES[stored.kind] + (f" of {stored.message!r}" if stored.message else "")
+            detail = f"checkpoint {stored.name!r} is already a {what}: use another name"
+            return conflict_at("name", detail)
+        case WriteStatus.TABLE_FULL:
+            return TooLarge.at(
+                "value",
+                f"an execution has at most {durable.MAX_CHECKPOINTS:,} checkpoints, of"
+                f" {durable.MAX_TABLE_BYTES >> 20} MiB in total: store references to large values,"
+                " and restart a long loop",
+            )
+        case WriteStatus.MAILBOX_FULL:
+            return Conflict(
+                f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"
+                f" messages, or of {durable.MAX_MAILBOX_BYTES >> 20} MiB: send again when it has"
+                " received some"
+            )
+        case WriteStatus.NO_ROOM:
+            assert written.refusal is not None
+            return refusal_error(state, WorkflowResult(written.refusal, subject=queue), [queue])
+        case _:
+            return InvalidRequest.at("body", BEYOND_LIMITS)

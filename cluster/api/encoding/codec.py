@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-import re
 import zlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -18,12 +17,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from mypy_extensions import mypyc_attr
 
-from timeball.client.errors import (
-    InvalidRequest,
-    NotAcceptable,
-    UnsupportedMediaType,
-)
-from timeball.client.messages import NAME_RULE, QUEUE_NAME
+from timeball.client.errors import InvalidRequest, NotAcceptable, UnsupportedMediaType
 from timeball.cluster.api.encoding.decode_errors import (
     normalize_body,
     syntax_error,
@@ -173,19 +167,6 @@ class BodyDecoder:
 def encode(message: Any, form: Format) -> bytes:
     """Encode a response message."""
     return _json.encode(message) if form == "json" else _msgpack.encode(message)
-
-
-def check_queue_name(name: str, prefix: str = "") -> None:
-    """Raise InvalidRequest for the field `prefix` + "queue" if `name` is not a valid queue name."""
-    if not _can_name_queue(name):
-        detail = f"expected {NAME_RULE}, got {name[:80]!r}"
-        raise InvalidRequest.at(f"{prefix}queue", detail)
-
-
-@functools.lru_cache(maxsize=1024)
-def _can_name_queue(name: str) -> bool:
-    """Most requests name one of a few queues, and matching a pattern is slow."""
-    return re.match(QUEUE_NAME, name) is not None
 
 
 def fingerprint(*fields: Any) -> bytes:

@@ -11,19 +11,19 @@ from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.key_secrets import generate_key, key_digest
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_optional
+from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import conflict_at
-from timeball.cluster.api.pagination import invalid_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, LIMIT
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.writes import Write
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
+from timeball.cluster.wire.parameters import CURSOR, LIMIT
+from timeball.cluster.wire.query import invalid_cursor, parse_limit
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional
 
 endpoints = Endpoints("apikeys")
 

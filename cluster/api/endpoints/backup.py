@@ -10,25 +10,19 @@ from typing import Literal
 
 from timeball.client.errors import Conflict, Overloaded, Unavailable
 from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
-from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.query import parse_choice
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    NOT_CAUGHT_UP,
-    UNAVAILABLE,
-    Endpoints,
-    Parameter,
-    Reply,
-)
+from timeball.cluster.api.spec import CONFLICT, NOT_CAUGHT_UP, UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.writes import record_action
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
+from timeball.cluster.services.node import Services
+from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import parse_choice
 
 _log = logging.getLogger(__name__)
 

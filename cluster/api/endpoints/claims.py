@@ -12,22 +12,23 @@ from timeball.client import messages
 from timeball.client.errors import OutcomeUnknown
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.endpoints.reports import render_report, report_all
 from timeball.cluster.api.endpoints.workers import instruction_of
-from timeball.cluster.api.handler import Deferred, HandlerResult, parse_request_id
-from timeball.cluster.api.job_errors import request_id_reused
-from timeball.cluster.api.parameters import REQUEST_ID_HEADER
+from timeball.cluster.api.errors import request_id_reused
+from timeball.cluster.api.handler import (
+    Deferred,
+    HandlerResult,
+    claim_preferences,
+    parse_request_id,
+)
 from timeball.cluster.api.parsing.tasks import task_set
-from timeball.cluster.api.prefer import claim_preferences
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.services import PARTLY_APPLIED, Services
 from timeball.cluster.api.spec import (
     KEY_REUSED,
     LIMIT_REACHED,
     NOT_FOUND,
+    REQUEST_ID_HEADER,
     Endpoints,
-    Parameter,
     Reply,
 )
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
@@ -35,7 +36,10 @@ from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
+from timeball.cluster.services.node import PARTLY_APPLIED, Services
 from timeball.cluster.state.schema import operations
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.parameters import Parameter
 from timeball.wheel import NOTHING
 
 endpoints: Final = Endpoints("workers")

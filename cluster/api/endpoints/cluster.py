@@ -13,26 +13,25 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Unavailable
-from timeball.cluster.api.audit import record_action
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.consistency import wait_until_fresh
-from timeball.cluster.api.encoding.timestamps import render_optional
-from timeball.cluster.api.endpoints.queues import queue_details
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.query import parse_choice
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.waiting import describe_shortage
+from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.writes import record_action
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.node_health.monitor import IN_TOUCH_S
 from timeball.cluster.raft.interface import PeerStatus, Replica
-from timeball.cluster.state.indexes.memory import NEW_WORK_PCT, WARNING_PCT, MemoryAccount
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.queues import describe_shortage, memory_warning, queue_details
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import new_digest
+from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("cluster")
 
@@ -121,18 +120,6 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         membership_warnings=services.roster.warnings(),
         config_warning=services.roster.config_warning(),
         problems=tuple(services.roster.health.problems()) if whole else (),
-    )
-
-
-def memory_warning(memory: MemoryAccount) -> str | None:
-    """Return a warning if the state takes much of its budget."""
-    used_pct = memory.used * 100 // memory.limit
-    if used_pct < WARNING_PCT:
-        return None
-    node = f" (node {memory.budget.node} has the least)" if memory.budget.node else ""
-    return (
-        f"the state takes {used_pct} % of its memory budget, and new work gets 429 from"
-        f" {NEW_WORK_PCT} % at the latest: let jobs finish, cancel them, or add memory{node}"
     )
 
 

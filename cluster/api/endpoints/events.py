@@ -11,39 +11,66 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, cast, get_args
 
+import msgspec
 from msgspec import Meta
 
 from timeball.client import messages
-from timeball.client.errors import EventsGone, NotAcceptable, Overloaded, TimeballError, Unavailable
+from timeball.client.errors import (
+    EventsGone,
+    InvalidRequest,
+    NotAcceptable,
+    Overloaded,
+    TimeballError,
+    Unavailable,
+)
+from timeball.client.messages import MAX_INDEX, OLDEST
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.auth.open_requests import CHECK_INTERVAL_S
+from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
-from timeball.cluster.api.parameters import JOB, QUEUE, TASK
-from timeball.cluster.api.parsing.events import (
-    STATE_WORDS,
-    TYPE_WORDS,
-    EventFilter,
-    parse_event_filter,
-    parse_position,
-)
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.query import parse_choice
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import (
-    EVENTS_GONE,
-    NOT_ACCEPTABLE,
-    NOT_CAUGHT_UP,
-    Endpoints,
-    Parameter,
-    Reply,
-)
-from timeball.cluster.api.views.events import EVENT_STREAM, frame_event, frame_position
+from timeball.cluster.api.spec import EVENTS_GONE, NOT_ACCEPTABLE, NOT_CAUGHT_UP, Endpoints, Reply
 from timeball.cluster.event_log import LoggedEvent, Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.bulk.steps import AUDITED_AS
+from timeball.cluster.state.model.events import RETRY, EventKind, RawEvent
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
+from timeball.cluster.wire.parameters import JOB, QUEUE, TASK, Parameter
+from timeball.cluster.wire.query import (
+    parse_choice,
+    parse_job_filter,
+    parse_queue_filter,
+    parse_task_filter,
+)
+from timeball.cluster.wire.timestamps import render_timestamp
+
+TYPES: dict[int, messages.EventType] = dict(
+    zip(EventKind, get_args(messages.EventType), strict=True)
+)
+STATES = cast(
+    "dict[int, messages.ExecutionStateName]",
+    {int(state): state.name.lower() for state in ExecutionState} | {RETRY: "retry"},
+)
+REMOVALS = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
+"""Events after which the execution no longer exists, so they report no state."""
+
+
+_RESOURCES = ("execution", "job", "admin", "workflow")
+STATE_WORDS = tuple(STATES.values())
+_TYPES_MEANT: dict[str, frozenset[int]] = {
+    **{noun: frozenset(one for one in TYPES if TYPES[one].startswith(noun)) for noun in _RESOURCES},
+    **{name: frozenset({kind}) for kind, name in TYPES.items()},
+}
+TYPE_WORDS = tuple(_TYPES_MEANT)
+"""The values that the `type` parameter accepts."""
+_STATES_MEANT: dict[str, frozenset[int]] = {
+    name: frozenset({state}) for state, name in STATES.items()
+}
 
 endpoints = Endpoints("events")
 
@@ -63,6 +90,79 @@ _HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 _POSITION = r"(oldest|[0-9]{1,16}(-[0-9]{1,9})?)"
 _TYPES = "|".join(map(re.escape, TYPE_WORDS))
 _STATES = "|".join(STATE_WORDS)
+
+EVENT_STREAM = "text/event-stream"
+_WITHOUT_EXECUTION = frozenset(
+    {EventKind.JOB_COALESCED, EventKind.JOB_SKIPPED, EventKind.JOB_MISSED}
+)
+_encode = msgspec.json.Encoder().encode
+
+
+class EventFilter(msgspec.Struct, frozen=True):
+    """A filter on events. All conditions must match; None matches anything."""
+
+    queue: str | None = None
+    job: int | None = None
+    types: frozenset[int] | None = None
+    states: frozenset[int] | None = None
+    """Job events have no state and never match this."""
+    task: str | None = None
+    """Not checked by `admits`, because the task is not part of a raw event."""
+
+    def admits(self, happening: RawEvent) -> bool:
+        """Return whether an event matches."""
+        what, state, queue, job, *_ = happening
+        return (
+            (self.queue is None or queue == self.queue)
+            and (self.job is None or job == self.job)
+            and (self.types is None or what in self.types)
+            and (
+                self.states is None
+                or (what < EventKind.JOB_CREATED and what not in REMOVALS and state in self.states)
+            )
+        )
+
+
+def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
+    """Parse the filter in a query. Raises InvalidRequest, naming the parameter."""
+    return EventFilter(
+        parse_queue_filter(parameters),
+        parse_job_filter(parameters),
+        _parse_names(parameters, "type", _TYPES_MEANT),
+        _parse_names(parameters, "state", _STATES_MEANT),
+        parse_task_filter(parameters),
+    )
+
+
+def _parse_names(
+    parameters: dict[str, str], name: str, known: dict[str, frozenset[int]]
+) -> frozenset[int] | None:
+    """Parse a comma-separated list of names into the union of their values."""
+    text = parameters.get(name)
+    if text is None:
+        return None
+    words = text.split(",")
+    for word in words:
+        if word not in known:
+            expected = ", ".join(known)
+            raise InvalidRequest.at(name, f"expected one or more of {expected}; got {word[:50]!r}")
+    return frozenset().union(*(known[word] for word in words))
+
+
+def parse_position(text: str, field: str) -> Position | None:
+    """Parse a stream position; None for the oldest retained event. Raises InvalidRequest."""
+    if text == OLDEST:
+        return None
+    index, dash, place = text.partition("-")
+    if _is_number(index, 16) and int(index) <= MAX_INDEX and (not dash or _is_number(place, 9)):
+        return Position(int(index), int(place) + 1) if dash else behind(int(index))
+    raise InvalidRequest.at(
+        field, f"expected a log index, an event id or {OLDEST!r}, got {text[:50]!r}"
+    )
+
+
+def _is_number(text: str, digits: int) -> bool:
+    return text.isascii() and text.isdigit() and len(text) <= digits
 
 
 @endpoints.declare(
@@ -249,3 +349,67 @@ class _Subscription:
     def count_cut_off(self) -> None:
         """Count a client that is disconnected for being too slow."""
         self._event_log.counts.cut_off += 1
+
+
+# --- rendering ---------------------------------------------------------------------------------
+
+
+def frame_event(event: LoggedEvent) -> bytes:
+    """Encode one event as a frame."""
+    view = event_view(event)
+    return b"id: %b\ndata: %b\n\n" % (view.id.encode(), _encode(view))
+
+
+def frame_position(index: int) -> bytes:
+    """Encode a frame without an event. A client that reconnects resumes after `index`."""
+    return b"id: %d\n\n" % index
+
+
+def event_view(event: LoggedEvent) -> messages.Event:
+    """Render an event."""
+    what, state, queue, job, nominal_ms, token, number, other_ms, who, why = event.happening
+    head: dict[str, Any] = {
+        "id": f"{event.entry}-{event.place}",
+        "type": TYPES[what],
+        "at": render_timestamp(event.log_time_ms),
+        "queue": queue,
+        "job_id": str(job),
+        "reason": why,
+        "task": event.task,
+    }
+    if what == EventKind.ADMIN_ACTION:
+        action, _, target = why.partition(" ")
+        summary = ""
+        if action == AUDITED_AS:
+            target, _, summary = target.partition(" ")
+        head |= {"job_id": "", "reason": summary}
+        return messages.Event(
+            **head, key_name=who, action=action, target=target, count=number or None
+        )
+    if what >= EventKind.WORKFLOW_CREATED:
+        head |= {"job_id": str(job or ""), "workflow_id": encode_workflow_id(token)}
+        if what < EventKind.WORKFLOW_STEP_RELEASED:
+            return messages.Event(**head, name=who, count=number)
+        execution_id = encode_execution_id(str(job), nominal_ms) if job else None
+        step_state = messages.STEP_STATES[state] if what == EventKind.WORKFLOW_STEP_ENDED else None
+        return messages.Event(**head, execution_id=execution_id, step=who, step_state=step_state)
+    if what < EventKind.JOB_CREATED:
+        return messages.Event(
+            **head,
+            execution_id=encode_execution_id(str(job), nominal_ms),
+            state=None if what in REMOVALS else STATES[state],
+            due_at=render_timestamp(other_ms),
+            attempt=number or None,
+            token=token or None,
+            worker=who if what == EventKind.LEASED else "",
+            error_type=who if what == EventKind.FAILED else "",
+        )
+    if what in _WITHOUT_EXECUTION:
+        return messages.Event(
+            **head,
+            name=who,
+            count=number,
+            first_nominal_at=render_timestamp(other_ms),
+            last_nominal_at=render_timestamp(nominal_ms),
+        )
+    return messages.Event(**head, name=who, version=number)

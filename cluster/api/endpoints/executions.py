@@ -11,43 +11,47 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import NotFound
-from timeball.cluster.api.archive.lookups import (
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.errors import MAY_BE_GONE, no_such_execution
+from timeball.cluster.api.handler import APPLIED, HandlerResult, preferred_wait_s
+from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.views.executions import execution_view, rendered_size
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.history.lookups import (
     find_execution,
     find_job,
     history_status,
     not_found,
-    render_execution,
     required,
     with_archived,
 )
-from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import (
+from timeball.cluster.search.arguments import summarize
+from timeball.cluster.state.model.records import Execution, Job, payload_of
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
+from timeball.cluster.wire.ids import (
+    EXECUTION_STATES,
     MAX_DIGITS,
     decode_execution_id,
     decode_job_id,
     encode_execution_id,
+    encode_workflow_id,
+    has_state,
 )
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import MAY_BE_GONE, no_such_execution
-from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, TASK
-from timeball.cluster.api.prefer import APPLIED, preferred_wait_s
-from timeball.cluster.api.query import (
+from timeball.cluster.wire.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, TASK, Parameter
+from timeball.cluster.wire.query import (
+    count_fitting,
+    encode_cursor,
     parse_choice,
+    parse_cursor,
     parse_job_filter,
+    parse_limit,
     parse_queue_filter,
     parse_tag_filter,
     parse_task_filter,
     parse_time_range,
     query_warnings,
 )
-from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.executions import EXECUTION_STATES, has_state, rendered_size
-from timeball.cluster.archive.interface import ArchiveUnavailable
-from timeball.cluster.search.arguments import summarize
-from timeball.cluster.state.model.records import Execution, Job, payload_of
-from timeball.cluster.state.schema.limits import HISTORY_KEPT
 
 endpoints: Final = Endpoints("executions")
 
@@ -261,3 +265,14 @@ def _may_have_run(job: Job, nominal_ms: int) -> bool:
     if len(history) >= HISTORY_KEPT and nominal_ms < history[0].first_ms:
         return True
     return bool([one for one in history if one.first_ms <= nominal_ms <= one.last_ms])
+
+
+def render_execution(call: Call, execution: Execution, now_ms: int) -> messages.ExecutionView:
+    """Render an execution from memory or from the archive, with its workflow step."""
+    job_id = execution.job.id
+    step = call.services.state.workflows.steps_by_job.get(job_id)
+    view = execution_view(call, execution, call.request.response_format, now_ms, step)
+    if call.archived_steps is not None and job_id in call.archived_steps:
+        workflow_id, name = call.archived_steps[job_id]
+        return replace(view, workflow_id=encode_workflow_id(workflow_id), step=name)
+    return view

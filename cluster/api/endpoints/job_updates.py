@@ -10,15 +10,11 @@ import msgspec
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PreconditionFailed, Unavailable
 from timeball.client.messages.warnings import warnings_for
-from timeball.cluster.api.archive.children import unfinished_children
-from timeball.cluster.api.archive.lookups import find_job, with_archived
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
+from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import change_error, no_such_job, version_mismatch
-from timeball.cluster.api.parameters import IF_MATCH_HEADER, IF_NONE_MATCH_HEADER
 from timeball.cluster.api.parsing.job_changes import (
     CHANGE_STATUSES,
     replacement,
@@ -38,9 +34,10 @@ from timeball.cluster.api.parsing.preconditions import (
 )
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.parsing.tasks import task_after_update
-from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import (
     CONFLICT,
+    IF_MATCH_HEADER,
+    IF_NONE_MATCH_HEADER,
     LIMIT_REACHED,
     NOT_FOUND,
     PRECONDITION_FAILED,
@@ -52,8 +49,12 @@ from timeball.cluster.api.views.durable import cleanup_deadline
 from timeball.cluster.api.views.schedules import render_fires
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.api.workflows.scheduled import check_update, parse_put, parse_steps
+from timeball.cluster.api.writes import Write
 from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.history.children import unfinished_children
+from timeball.cluster.history.lookups import find_job, with_archived
 from timeball.cluster.http.messages import Request
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY

@@ -11,60 +11,58 @@ from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.archive.lookups import find_job, not_found, required, with_archived
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import render_timestamp
+from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.handler import (
+    APPLIED,
+    MINIMAL,
     Deferred,
     HandlerResult,
     parse_idempotency_key,
     parse_request_id,
-)
-from timeball.cluster.api.job_errors import create_error, no_such_job, request_id_reused
-from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
-from timeball.cluster.api.parameters import (
-    CURSOR,
-    IDEMPOTENCY_KEY_HEADER,
-    LIMIT,
-    PREFER_MINIMAL,
-    QUEUE,
-    REQUEST_ID_HEADER,
-    TAG,
-    TASK,
+    prefers_minimal,
 )
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, parse_job_id
 from timeball.cluster.api.parsing.preconditions import etag_of, named_etag_of, with_etag
-from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
-from timeball.cluster.api.query import (
+from timeball.cluster.api.spec import (
+    DUPLICATE_JOB,
+    IDEMPOTENCY_KEY_HEADER,
+    KEY_REUSED,
+    LIMIT_REACHED,
+    NOT_FOUND,
+    PREFER_MINIMAL,
+    QUEUE_DRAINING,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+)
+from timeball.cluster.api.views.jobs import JOB_STATES, job_size, job_view
+from timeball.cluster.api.views.schedules import render_first_fires
+from timeball.cluster.api.workflows.scheduled import render_steps
+from timeball.cluster.history.lookups import find_job, not_found, required, with_archived
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import Services, all_results
+from timeball.cluster.state.model.records import Execution, Job, JobState
+from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.create_result import Created, CreateStatus
+from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
+from timeball.cluster.state.schema.results import JobsCreated
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, TAG, TASK, Parameter
+from timeball.cluster.wire.query import (
+    count_fitting,
+    encode_cursor,
     parse_choice,
+    parse_cursor,
+    parse_limit,
     parse_queue_filter,
     parse_tag_filter,
     parse_task_filter,
     parse_time_range,
     query_warnings,
 )
-from timeball.cluster.api.services import Services, all_results
-from timeball.cluster.api.spec import (
-    DUPLICATE_JOB,
-    KEY_REUSED,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    QUEUE_DRAINING,
-    Endpoints,
-    Parameter,
-    Reply,
-)
-from timeball.cluster.api.views.jobs import JOB_STATES, job_size, job_view
-from timeball.cluster.api.views.scheduled_steps import render_steps
-from timeball.cluster.api.views.schedules import render_first_fires
-from timeball.cluster.runtime.promise import Promise
-from timeball.cluster.state.model.records import Execution, Job, JobState
-from timeball.cluster.state.schema import feature_levels, operations
-from timeball.cluster.state.schema.create_result import Created, CreateStatus
-from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
-from timeball.cluster.state.schema.results import JobsCreated
+from timeball.cluster.wire.timestamps import render_timestamp
 
 endpoints: Final = Endpoints("jobs")
 

@@ -5,34 +5,27 @@ from __future__ import annotations
 from typing import Any
 
 from timeball.client import messages
-from timeball.client.errors import (
-    Conflict,
-    InvalidRequest,
-    NotFound,
-    Overloaded,
-    TimeballError,
-)
+from timeball.client.errors import Conflict, InvalidRequest, NotFound, Overloaded, TimeballError
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.endpoints.jobs import render_created
 from timeball.cluster.api.endpoints.workflows import parse_workflow
+from timeball.cluster.api.errors import BEYOND_LIMITS, change_error, create_error, refusal_error
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import BEYOND_LIMITS, change_error, create_error
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.services import Services, all_results
 from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
-from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.outbox import SCHEDULE_ROW, NamedChange, RowReceipt
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
+from timeball.cluster.wire.ids import encode_workflow_id
 
 endpoints = Endpoints("outbox")
 

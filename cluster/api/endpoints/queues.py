@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -12,11 +11,8 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.errors import BEYOND_LIMITS
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import BEYOND_LIMITS
-from timeball.cluster.api.pagination import count_fitting, invalid_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, IF_MATCH_HEADER, LIMIT
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     etag_of,
@@ -25,29 +21,22 @@ from timeball.cluster.api.parsing.preconditions import (
     with_etag,
 )
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.services import Services
 from timeball.cluster.api.spec import (
+    IF_MATCH_HEADER,
     LIMIT_REACHED,
     NOT_FOUND,
     PRECONDITION_FAILED,
     Endpoints,
     Reply,
 )
-from timeball.cluster.api.views.waiting import wait_reason
-from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.api.writes import Write
+from timeball.cluster.services.queues import queue_details, queue_view, settings_of
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.declarations import QueueDeclaration
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
-from timeball.cluster.state.schema.settings import (
-    ACTIVE,
-    DEFAULT_QUEUE_SETTINGS,
-    DRAINING,
-    PAUSED,
-    QueueChange,
-    QueueSettings,
-    RateLimit,
-)
+from timeball.cluster.state.schema.settings import ACTIVE, DRAINING, PAUSED, QueueChange, RateLimit
+from timeball.cluster.wire.parameters import CURSOR, LIMIT
+from timeball.cluster.wire.query import count_fitting, invalid_cursor, parse_limit
 
 endpoints = Endpoints("queues")
 
@@ -55,7 +44,6 @@ _TOO_MANY = (
     "the limit of queues with custom settings is reached: reset some of them to the defaults"
     " with an empty PUT"
 )
-_TASKS_SHOWN = 100
 _NO_RATE = RateLimit(0, 0, 0)
 """In a change, removes the rate limit."""
 _CONFIGURES: dict[str, Any] = {
@@ -115,8 +103,8 @@ async def get_queue(call: Call) -> HandlerResult:
     services = call.services
     name = _parse_name(call)
     await call.wait_until_fresh()
-    settings, version = _settings_of(services, name)
-    view = _view(services, name, settings, version)
+    settings, version = settings_of(services, name)
+    view = queue_view(services, name, settings, version)
     return with_etag(call.request, view, etag_of(version), services.state.level)
 
 
@@ -198,7 +186,7 @@ async def _configure(call: Call, change: QueueChange) -> HandlerResult:
     condition = parse_if_match(call.request)
     version = -1
     if condition is not None:
-        _, current = _settings_of(call.services, name)
+        _, current = settings_of(call.services, name)
         required = condition.version_among(current)
         if required is None:
             raise _version_mismatch(name, current)
@@ -206,7 +194,7 @@ async def _configure(call: Call, change: QueueChange) -> HandlerResult:
     result = await Write(call, QueueConfigured).propose(ConfigureQueue(name, version, change))
     match result.status:
         case ChangeStatus.CHANGED | ChangeStatus.UNCHANGED:
-            view = _view(call.services, name, result.settings, result.version)
+            view = queue_view(call.services, name, result.settings, result.version)
             return HandlerResult(view, headers={"ETag": etag_of(result.version)})
         case ChangeStatus.OTHER_VERSION:
             raise _version_mismatch(name, result.version)
@@ -229,58 +217,6 @@ def _parse_rate(limit: messages.RateLimit | None) -> RateLimit:
         return _NO_RATE
     burst = limit.executions if limit.burst is None else limit.burst
     return RateLimit(limit.executions, limit.per_ms, burst)
-
-
-def _settings_of(services: Services, name: str) -> tuple[QueueSettings, int]:
-    """Return a queue's settings and their version, which is 0 for the defaults."""
-    configured = services.state.configured.get(name)
-    if configured is None:
-        return DEFAULT_QUEUE_SETTINGS, 0
-    return configured.settings, configured.version
-
-
-def queue_details(services: Services, name: str) -> messages.QueueDetails:
-    """Render a queue with its current settings."""
-    return _view(services, name, *_settings_of(services, name))
-
-
-def _view(
-    services: Services, name: str, settings: QueueSettings, version: int
-) -> messages.QueueDetails:
-    dispatcher = services.dispatcher
-    counts = services.state.queues.get(name) or QueueCounts(name)
-    serving = services.serving()
-    held_back_by = cast("list[messages.HeldBackBy]", dispatcher.held_back_by(name))
-    waiting = dispatcher.waiting_for_worker(name).items()
-    rate = settings.rate_limit
-    declared = services.state.declarations.queues.get(name) or QueueDeclaration(name)
-    view = messages.QueueDetails(
-        name=name,
-        state=cast("messages.QueueState", settings.state),
-        max_concurrency=settings.max_concurrency or None,
-        max_concurrency_per_key=settings.max_concurrency_per_key or None,
-        rate_limit=None if rate is None else messages.RateLimit(**msgspec.structs.asdict(rate)),
-        archive_keep_ms=settings.archive_keep_ms or None,
-        archive_max_bytes=settings.archive_max_bytes or None,
-        max_pending=settings.max_pending or None,
-        max_bytes=settings.max_bytes or None,
-        used_bytes=services.state.memory.of_queue(name, counts).size,
-        version=version,
-        scheduled=counts.scheduled,
-        suspended=counts.suspended,
-        leased=counts.leased,
-        dead=counts.dead,
-        ready=dispatcher.ready_depth(name) if serving else None,
-        oldest_due_ms=dispatcher.oldest_due_ms(name) if serving else None,
-        waiting_claims=dispatcher.waiting_claims(name) if serving else None,
-        held_back_by=held_back_by if serving else None,
-        waiting_for_worker=dict(islice(waiting, _TASKS_SHOWN)) if serving else None,
-        waiting_for_room=dispatcher.waiting_for_room(name),
-        declared_by=declared.app if declared.has_limits else None,
-        overridden=declared.overridden_in(settings),
-        applied_index=services.applied_index,
-    )
-    return msgspec.structs.replace(view, wait_reason=wait_reason(view, services.now_ms()))
 
 
 def _version_mismatch(name: str, version: int) -> PreconditionFailed:

@@ -25,23 +25,28 @@ from timeball.client.errors import (
 from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import decode_execution_id
 from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_value
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.job_errors import MAX_ID_SHOWN, no_such_execution
-from timeball.cluster.api.parameters import PREFER_MINIMAL
-from timeball.cluster.api.prefer import APPLIED, MINIMAL, prefers_minimal
-from timeball.cluster.api.services import PARTLY_APPLIED, Propose, all_results
-from timeball.cluster.api.spec import CONFLICT, LEASE_LOST, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
+from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
+from timeball.cluster.api.spec import (
+    CONFLICT,
+    LEASE_LOST,
+    NOT_FOUND,
+    PREFER_MINIMAL,
+    Endpoints,
+    Reply,
+)
 from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import PARTLY_APPLIED, Propose, all_results
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.records import retry_of
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
 from timeball.cluster.state.schema.results import ItemResult
+from timeball.cluster.wire.ids import decode_execution_id
 
 endpoints: Final = Endpoints("workers")
 

@@ -1,23 +1,23 @@
-"""Endpoints that run a recurring job outside its schedule: trigger now, or backfill the past."""
+"""Endpoints that run a job again or outside its schedule: trigger, backfill and rerun."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, Overloaded, Unavailable
+from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
-from timeball.cluster.api.archive.lookups import find_execution, required
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
-from timeball.cluster.api.handler import HandlerResult, parse_request_id
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import (
+from timeball.cluster.api.encoding.payloads import decode_value, pack_value
+from timeball.cluster.api.endpoints.jobs import PendingCreate
+from timeball.cluster.api.errors import (
     change_error,
     job_ended,
     no_room,
@@ -25,23 +25,31 @@ from timeball.cluster.api.job_errors import (
     not_recurring,
     request_id_reused,
 )
-from timeball.cluster.api.parameters import REQUEST_ID_HEADER
-from timeball.cluster.api.parsing.jobs import parse_job_id
+from timeball.cluster.api.handler import HandlerResult, parse_request_id
+from timeball.cluster.api.parsing.edited_payloads import keeping_unchanged, with_arguments
+from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id
 from timeball.cluster.api.parsing.preconditions import reject_conditions
+from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import (
     CONFLICT,
     KEY_REUSED,
     LIMIT_REACHED,
     NOT_FOUND,
+    QUEUE_DRAINING,
+    REQUEST_ID_HEADER,
     Endpoints,
     Reply,
 )
+from timeball.cluster.api.views.jobs import render_policy
+from timeball.cluster.api.writes import Write
+from timeball.cluster.history.lookups import find_execution, find_job, not_found, required
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
+from timeball.cluster.services.node import all_results
 from timeball.cluster.state.apply.timetables import OVERLAP
-from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.model.records import Job, JobState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import (
     Backfilled,
@@ -50,6 +58,8 @@ from timeball.cluster.state.schema.results import (
     Triggered,
     TriggerStatus,
 )
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
 endpoints = Endpoints("timetables")
 
@@ -64,6 +74,9 @@ _STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = {
     TriggerStatus.DUPLICATE: "duplicate",
     TriggerStatus.SKIPPED: "skipped",
 }
+
+_OWN_TAGS = (OWNER_TAG, "django:")
+"""These belong to the original alone: the owner of a schedule, and the id of a Django result."""
 
 
 @endpoints.declare(
@@ -217,3 +230,85 @@ def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> 
 
 def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     return [encode_execution_id(str(job_id), nominal_ms) for nominal_ms in nominals]
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/jobs/{job_id}/rerun",
+    id="rerunJob",
+    summary="Submit a copy of a finished or recurring job, optionally with other arguments",
+    permission=permissions.SUBMIT,
+    tag="jobs",
+    body=messages.RerunRequest,
+    body_required=False,
+    parameters=(REQUEST_ID_HEADER,),
+    replies={
+        201: Reply(messages.JobCreated, "The copy, which is due immediately.", ("Location",)),
+        200: Reply(messages.JobCreated, "The copy that this request id created.", ("Location",)),
+    },
+    problems=(NOT_FOUND, CONFLICT, QUEUE_DRAINING, KEY_REUSED, LIMIT_REACHED),
+)
+async def rerun_job(call: Call) -> HandlerResult:
+    services = call.services
+    services.require_capacity()
+    body: messages.RerunRequest = call.body()
+    request_id = call.scoped(parse_request_id(call.request))
+    job = await _find_original(call)
+    payload = _payload(job, body)
+    options = job.options
+    copy = messages.NewJob(
+        queue=job.queue,
+        payload=payload,
+        priority=job.priority,
+        partition_key=job.partition_key,
+        retry=render_policy(job.retry),
+        timeout_ms=job.timeout_ms or None,
+        concurrency_key=options.concurrency_key,
+        requires=options.requires,
+        tags=tuple(tag for tag in options.tags if not tag.startswith(_OWN_TAGS)),
+        expires_after_ms=options.expires_after_ms or None,
+        cleanup_timeout_ms=options.cleanup_timeout_ms or None,
+        hold_key=options.hold_key,
+        task="" if called_task(payload) else options.task,
+    )
+    parser = JobParser(services, request_id, checksummed=True)
+    pending = PendingCreate(services, request_id, parser.build(copy, ""), parser.checksum)
+    await all_results([pending.promise])
+    return pending.finish()
+
+
+async def _find_original(call: Call) -> Job:
+    job_id = parse_job_id(call.request)
+    job = await find_job(call, job_id)
+    if job is None:  # a deposed leader must not deny that it exists
+        await call.services.confirm_current()
+        job = await find_job(call, job_id)
+    if job is None:
+        raise not_found(call, no_such_job(call.request))
+    if job.options.workflow is not None:
+        raise Conflict(f"job {job_id} runs a workflow: trigger it, or retry that workflow")
+    if job.state is JobState.ACTIVE and job.recurrence is None:
+        raise Conflict(f"job {job_id} has not finished: wait for it, update it or cancel it")
+    return job
+
+
+def _payload(job: Job, body: messages.RerunRequest) -> Any:
+    old = msgspec.msgpack.decode(job.payload)
+    if body.payload is not msgspec.UNSET:
+        if body.args is not None or body.remove:
+            raise InvalidRequest.at("payload", "cannot be combined with `args` or `remove`")
+        return keeping_unchanged(old, _checked(body.payload, "payload"))
+    changed = _checked(body.args, "args")
+    if not isinstance(changed, dict | None):
+        raise InvalidRequest.at("args", 'expected arguments by name, such as {"order": 1042}')
+    new = with_arguments(old, changed or {}, body.remove)
+    if called_task(new) and isinstance(new.get("args"), dict) and "$inputs" in new["args"]:
+        raise Conflict(f"job {job.id} takes the results of other steps: retry its workflow")
+    return new
+
+
+def _checked(value: Any, field: str) -> Any:
+    """Decode a value that is within a payload's limits, which bound the work of merging it."""
+    decoded = decode_value(value, field)
+    pack_value(decoded, field)
+    return decoded

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, cast
 
@@ -13,25 +14,35 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.pagination import count_fitting, encode_cursor, parse_cursor, parse_limit
-from timeball.cluster.api.parameters import CURSOR, LIMIT, QUEUE, Index
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.query import parse_number, parse_queue_filter
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Parameter, Reply
-from timeball.cluster.api.views.workers import leases_by_worker, worker_view
+from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Index, Reply
+from timeball.cluster.api.writes import Write
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.search.arguments import summarize
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Attempt, Execution, payload_of
+from timeball.cluster.state.queries import QueuePredicate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker, ServeQueues
 from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, Parameter
+from timeball.cluster.wire.query import (
+    count_fitting,
+    encode_cursor,
+    parse_cursor,
+    parse_limit,
+    parse_number,
+    parse_queue_filter,
+)
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 endpoints = Endpoints("workers")
 
@@ -42,6 +53,11 @@ _TOO_MANY = (
 _NO_INSTRUCTION = ("", 0)
 _HELD = "held"
 """The name of the list of a worker's executions in cursors."""
+
+EXECUTIONS_SHOWN = 10
+_LEASES_PER_STEP = 1_000
+
+Held = tuple[Execution, Attempt]
 
 
 @endpoints.declare(
@@ -296,3 +312,69 @@ def _checked_name(text: str, field: str) -> str:
     except msgspec.ValidationError as error:
         _, detail = explain(error, messages.WorkerName, text)
         raise InvalidRequest.at(field, detail) from error
+
+
+# --- the list of workers, from the leader's registry and the current leases --------------------
+
+
+async def leases_by_worker(
+    state: StateMachine, visible: QueuePredicate | None
+) -> dict[str, list[Held]]:
+    """Return the leases that the caller may see, oldest first. Yields to the loop in between."""
+    leased = list(state.leased.values())
+    found: dict[str, list[Held]] = {}
+    for start in range(0, len(leased), _LEASES_PER_STEP):
+        if start:
+            await asyncio.sleep(0)
+        for execution in leased[start : start + _LEASES_PER_STEP]:
+            attempt = execution.latest
+            if execution.job.options.workflow is not None:
+                continue
+            if not attempt.finished_ms and (visible is None or visible(execution.job.queue)):
+                found.setdefault(attempt.worker, []).append((execution, attempt))
+    return found
+
+
+def worker_view(
+    state: StateMachine,
+    name: str,
+    entries: Sequence[Presence],
+    held: Sequence[Held],
+    now_ms: int,
+    clock_ms: int,
+) -> messages.WorkerView:
+    """Render a worker that has entries or leases. `clock_ms` is the time of the entries' clock."""
+    if entries:
+        seen_ms = now_ms - (clock_ms - max(one.seen_ms for one in entries))
+    else:
+        seen_ms = min(held[-1][1].claimed_ms, now_ms)
+    instruction, _ = state.instructions.get(name, _NO_INSTRUCTION)
+    queues = {one.queue for one in entries} | {execution.job.queue for execution, _ in held}
+    return messages.WorkerView(
+        name=name,
+        host=next((one.host for one in entries if one.host), ""),
+        version=next((one.version for one in entries if one.version), ""),
+        queues=sorted(queues),
+        tasks=sorted({task for one in entries for task in one.tasks or ()}),
+        concurrency=sum(one.concurrency for one in entries) or None,
+        running=len(held),
+        executions=[_running_view(*one) for one in held[:EXECUTIONS_SHOWN]],
+        last_seen_at=render_timestamp(seen_ms),
+        instruction=cast("messages.Instruction | None", instruction or None),
+        stuck=sum(attempt.error is not None for _, attempt in held),
+    )
+
+
+def _running_view(execution: Execution, attempt: Attempt) -> messages.RunningExecution:
+    job = execution.job
+    return messages.RunningExecution(
+        execution_id=encode_execution_id(str(job.id), execution.nominal_ms),
+        queue=job.queue,
+        task=job.options.task,
+        attempt=attempt.number,
+        claimed_at=render_timestamp(attempt.claimed_ms),
+        started_at=render_optional(attempt.started_ms),
+        stuck=attempt.error is not None,
+        progress=msgspec.msgpack.decode(attempt.progress) if attempt.progress else None,
+        summary=summarize(payload_of(execution)),
+    )

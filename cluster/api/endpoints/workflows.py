@@ -8,55 +8,57 @@ from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, NotFound, Overloaded
-from timeball.cluster.api.archive.letter_records import exclusive_letters, family_of
-from timeball.cluster.api.archive.workflows import find_workflow, with_results, workflows_page
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
-from timeball.cluster.api.encoding.ids import (
-    decode_execution_id,
-    decode_workflow_id,
-    encode_workflow_id,
+from timeball.cluster.api.errors import (
+    no_such_execution,
+    no_such_workflow,
+    refusal_error,
+    require_workflows,
 )
-from timeball.cluster.api.handler import HandlerResult, parse_idempotency_key
-from timeball.cluster.api.idempotency import Write
-from timeball.cluster.api.job_errors import no_such_execution
-from timeball.cluster.api.pagination import (
-    MAX_PAGE_BYTES,
-    count_fitting,
-    encode_cursor,
-    invalid_cursor,
-    parse_cursor,
-    parse_limit,
-)
-from timeball.cluster.api.parameters import CURSOR, IDEMPOTENCY_KEY_HEADER, LIMIT, QUEUE
-from timeball.cluster.api.prefer import APPLIED, preferred_wait_s
-from timeball.cluster.api.query import (
-    parse_choice,
-    parse_job_filter,
-    parse_number,
-    parse_queue_filter,
+from timeball.cluster.api.handler import (
+    APPLIED,
+    HandlerResult,
+    parse_idempotency_key,
+    preferred_wait_s,
 )
 from timeball.cluster.api.spec import (
     CONFLICT,
+    IDEMPOTENCY_KEY_HEADER,
     LIMIT_REACHED,
     NOT_FOUND,
     QUEUE_DRAINING,
     Endpoints,
-    Parameter,
     Reply,
 )
 from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import parents_page, render_parents
-from timeball.cluster.api.workflows.errors import no_such_workflow, refusal_error, require_level
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
+from timeball.cluster.api.workflows.lookups import find_workflow, with_results, workflows_page
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
+from timeball.cluster.api.writes import Write
 from timeball.cluster.archive.queries import WorkflowFilter
+from timeball.cluster.history.letter_records import exclusive_letters, family_of
 from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowState
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, OVERLAP, WorkflowResult
+from timeball.cluster.wire.ids import decode_execution_id, decode_workflow_id, encode_workflow_id
+from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, Parameter
+from timeball.cluster.wire.query import (
+    MAX_PAGE_BYTES,
+    count_fitting,
+    encode_cursor,
+    invalid_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_job_filter,
+    parse_limit,
+    parse_number,
+    parse_queue_filter,
+)
 
 endpoints = Endpoints("workflows")
 
@@ -102,7 +104,7 @@ async def create_workflow(call: Call) -> HandlerResult:
 async def _create(
     call: Call, write: Write[WorkflowResult], body: messages.NewWorkflow
 ) -> WorkflowResult:
-    require_level(call.services)
+    require_workflows(call.services)
     key = parse_idempotency_key(call.request, body.idempotency_key)
     require_unique_names(call)
     parsed = await parse_workflow(call, body, key or body.idempotency_key or "")

@@ -35,13 +35,13 @@ from timeball.client.errors import (
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.forwarding.claim_release import Withdrawals
 from timeball.cluster.api.handler import (
+    APPLIED,
     AUTHORIZATION,
     HOPS,
     IDEMPOTENT,
     REQUEST_ID,
     parse_request_id,
 )
-from timeball.cluster.api.prefer import APPLIED
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS
 from timeball.cluster.http.buffers import LARGE_BYTES
 from timeball.cluster.http.connection import SMALL_BYTES

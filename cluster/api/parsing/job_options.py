@@ -11,12 +11,12 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.encoding.timestamps import parse_timestamp, render_timestamp
-from timeball.cluster.api.job_errors import conflict_at
+from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.parsing.debounce import NO_EXPIRY
 from timeball.cluster.api.parsing.schedules import SchedulePlan
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import definitions
+from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
 _ONE_RUN = (
     "allowed only for a job that runs once; for a recurring job, use `until` to end the schedule"

@@ -14,9 +14,8 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
 from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
-from timeball.cluster.api.encoding.ids import decode_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
-from timeball.cluster.api.job_errors import no_such_job
+from timeball.cluster.api.errors import no_such_job
 from timeball.cluster.api.parsing.debounce import parse_debounce
 from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
@@ -29,10 +28,11 @@ from timeball.cluster.api.parsing.tasks import (
     without_headers,
     without_mark,
 )
-from timeball.cluster.api.services import Services
 from timeball.cluster.http.messages import Request
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.wire.ids import decode_job_id
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob

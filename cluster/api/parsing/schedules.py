@@ -16,7 +16,6 @@ from typing import Any, Final, cast
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.cluster.api.encoding.timestamps import parse_timestamp
 from timeball.cluster.api.parsing.cron_dialects import canonical_expression, canonical_zone
 from timeball.cluster.schedule.timetable import (
     LAST_INSTANT_MS,
@@ -25,6 +24,7 @@ from timeball.cluster.schedule.timetable import (
     validate,
 )
 from timeball.cluster.state.schema import definitions
+from timeball.cluster.wire.timestamps import parse_timestamp
 
 Rule = definitions.Every | definitions.Cron | definitions.At
 Exclusion = definitions.Dates | definitions.Window

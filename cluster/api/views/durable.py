@@ -1,4 +1,4 @@
-"""Converts the checkpoints, messages and waits of a durable execution to API responses.
+"""Converts the checkpoints, messages, waits and warnings of a durable execution to API responses.
 
 A caller sees nothing of a parent or a child in a queue that its API key may not use.
 """
@@ -6,19 +6,21 @@ A caller sees nothing of a parent or a child in a queue that its API key may not
 from __future__ import annotations
 
 import heapq
+from collections.abc import Iterable
+from itertools import islice
 from typing import Final, Literal, Protocol
 
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.encoding.payloads import render_result, render_value
-from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.durable import Table
-from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
+from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 MAX_WAITS_SHOWN: Final = 20
 
@@ -42,6 +44,8 @@ _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.INTERRUPTED: "cancelled",
     durable.CHILD_EXPIRED: "skipped",
 }
+
+_NAMES_SHOWN: Final = 3
 
 
 class Caller(Protocol):
@@ -179,3 +183,33 @@ def _child_error(checkpoint: Checkpoint, other_queue: bool = False) -> messages.
         backtrace=error.backtrace,
         other_queue=other_queue,
     )
+
+
+def warnings_of(execution: Execution) -> tuple[str, ...]:
+    """Return an execution's stored warnings, oldest first, and those about its unread messages.
+
+    The latter follow from its table, so they disappear if the message is received after all.
+    """
+    table = execution.table
+    if table is None:
+        return ()
+    if not table.unread:
+        return table.warnings
+    unread = _listed(table.unread_names)
+    if execution.state is ExecutionState.SUCCEEDED:
+        return (*table.warnings, f"the task ended without receiving the message {unread}")
+    calls = (name for name in table.waiting_for if not name.startswith("$"))  # not a worker's own
+    awaited = (table.checkpoints[name].message for name in calls)
+    if names := _listed(dict.fromkeys(filter(None, awaited))):
+        warning = (
+            f"nothing receives the message {unread} yet, because the task waits for {names}; if"
+            " that is the same message under another name, send it again with this name"
+        )
+        return (*table.warnings, warning)
+    return table.warnings
+
+
+def _listed(names: Iterable[str]) -> str:
+    first = list(islice(names, _NAMES_SHOWN + 1))
+    more = " and others" if len(first) > _NAMES_SHOWN else ""
+    return ", ".join(map(repr, first[:_NAMES_SHOWN])) + more

@@ -8,17 +8,15 @@ from collections.abc import Callable
 from typing import Final
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result, render_value
-from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.views.durable import (
     Caller,
     cleanup_deadline,
     delivered_table,
     parent_id,
     waits_of,
+    warnings_of,
 )
-from timeball.cluster.api.views.execution_warnings import warnings_of
 from timeball.cluster.api.views.parents import StepContexts
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
@@ -38,19 +36,9 @@ from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id, execution_state
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
-EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
-    state.name.lower(): state for state in ExecutionState
-} | {"retry": ExecutionState.SCHEDULED, "suspended": ExecutionState.SCHEDULED}
-EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
-    ExecutionState.SCHEDULED: "scheduled",
-    ExecutionState.LEASED: "leased",
-    ExecutionState.RUNNING: "running",
-    ExecutionState.SUCCEEDED: "succeeded",
-    ExecutionState.DEAD: "dead",
-    ExecutionState.CANCELLED: "cancelled",
-    ExecutionState.SKIPPED: "skipped",
-}
 _OUTCOME_NAMES: Final[dict[Outcome, messages.OutcomeName]] = {
     Outcome.OPEN: "open",
     Outcome.SUCCEEDED: "succeeded",
@@ -72,18 +60,6 @@ _ORIGIN_NAMES: Final[dict[Origin, messages.OriginName]] = {
 
 _ATTEMPT_BYTES: Final = 256
 """The size of an attempt's view without its error, progress and output."""
-
-
-def execution_state(execution: Execution) -> messages.ExecutionStateName:
-    """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
-    if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
-        return "scheduled" if execution.resumes else "retry"
-    return EXECUTION_STATE_NAMES[execution.state]
-
-
-def has_state(execution: Execution, name: str) -> bool:
-    """Return whether an execution matches a filter for a key of `EXECUTION_STATES`."""
-    return execution.suspended if name == "suspended" else execution_state(execution) == name
 
 
 def attempt_views(attempts: tuple[Attempt, ...], form: Format) -> list[messages.AttemptView]:

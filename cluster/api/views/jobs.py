@@ -11,8 +11,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_value
-from timeball.cluster.api.encoding.timestamps import render_timestamp
-from timeball.cluster.api.views.executions import execution_state, render_expiry
+from timeball.cluster.api.views.executions import render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
 from timeball.cluster.http.messages import Format
 from timeball.cluster.search.arguments import masked_payload, summarize
@@ -28,6 +27,8 @@ from timeball.cluster.state.model.records import (
 )
 from timeball.cluster.state.schema.definitions import At, Dates, Debounce, RetryPolicy
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.wire.ids import execution_state
+from timeball.cluster.wire.timestamps import render_timestamp
 
 JOB_STATES: Final[dict[str, JobState]] = {state.name.lower(): state for state in JobState}
 _RULE_BYTES: Final = 256

@@ -7,11 +7,11 @@ from __future__ import annotations
 from typing import Final, TypeAlias
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.workflows import PARENT_FAILED, PARENT_SKIPPED, Subgraph
 from timeball.cluster.state.schema.workflows import StepEnd
+from timeball.cluster.wire.ids import encode_workflow_id
 
 INLINE_PARENTS: Final = 32
 INLINE_BYTES: Final = 8 * 1024

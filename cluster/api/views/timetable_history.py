@@ -15,10 +15,7 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id
-from timeball.cluster.api.encoding.timestamps import render_timestamp
 from timeball.cluster.api.views.durable import Caller, waits_of
-from timeball.cluster.api.views.executions import execution_state
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.state.model.attempts import UNCOUNTED
@@ -36,6 +33,8 @@ from timeball.cluster.state.model.timetable_history import outcome_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
+from timeball.cluster.wire.ids import encode_execution_id, execution_state
+from timeball.cluster.wire.timestamps import render_timestamp
 
 _FATE_NAMES: dict[OutcomeKind, messages.FateName] = {
     OutcomeKind.COALESCED: "coalesced",

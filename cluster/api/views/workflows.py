@@ -8,9 +8,7 @@ from collections.abc import Iterator
 from typing import Any, Final, TypeAlias, get_args
 
 from timeball.client import messages
-from timeball.cluster.api.encoding.ids import encode_execution_id, encode_workflow_id
 from timeball.cluster.api.encoding.payloads import render_result
-from timeball.cluster.api.encoding.timestamps import render_optional, render_timestamp
 from timeball.cluster.api.views.parents import reason_of
 from timeball.cluster.http.messages import Format
 from timeball.cluster.state.machine import StateMachine
@@ -23,6 +21,8 @@ from timeball.cluster.state.model.workflows import (
     Workflow,
     WorkflowState,
 )
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 WORKFLOW_STATES: Final[dict[str, WorkflowState]] = {
     state.name.lower(): state for state in WorkflowState

@@ -21,10 +21,10 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
+from timeball.cluster.api.errors import refusal_error, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser
-from timeball.cluster.api.services import Services
-from timeball.cluster.api.workflows.errors import refusal_error, require_level
 from timeball.cluster.api.workflows.graphs import parse_graph, parse_one_shot, upload_draft
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.model.records import Attempt, Outcome
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.durable import Suspension
@@ -97,7 +97,7 @@ async def _wait_for_room(services: Services, success: operations.Success) -> boo
 async def _operation(
     call: Call, success: operations.Success, item: Completion
 ) -> operations.SucceedWithFollowUps:
-    require_level(call.services)
+    require_workflows(call.services)
     if call.principal is not None:
         call.principal.require(permissions.SUBMIT)
     jobs = await _parse_jobs(call, item.jobs or [])

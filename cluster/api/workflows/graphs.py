@@ -18,12 +18,12 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value
+from timeball.cluster.api.errors import refusal_error
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.tasks import called_task, without_headers, without_mark
-from timeball.cluster.api.services import Services, all_results
-from timeball.cluster.api.workflows.errors import refusal_error
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.runtime.time_slice import TimeSlice
+from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.schema import operations, workflows
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import GraphPart, StepDefinition, WorkflowResult

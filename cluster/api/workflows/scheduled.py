@@ -1,8 +1,9 @@
-"""Converts the steps of a named recurring job to the form that its options store."""
+"""Converts the steps of a named recurring job to the form that its options store, and back."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import get_args
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -10,15 +11,17 @@ from msgspec.structs import asdict, replace
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.job_errors import conflict_at
+from timeball.cluster.api.encoding.payloads import EMPTY, render_value
+from timeball.cluster.api.errors import conflict_at, require_workflows
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
-from timeball.cluster.api.workflows.errors import require_level
+from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.api.workflows.graphs import parse_graph
+from timeball.cluster.http.messages import Format
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.definitions import StoredWorkflow
-from timeball.cluster.state.schema.workflows import encode_steps
+from timeball.cluster.state.schema.workflows import decode_steps, encode_steps
 
 MAX_EDGES = 20_000
 _OF_STEPS = (
@@ -37,12 +40,15 @@ _OF_STEPS = (
 _NOT_WITH_STEPS = "has no effect on a job with `steps`: set it on the steps"
 _DEFAULTS = messages.NewJob()
 
+_WHENS = get_args(messages.When)
+_DEFAULT_RETRY = messages.NewStep().retry
+
 
 async def parse_steps(call: Call, body: messages.JobPut) -> StoredWorkflow | None:
     """Check and convert a put's steps, if it has any. This may yield to the event loop."""
     if body.steps is None:
         return None
-    require_level(call.services)
+    require_workflows(call.services)
     for field in _OF_STEPS:
         if getattr(body, field) != getattr(_DEFAULTS, field):
             raise InvalidRequest.at(field, _NOT_WITH_STEPS)
@@ -90,3 +96,29 @@ def check_update(body: messages.JobUpdate, job: Job) -> None:
         for field in _OF_STEPS:
             if getattr(body, field, UNSET) not in (UNSET, getattr(_DEFAULTS, field)):
                 raise conflict_at(field, _NOT_WITH_STEPS)
+
+
+def render_steps(workflow: StoredWorkflow, form: Format) -> dict[str, messages.NewStep]:
+    """Render the steps, parents first. Putting them again changes nothing."""
+    steps, rendered = decode_steps(workflow.steps), {}
+    for step in steps:
+        job, options = step.job, step.job.options or NO_OPTIONS
+        rendered[step.name] = messages.NewStep(
+            queue=job.queue,
+            payload=None if job.payload == EMPTY else render_value(job.payload, form),
+            schedule=messages.After(job.delay_ms) if job.delay_ms else None,
+            priority=job.priority,
+            partition_key=job.partition_key,
+            retry=_DEFAULT_RETRY if job.retry is None else render_policy(job.retry),
+            timeout_ms=job.timeout_ms or None,
+            after=tuple(steps[parent].name for parent in step.after),
+            when=_WHENS[step.when],
+            concurrency_key=options.concurrency_key,
+            requires=options.requires,
+            tags=options.tags,
+            expires_after_ms=options.expires_after_ms or None,
+            cleanup_timeout_ms=options.cleanup_timeout_ms or None,
+            hold_key=options.hold_key,
+            task=options.task,
+        )
+    return rendered

@@ -3,8 +3,8 @@
 from mutants.mutant import Mutant
 
 AUTHENTICATOR = "cluster/api/auth/authenticator.py::Authenticator"
-FRESHNESS = "cluster/api/auth/freshness.py::KeyFreshness"
-PRINCIPAL = "cluster/api/auth/principal.py"
+FRESHNESS = "cluster/api/auth/revocation.py::KeyFreshness"
+PRINCIPAL = "cluster/api/auth/permissions.py"
 TASK = "cluster/api/app.py::RequestTask"
 CALL = "cluster/api/call.py"
 ENDPOINTS = "cluster/api/endpoints"
@@ -100,7 +100,7 @@ RULES = (
     Mutant(
         "auth-foreign-queue-named",
         "A request that names another queue is denied.",
-        f"{CALL}::ScopedCall.require_access",
+        "cluster/services/scope.py::ScopedCall.require_access",
         "self.scope.require(queue)",
         "pass",
         HIDDEN,
@@ -108,7 +108,7 @@ RULES = (
     Mutant(
         "auth-foreign-create",
         "A job cannot be created in another queue.",
-        f"{PRINCIPAL}::QueueScope.confine",
+        "cluster/services/scope.py::QueueScope.confine",
         "self.require(job.queue, prefix)",
         "pass",
         HIDDEN,
@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "auth-foreign-job-found",
         "Another queue's job is not found by id or name.",
-        f"{CALL}::ScopedCall._unless_hidden",
+        "cluster/services/scope.py::ScopedCall._unless_hidden",
         "is_visible(job, self.scope.allows)",
         "True",
         HIDDEN,
@@ -124,7 +124,7 @@ RULES = (
     Mutant(
         "auth-foreign-id-proposed",
         "Another queue's job id never enters an operation.",
-        f"{CALL}::ScopedCall.accessible_id",
+        "cluster/services/scope.py::ScopedCall.accessible_id",
         "else NO_JOB",
         "else job_id",
         HIDDEN,
@@ -132,7 +132,7 @@ RULES = (
     Mutant(
         "auth-foreign-records-listed",
         "Lists and events leave out other queues.",
-        f"{CALL}::ScopedCall.visible",
+        "cluster/services/scope.py::ScopedCall.visible",
         "else self.scope.allows",
         "else None",
         HIDDEN,
@@ -148,7 +148,7 @@ RULES = (
     Mutant(
         "auth-idempotency-keys-collide",
         "A limited key's idempotency keys are local to the queue.",
-        f"{PRINCIPAL}::QueueScope.confine",
+        "cluster/services/scope.py::QueueScope.confine",
         "return replace(job, idempotency=rule)",
         "return job",
         COLLISIONS,
@@ -164,7 +164,7 @@ RULES = (
     Mutant(
         "auth-long-poll-outlives-key",
         "A long poll ends with its key.",
-        "cluster/api/auth/open_requests.py::OpenRequests._check",
+        "cluster/api/auth/revocation.py::OpenRequests._check",
         "request.interrupt(error)",
         "pass",
         OPEN,

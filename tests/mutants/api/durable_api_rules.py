@@ -16,7 +16,7 @@ RULES = (
     Mutant(
         "message-repeat-after-archiving",
         "A repeated message is a duplicate, also when only the archive has its execution.",
-        f"{API}/sending.py::send_message",
+        f"{API}/outside.py::send_message",
         "execution.table.has_message(message_id)",
         "False",
         ["test_an_archived_execution_recognises_a_repeat_and_refuses_a_new_message"],
@@ -24,7 +24,7 @@ RULES = (
     Mutant(
         "resent-message-reaches-the-next-job",
         "A message that an earlier job of its key has got is a duplicate.",
-        f"{API}/sending.py::_earlier_recipient",
+        f"{API}/outside.py::_earlier_recipient",
         "execution.table.has_message(message_id)",
         "False",
         ["test_a_resent_message_does_not_reach_the_next_holder_of_its_key"],
@@ -32,7 +32,7 @@ RULES = (
     Mutant(
         "run-replayed-although-its-steps-may-be-removed",
         "A schedule's run is not replayed if retention could remove its durable steps first.",
-        "cluster/api/archive/letter_records.py::may_replay_run",
+        "cluster/history/letter_records.py::may_replay_run",
         "_is_near_retention(state, related)",
         "False",
         ["test_run_is_not_replayed_below_level_10_if_retention_could_remove_its_steps"],
@@ -40,7 +40,7 @@ RULES = (
     Mutant(
         "message-key-reaches-a-hidden-queue",
         "A key that is limited to queues finds no job of another by its idempotency key.",
-        f"{API}/sending.py::_latest_with",
+        f"{API}/outside.py::_latest_with",
         "scope=scope_of(call)",
         "scope=None",
         ["test_a_key_must_name_one_execution_that_the_caller_may_see"],

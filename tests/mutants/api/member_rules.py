@@ -2,9 +2,9 @@
 
 from mutants.mutant import Mutant
 
-ENDPOINTS = "cluster/api/membership/endpoints.py"
+ENDPOINTS = "cluster/api/endpoints/members.py"
 FORWARDER = "cluster/api/forwarding/forwarder.py::Forwarder"
-HISTORY = "cluster/api/membership/history.py"
+HISTORY = "cluster/api/endpoints/members.py"
 MONITOR = "cluster/node_health/monitor.py::HealthMonitor"
 
 WITHDRAWAL = "test_stopping_node_withdraws_a_claim_at_its_leader_before_the_client_can_retry"

@@ -6,7 +6,7 @@ RULES = (
     Mutant(
         "rerun-copies-an-unfinished-job",
         "A job that may still run is not copied.",
-        "cluster/api/endpoints/reruns.py::_find_original",
+        "cluster/api/endpoints/triggers.py::_find_original",
         "job.state is JobState.ACTIVE and job.recurrence is None",
         "False",
         ["test_an_unfinished_job_or_a_step_with_inputs_is_not_copied"],

@@ -2,7 +2,6 @@
 
 from mutants.mutant import Mutant
 
-CALL = "cluster/api/call.py"
 APPLY = "cluster/state/apply"
 CANCEL = "test_a_cancel_reaches_only_descendants_in_the_queues_of_its_key"
 REPLAY = "test_a_limited_replay_leaves_a_child_in_another_queue_alone"
@@ -60,7 +59,7 @@ RULES = (
     Mutant(
         "limited-key-sees-every-relative",
         "A parent or a child in another queue is hidden.",
-        f"{CALL}::ScopedCall.may_see_relative",
+        "cluster/services/scope.py::ScopedCall.may_see_relative",
         "if self.scope is None:",
         "if True:",
         [SWEEP],
@@ -68,7 +67,7 @@ RULES = (
     Mutant(
         "limited-worker-gets-every-call",
         "A worker gets only the calls that its key could have made.",
-        f"{CALL}::ScopedCall.may_resume",
+        "cluster/services/scope.py::ScopedCall.may_resume",
         "if self.scope is None or",
         "if True or",
         ["test_a_worker_resumes_only_the_calls_that_its_key_could_make"],

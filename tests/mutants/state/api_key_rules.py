@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "admin-action-not-recorded",
         "An admin action is proposed together with its event.",
-        "cluster/api/idempotency.py::Write.propose",
+        "cluster/api/writes.py::Write.propose",
         "audited(self._call, operation)",
         "operation",
         EVENTS,
@@ -82,7 +82,7 @@ RULES = (
     Mutant(
         "admin-event-below-level-3",
         "Below feature level 3, admin actions are proposed without an event.",
-        "cluster/api/audit.py::audited",
+        "cluster/api/writes.py::audited",
         " or call.services.state.level < feature_levels.ADMIN_EVENTS",
         "",
         ["test_api_key_creation_waits_for_the_upgrade_while_admin_actions_work"],

@@ -181,7 +181,7 @@ RULES = (
     Mutant(
         "evicted-record-is-not-found",
         "A node that has evicted records does not deny that one exists.",
-        "cluster/api/archive/lookups.py::not_found",
+        "cluster/history/lookups.py::not_found",
         " or status.partial",
         "",
         ["test_node_low_on_disk_relies_on_peers_and_copies_evicted_records_back"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 LETTERS = "cluster/state/archived_letters.py"
-MOVES = "cluster/api/archive/dead_moves.py"
+MOVES = "cluster/api/dead_moves.py"
 FOREIGN = ["test_api_key_for_another_queue_finds_nothing_in_the_archive"]
 ONCE = ["test_second_replay_of_the_same_archived_record_does_nothing"]
 REPLAY_RULES = ["test_replay_restrictions_also_apply_to_archived_dead_letters"]
@@ -102,7 +102,7 @@ RULES = (
     Mutant(
         "archived-letter-from-a-gap",
         "An archive that may have missed a replay or a purge is not used for one.",
-        f"{MOVES}::_require_complete",
+        "cluster/history/replays.py::require_complete",
         "not status.has_all_dead_letters",
         "False",
         ["test_an_archive_with_a_gap_is_not_trusted_for_a_replay"],
@@ -110,7 +110,7 @@ RULES = (
     Mutant(
         "archived-letter-of-another-queue",
         "A key replays and purges only the archived letters of its own queues.",
-        f"{MOVES}::_unless_hidden",
+        "cluster/history/replays.py::_unless_hidden",
         "may_see(call, target.dead.job)",
         "True",
         FOREIGN,
@@ -118,7 +118,7 @@ RULES = (
     Mutant(
         "replayed-run-starts-steps-of-another-queue",
         "Replaying an archived run needs the queues of its job's latest steps.",
-        f"{MOVES}::_may_use_queues",
+        "cluster/history/replays.py::_may_use_queues",
         "job or dead.job",
         "dead.job",
         ["test_replaying_an_archived_workflow_run_needs_access_to_its_step_queues"],
@@ -126,7 +126,7 @@ RULES = (
     Mutant(
         "replayed-run-resumes-steps-of-another-queue",
         "Replaying a run needs every queue of the workflow that it resumes.",
-        f"{MOVES}::_may_use_queues",
+        "cluster/history/replays.py::_may_use_queues",
         "may_see_workflow(call, run)",
         "True",
         ["test_replaying_a_workflow_run_needs_access_to_the_queues_of_added_steps"],
@@ -134,7 +134,7 @@ RULES = (
     Mutant(
         "archived-execution-of-another-queue",
         "A key reads only the archived executions of its own queues.",
-        "cluster/api/archive/lookups.py::find_execution",
+        "cluster/history/lookups.py::find_execution",
         "may_see(call, execution.job)",
         "True",
         FOREIGN,
@@ -142,7 +142,7 @@ RULES = (
     Mutant(
         "archived-letters-listed-twice",
         "The archive does not repeat the letters that were listed from memory.",
-        "cluster/api/archive/dead_pages.py::_from_archive",
+        "cluster/history/dead_pages.py::_from_archive",
         "(execution.finished_ms, execution.token) < (last_ms, token)",
         "True",
         ["test_dead_letter_list_has_no_duplicates_while_letters_move_to_the_archive"],
@@ -150,7 +150,7 @@ RULES = (
     Mutant(
         "archived-step-runs-alone",
         "The archived dead letter of a workflow's step is not replayed as a plain job.",
-        f"{MOVES}::_operation",
+        "cluster/history/replays.py::operation_for",
         "target.archived.step is not None",
         "False",
         ["test_step_of_an_archived_workflow_cannot_be_replayed_on_its_own"],

@@ -3,7 +3,6 @@
 from mutants.mutant import Mutant
 
 STATE = "cluster/state/bulk"
-API = "cluster/api/bulk"
 QUOTA = ["test_bulk_move_and_retry_respect_the_quota_of_the_queue"]
 SCHEDULE = ["test_emptying_a_queue_cancels_the_backlog_of_a_schedule_but_keeps_it"]
 SCOPE = ["test_bulk_action_stays_within_the_queues_of_its_api_key"]
@@ -76,7 +75,7 @@ RULES = (
     Mutant(
         "bulk-retry-skips-archive",
         "A retry does not finish while the archive may lack dead letters.",
-        f"{API}/selection.py::Selection._dead_page",
+        "cluster/background/selection.py::Selection._dead_page",
         "not was_read",
         "False",
         ["test_bulk_retry_waits_for_an_archive_that_may_lack_dead_letters"],
@@ -84,7 +83,7 @@ RULES = (
     Mutant(
         "bulk-ignores-key-queues",
         "A bulk action matches only the queues of the key that started it.",
-        f"{API}/selection.py::Selection.__init__",
+        "cluster/background/selection.py::Selection.__init__",
         "QueueScope(request.scope) if request.scope else None",
         "None",
         SCOPE,
@@ -92,7 +91,7 @@ RULES = (
     Mutant(
         "bulk-moves-to-foreign-queue",
         "The target of a move is one of the key's queues.",
-        f"{API}/requests.py::parse_request",
+        "cluster/api/endpoints/bulk.py::_parse_request",
         'call.scope.require(body.to_queue, "to_")',
         "pass",
         SCOPE,
@@ -100,7 +99,7 @@ RULES = (
     Mutant(
         "bulk-accepts-empty-filter",
         "An empty filter is refused.",
-        f"{API}/requests.py::parse_request",
+        "cluster/api/endpoints/bulk.py::_parse_request",
         "content or names_state",
         "True",
         ["test_bulk_action_with_an_empty_or_unsuitable_filter_is_refused"],

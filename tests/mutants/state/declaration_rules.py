@@ -106,7 +106,7 @@ RULES = (
     Mutant(
         "declaration-new-leader-unheld",
         "A new leader assumes that the declarations in effect are still confirmed.",
-        "cluster/api/declarations/holds.py::Holds.is_held",
+        "cluster/services/node.py::Holds.is_held",
         "get(name, self._since_s)",
         "get(name, -HOLD_S)",
         ["test_new_leader_rejects_declarations_from_older_code_as_superseded"],

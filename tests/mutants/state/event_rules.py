@@ -4,7 +4,7 @@ from mutants.mutant import Mutant
 
 HISTORY = "cluster/event_log.py"
 EVENTS = "cluster/api/endpoints/events.py"
-WAITING = "cluster/api/completion_waiters.py"
+WAITING = "cluster/services/completion_waiters.py"
 
 RULES = (
     Mutant(

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 RECEIPTS = "cluster/state/apply/receipts.py"
-WRITE = "cluster/api/idempotency.py::Write"
+WRITE = "cluster/api/writes.py::Write"
 REPEATED = "test_repeated_admin_write_has_no_effect_and_gets_the_first_response"
 
 RULES = (
@@ -58,7 +58,7 @@ RULES = (
     Mutant(
         "receipts-below-their-level",
         "No receipt is proposed, or promised, below feature level 2.",
-        "cluster/api/idempotency.py::_request_id",
+        "cluster/api/writes.py::_request_id",
         " and services.state.level >= feature_levels.RECEIPTS",
         "",
         ["test_below_feature_level_2_admin_writes_are_not_deduplicated"],

@@ -112,7 +112,7 @@ RULES = (
     Mutant(
         "handled-child-is-replayed",
         "A replay by filter leaves alone a child whose failure was handled.",
-        "cluster/api/archive/children.py::handled_among",
+        "cluster/history/children.py::handled_among",
         "handled.add(letter)",
         "pass",
         ["test_child_is_replayed_by_filter_only_if_its_parent_died_of_it"],

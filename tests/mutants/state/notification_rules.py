@@ -3,7 +3,6 @@
 from mutants.mutant import Mutant
 
 STATE = "cluster/state/apply/notifications"
-API = "cluster/api/notifications"
 CLIENT = "client/notifications"
 REPEAT = ["test_repeated_or_outdated_decision_creates_no_second_notification"]
 PILE = ["test_undelivered_notifications_do_not_pile_up_and_go_to_a_new_receiver"]
@@ -86,7 +85,7 @@ RULES = (
     Mutant(
         "notify-shows-sensitive",
         "An error that may quote a sensitive argument is in no notification.",
-        f"{API}/content.py::has_sensitive",
+        "cluster/background/notifications.py::has_sensitive",
         "masked_payload(payload) != payload",
         "False",
         ["test_sensitive_argument_is_in_no_notification"],

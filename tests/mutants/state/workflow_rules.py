@@ -237,7 +237,7 @@ RULES = (
     Mutant(
         "workflow-visible-by-one-queue",
         "A key needs every queue of a workflow.",
-        "cluster/api/archive/workflows.py::may_see_workflow",
+        "cluster/history/lookups.py::may_see_workflow",
         "all(map",
         "any(map",
         ["test_api_key_needs_access_to_every_queue_of_a_workflow"],

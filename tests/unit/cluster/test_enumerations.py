@@ -15,8 +15,7 @@ from typing import Literal, get_args, get_origin, get_type_hints
 import pytest
 
 from timeball.client import messages
-from timeball.cluster.api.bulk import endpoints, requests
-from timeball.cluster.api.views.executions import EXECUTION_STATES
+from timeball.cluster.api.endpoints import bulk as bulk_api
 from timeball.cluster.api.views.jobs import JOB_STATES
 from timeball.cluster.api.views.workflows import WORKFLOW_STATES
 from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
@@ -32,6 +31,7 @@ from timeball.cluster.state.schema import (
     operations,
     settings,
 )
+from timeball.cluster.wire.ids import EXECUTION_STATES
 
 ROOT = Path(__file__).resolve().parents[3]
 WITHOUT_API_TYPES = ("cluster/raft/", "cluster/state/", "cluster/dispatch/")
@@ -101,9 +101,9 @@ def test_a_table_that_is_keyed_by_an_enumeration_has_all_its_values():
     [
         (messages.ApiKeyRole, api_keys.ROLES),
         (messages.BackoffName, definitions.BACKOFFS),
-        (messages.BulkFilterState, set().union(*requests._STATES.values())),
+        (messages.BulkFilterState, set().union(*bulk_api._STATES.values())),
         (messages.BulkKind, set(bulk.KINDS) - {bulk.FORCE_CANCEL}),  # `cancel` with `force`
-        (messages.BulkKind, requests._STATES),
+        (messages.BulkKind, bulk_api._STATES),
         (messages.BulkState, bulk.STATES),
         (messages.CatchUp, definitions.CATCH_UP_RULES),
         (messages.ConditionKind, notifications.COUNTED + notifications.OBSERVED),
@@ -131,4 +131,4 @@ def test_the_server_has_the_same_values_as_the_api(declared, copy):
 def test_every_reason_to_leave_an_execution_alone_is_explained():
     reasons = {value for name, value in vars(obstacles).items() if name.isupper()}
     reasons = {one for one in reasons if isinstance(one, str)} - set(bulk.KINDS)
-    assert reasons == endpoints._EXPLANATIONS.keys()
+    assert reasons == bulk_api._EXPLANATIONS.keys()

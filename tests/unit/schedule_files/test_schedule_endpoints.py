@@ -11,7 +11,7 @@ from timeball.client import Cron, Every, Overloaded, messages, older_servers
 from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.api.declarations import reconcile
 from timeball.cluster.api.endpoints import schedules
-from timeball.cluster.api.services import Services
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.indexes import recurring_jobs
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}

@@ -9,10 +9,10 @@ from zlib import crc32
 
 import msgspec
 
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.wire.ids import encode_execution_id
 
 MAIN, HELPERS, PLAIN = QUEUES = ("tasks-main", "tasks-helpers", "tasks-plain")
 FAILED, TIMED_OUT = "failed", "timed out"

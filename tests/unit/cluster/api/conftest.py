@@ -10,16 +10,16 @@ import msgspec
 import pytest
 
 from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
-from timeball.cluster.api.services import Services
 from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.dispatch.recurring.catchup import plan
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.completion_waiters import CompletionWaiters
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema.operations import AdvanceTimetables
 from timeball.cluster.upgrade import level_check
 

@@ -9,7 +9,7 @@ from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import Cron, Every, Failure, NewJob, Retry, messages
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.api.attention import rules
+from timeball.cluster.api.endpoints import attention as rules
 
 
 @pytest.fixture

@@ -11,12 +11,12 @@ import pytest
 
 from timeball.client import messages
 from timeball.client.errors import Unavailable
-from timeball.cluster.api.encoding.ids import encode_execution_id
 from timeball.cluster.api.forwarding import claim_release as withdrawals
 from timeball.cluster.api.forwarding.claim_release import PATH, Withdrawals
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.state.schema import operations
+from timeball.cluster.wire.ids import encode_execution_id
 
 DONE = Response(status=200)
 

@@ -19,26 +19,24 @@ from timeball.client.errors import (
 from timeball.client.messages import Problem
 from timeball.cluster.api.endpoints.executions import limit_page_by_size
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.pagination import (
-    DEFAULT_LIMIT,
-    MAX_PAGE_BYTES,
-    count_fitting,
-    encode_cursor,
-    parse_cursor,
-    parse_limit,
-)
 from timeball.cluster.api.problems import as_timeball_error, problem_response
-from timeball.cluster.api.query import (
-    parse_choice,
-    parse_job_filter,
-    parse_query,
-    parse_queue_filter,
-)
 from timeball.cluster.api.router import Route, Router
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
 from timeball.cluster.state.model.records import Attempt, Execution, Job
 from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
+from timeball.cluster.wire.query import (
+    DEFAULT_LIMIT,
+    MAX_PAGE_BYTES,
+    count_fitting,
+    encode_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_job_filter,
+    parse_limit,
+    parse_query,
+    parse_queue_filter,
+)
 
 
 async def nothing(_request: Request) -> HandlerResult:

@@ -10,11 +10,7 @@ from hypothesis import strategies as st
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_INSTANT_MS
-from timeball.cluster.api.encoding.timestamps import (
-    parse_timestamp,
-    render_optional,
-    render_timestamp,
-)
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
 
 
 @pytest.mark.parametrize(

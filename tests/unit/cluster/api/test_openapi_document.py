@@ -14,11 +14,10 @@ from support.fixtures import call_handler
 from timeball.client.cli.app import main
 from timeball.client.errors import InvalidRequest, MethodNotAllowed
 from timeball.cluster.api.openapi import build, document
-from timeball.cluster.api.parameters import PATHS, all_parameters
-from timeball.cluster.api.query import parse_query
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.api.spec import Endpoint
+from timeball.cluster.api.spec import PATHS, Endpoint
 from timeball.cluster.http.messages import Request
+from timeball.cluster.wire.query import parse_query
 
 DESCRIBED = {endpoint.name: endpoint for endpoint in ENDPOINTS}
 
@@ -28,7 +27,7 @@ def request_for(endpoint: Endpoint, **given: Any) -> Request:
 
 
 def query_names(endpoint: Endpoint) -> list[str]:
-    return [each.name for each in all_parameters(endpoint) if each.location == "query"]
+    return [each.name for each in endpoint.all_parameters() if each.location == "query"]
 
 
 @pytest.mark.parametrize("name", [name for name in DESCRIBED if not DESCRIBED[name].ignores_query])

@@ -17,8 +17,8 @@ from timeball.client import (
     NewJob,
     Retry,
 )
-from timeball.cluster.api.archive import memory
 from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.history import memory
 
 ARCHIVE_OFF = "enabled = false"
 

@@ -8,8 +8,8 @@ import pytest
 
 from support.raft_harness import virtual
 from timeball.client import After, Cron, Failure, InvalidRequest, NewJob, Retry
-from timeball.cluster.api.archive import memory
 from timeball.cluster.archive.storage import reader, value_index
+from timeball.cluster.history import memory
 from timeball.cluster.search import pending
 
 LATER = After(10**9)

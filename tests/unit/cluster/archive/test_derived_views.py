@@ -7,7 +7,6 @@ import pytest
 from support.raft_harness import virtual
 from timeball.client import After, Cron, Success
 from timeball.cluster import derived
-from timeball.cluster.api.completion_waiters import CompletionWaiters
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.monitoring.metrics import DispatchInstruments, _NodeCollector
 from timeball.cluster.monitoring.queue_activity import QueueActivity
@@ -15,6 +14,7 @@ from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.schedule_health import ScheduleJudge
 from timeball.cluster.search import pending
+from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.state.schema.operations import CancelJobs
 
 

@@ -15,11 +15,11 @@ from support.archive.nodes import DAY_MS
 from support.raft_harness import virtual
 from timeball.bench.archive import content
 from timeball.client import Failure
-from timeball.cluster.api.archive.search_text import parse_search
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.storage import database, index_budget, reader, value_index, writer
 from timeball.cluster.archive.storage.engine import Engine
+from timeball.cluster.history.search_text import parse_search
 from timeball.cluster.search import hashing
 from timeball.cluster.search.arguments import masked_payload, summarize
 from timeball.cluster.search.terms import Content, Matcher, Term, text_of

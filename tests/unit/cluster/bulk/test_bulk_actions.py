@@ -21,9 +21,9 @@ from timeball.client import (
     Success,
 )
 from timeball.client.messages import After, Debounce, Every, Idempotency, NewStep
-from timeball.cluster.api.bulk import endpoints, selection
+from timeball.cluster.api.endpoints import bulk as endpoints
 from timeball.cluster.archive.interface import Status
-from timeball.cluster.background import bulk_runner
+from timeball.cluster.background import bulk_runner, selection
 from timeball.cluster.backup.restore import fence_old_cluster
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import bulk

@@ -28,7 +28,7 @@ from timeball.client import NotificationCondition as When
 from timeball.client import NotificationJob as Job
 from timeball.client.messages import Hold, NewStep
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.api.notifications import views
+from timeball.cluster.api.endpoints import notifications as views
 from timeball.cluster.background import notifier, observer
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import notifications

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from support.fixtures import call_handler
-from timeball.cluster.api.services import Services
 from timeball.cluster.config import parse_settings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime import time_slice as turns
+from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import operations
 

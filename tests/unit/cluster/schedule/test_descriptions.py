@@ -2,7 +2,7 @@
 
 import pytest
 
-from timeball.cluster.api.views.descriptions import describe_timetable
+from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.schedule.cron.description import describe_expression
 from timeball.cluster.state.schema.definitions import At, Cron, Every, Timetable, Window
 

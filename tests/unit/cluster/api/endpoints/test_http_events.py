@@ -14,7 +14,7 @@ import pytest
 from support.fixtures import make_services
 from timeball.client.messages import EventType
 from timeball.cluster.api.app import ApiApplication, GroupAccess
-from timeball.cluster.api.encoding.event_names import TYPES
+from timeball.cluster.api.endpoints.events import TYPES
 from timeball.cluster.api.forwarding.forwarder import Forwarder
 from timeball.cluster.api.routes import all_routes
 from timeball.cluster.event_log import EventLog

@@ -13,8 +13,8 @@ from msgspec import inspect
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Request
 from timeball.cluster.api.encoding.codec import BodyDecoder
-from timeball.cluster.api.pagination import parse_limit
 from timeball.cluster.api.routes import ENDPOINTS
+from timeball.cluster.wire.query import parse_limit
 
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from timeball.cluster.api import completion_waiters as waiting
-from timeball.cluster.api.completion_waiters import CompletionWaiters
-from timeball.cluster.api.prefer import preferred_wait_s
+from timeball.cluster.api.handler import preferred_wait_s
+from timeball.cluster.services import completion_waiters as waiting
+from timeball.cluster.services.completion_waiters import CompletionWaiters
 from timeball.cluster.state.schema.operations import CancelJobs, Change, UpdateJob
 
 

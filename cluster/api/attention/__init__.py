@@ -1,1 +1,0 @@
-"""What needs an operator's attention, for the web UI and `timeball top`."""

@@ -1,0 +1,282 @@
+"""The endpoint that lists what needs an operator's attention, for the web UI and `timeball top`.
+
+It reads through the handlers of other endpoints. So it shows a key only what that key can read
+there, and costs no more than one page of each.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from functools import partial
+from itertools import islice, takewhile
+from typing import Any, Literal, get_args
+
+from timeball.client import messages
+from timeball.client.errors import Unavailable
+from timeball.client.messages import ClusterView, Finding, FindingList, Severity
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.consistency import wait_until_fresh
+from timeball.cluster.api.endpoints.cluster import node_statuses
+from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
+from timeball.cluster.api.endpoints.notifications import list_rules
+from timeball.cluster.api.endpoints.queues import list_queues
+from timeball.cluster.api.endpoints.schedules import list_schedules
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.history.children import handled_among
+from timeball.cluster.history.lookups import may_see
+from timeball.cluster.log_time import format_duration
+from timeball.cluster.services.queues import wait_reason
+from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import parse_choice
+
+endpoints = Endpoints("cluster")
+
+MAX_FINDINGS = 100
+CHECKED_QUEUES = 1_000
+_CHECKED_LETTERS = 10_000
+_HOUR_MS = 3_600_000
+
+LONG_WAIT_MS = 30_000
+"""A shorter wait is ordinary queueing."""
+LAGGING_ENTRIES = 5_000
+"""A follower is always slightly behind, so a smaller lag means nothing."""
+_PROBLEM_TITLES = {
+    "archive": "The archive of node {} is degraded",
+    "ca_certificate": "The CA certificate of node {} needs renewal",
+    "certificate": "The certificate of node {} needs renewal",
+    "configuration": "The configuration file of node {} is invalid",
+    "derived_view": "A derived view of node {} has failed",
+    "disk_full": "The disk of node {} is full",
+    "disk_low": "Node {} is low on disk space",
+    "http_address": "The HTTP address of node {} does not work",
+    "snapshot": "Node {} cannot write a snapshot",
+    "tls_files": "Node {} cannot load its TLS files",
+}
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/attention",
+    id="listFindings",
+    summary="List what needs attention in the cluster, its queues, schedules and dead letters",
+    permission=permissions.READ,
+    prefers_leader=True,
+    parameters=(Parameter("subject", Literal["cluster"], "Check only the cluster and its nodes."),),
+    replies={200: Reply(FindingList, "The findings, the most severe first.")},
+)
+async def list_findings(call: Call) -> HandlerResult:
+    """Needs no leader: a node that has just started reports on the cluster alone."""
+    only_cluster = parse_choice(call.query, "subject", ("cluster",)) is not None
+    await wait_until_fresh(call.query, call.services.replica)
+    found = list(check_cluster(await node_statuses(call)))
+    try:
+        found += [] if only_cluster else await _check_jobs(call)
+    except Unavailable as error:
+        found.append(unchecked("queues, schedules and dead letters", error.detail))
+    found.sort(key=lambda finding: get_args(Severity).index(finding.severity))
+    return HandlerResult(FindingList(found[:MAX_FINDINGS], len(found)))
+
+
+async def _check_jobs(call: Call) -> list[Finding]:
+    services = call.services
+
+    async def read(handler: Any, **query: int | str) -> Any:
+        await services.time_slice.wait_for_turn()
+        as_text = {name: str(value) for name, value in query.items()}
+        return (await handler(Call(services, call.request, as_text, None))).message
+
+    queues = await read(list_queues, limit=CHECKED_QUEUES)
+    now_ms = services.now_ms()
+    schedules = await read(
+        list_schedules, health="unhealthy", limit=MAX_FINDINGS, fires=0, outcomes=0
+    )
+    dead = await read(group_dead, limit=MAX_FINDINGS, died_after=now_ms - _HOUR_MS)
+    handled = await _count_handled(call, now_ms - _HOUR_MS)
+    return [
+        *check_queues(queues, now_ms),
+        *check_schedules(schedules),
+        *check_dead_letters(dead, handled),
+        *check_notifications(await read(list_rules)),
+    ]
+
+
+async def _count_handled(call: Call, since_ms: int) -> Counter[tuple[str, str, str]]:
+    """Count the recent dead children in memory whose parents have handled their failure."""
+    newest = islice(reversed(call.services.state.dead), _CHECKED_LETTERS)
+    recent = takewhile(lambda one: one.finished_ms >= since_ms, newest)
+    children = [one for one in recent if one.table is not None and may_see(call, one.job)]
+    groups = map(group_of, await handled_among(call, children, use_archive=False))
+    return Counter((group.queue, group.task, group.error_type) for group in groups)
+
+
+# --- the rules, each a pure function of API responses ------------------------------------------
+
+
+def check_cluster(statuses: messages.NodeStatusList) -> Iterator[Finding]:
+    """Check the cluster and its nodes. `statuses` has at least that of the responding node."""
+    views = {each.name: each.view for each in statuses.nodes if each.view is not None}
+    leaders = [view for view in views.values() if view.role == "leader"]
+    best = max(leaders, key=lambda view: view.term, default=views[statuses.node])
+    if not any(view.leader for view in views.values()):
+        voters = [node for node in best.nodes if node.votes]
+        reached = f"{sum(node.connected for node in voters)} of {len(voters)} nodes"
+        detail = (
+            f"No jobs are accepted or delivered. Node {best.node} reaches {reached},"
+            f" and an election needs {len(voters) // 2 + 1}."
+        )
+        yield _of_cluster("critical", "The cluster has no leader", detail)
+    problems = {each.name: each.problem or "" for each in statuses.nodes if each.view is None}
+    for node in best.nodes:
+        if not node.votes:  # the cluster does not depend on it
+            yield _not_promoted(node, views.get(node.name))
+        elif node.name in problems:
+            yield _of_cluster("critical", f"Node {node.name} is unreachable", problems[node.name])
+        else:
+            yield from _check_replication(node, best)
+    # Several nodes may give the same warning about the whole cluster.
+    new = {node.name for node in best.nodes if not node.votes}
+    checked = [view for name, view in views.items() if name not in new]
+    found = [_of_problem(problem) for view in views.values() for problem in view.problems]
+    found += [each for view in checked for each in _check_node(view)]
+    yield from {each.title: each for each in found}.values()
+    for warning in best.membership_warnings:
+        yield _of_cluster("warning", "Check the cluster's members", warning)
+    if len(versions := sorted({view.version for view in views.values()})) > 1:
+        yield _of_cluster("info", "The nodes run different versions", ", ".join(versions))
+
+
+def _of_problem(problem: messages.NodeProblem) -> Finding:
+    title = _PROBLEM_TITLES.get(problem.kind, f"Node {{}} has a problem ({problem.kind})")
+    return _of_cluster(problem.severity, title.replace("{}", problem.node), problem.text)
+
+
+def _not_promoted(node: messages.NodeView, own_view: ClusterView | None) -> Finding:
+    stage = None if node.progress is None else node.progress.stage
+    detail = "It gets its vote once it has caught up with the state and the history."
+    if not node.connected:
+        detail = "It is not connected. Start it, or undo its addition by removing it."
+    elif node.progress is not None and node.progress.obstacle:
+        detail = node.progress.obstacle
+    elif stage == "upgrade":
+        detail = "Its release is too old for this cluster. Upgrade it."
+    elif own_view is not None and own_view.disk_state in ("low", "full"):
+        detail = "It is low on disk space."
+    elif own_view is not None and own_view.archive and own_view.archive.state == "degraded":
+        detail = own_view.archive.detail
+    return _of_cluster("warning", f"Node {node.name} is not a voter yet", detail)
+
+
+def _check_replication(node: messages.NodeView, seen_by: ClusterView) -> Iterator[Finding]:
+    name = f"Node {node.name}"
+    lag = 0 if node.match_index is None else seen_by.commit_index - node.match_index
+    if not node.connected:
+        title = f"{name} is cut off from node {seen_by.node}"
+        yield _of_cluster("critical", title, "Check that it runs, and the network between them.")
+    elif node.standing in ("blank", "joining"):
+        yield _of_cluster("warning", f"{name} is not a voter yet", "It has to catch up first.")
+    elif seen_by.role == "leader" and lag > LAGGING_ENTRIES:
+        yield _of_cluster("warning", f"{name} is behind", f"It lacks {lag:,} log entries.")
+
+
+def _check_node(view: ClusterView) -> Iterator[Finding]:
+    name, archive = view.node, view.archive
+    if view.obstacle:
+        yield _of_cluster("critical", f"Node {name} has a problem", view.obstacle)
+    free = f"{(view.disk_free_bytes or 0) >> 20:,} MiB free."
+    if view.disk_state == "full":
+        yield _of_cluster("critical", f"The disk of node {name} is full", free)
+    elif view.disk_state == "low":
+        yield _of_cluster("warning", f"Node {name} is low on disk space", free)
+    if archive is not None and archive.state in ("incomplete", "degraded"):
+        title = f"The archive of node {name} is {archive.state}"
+        yield _of_cluster("warning", title, archive.detail)
+    if view.memory_problem:
+        yield _of_cluster("critical", "Work waits for memory", view.memory_problem)
+    elif view.memory_warning:
+        yield _of_cluster("warning", "The cluster is low on memory", view.memory_warning)
+    if view.clock_warning:
+        yield _of_cluster("warning", "The clocks disagree", view.clock_warning)
+    if view.config_warning:
+        yield _of_cluster("warning", f"Check the configuration of node {name}", view.config_warning)
+    if view.security_warning:
+        yield _of_cluster("warning", "No API key is required", view.security_warning)
+
+
+def _of_cluster(severity: Severity, title: str, detail: str) -> Finding:
+    if detail.partition(" ")[0].isalpha():  # a sentence, rather than a URL
+        detail = detail[0].upper() + detail[1:]
+    return Finding(severity, title, detail, "cluster")
+
+
+def unchecked(what: str, why: str) -> Finding:
+    """Report a check that could not be made, which must not pass for one that found nothing."""
+    return _of_cluster("critical", f"Cannot check the {what}", why)
+
+
+def check_queues(page: messages.QueueList, now_ms: int) -> Iterator[Finding]:
+    """Find queues that are paused, or whose due executions have waited for long."""
+    if any(queue.ready is None for queue in page.queues):
+        yield unchecked("backlog of the queues", "Only the leader knows it.")
+    for queue in page.queues:
+        found = partial(Finding, subject="queues", id=queue.name)
+        waited_ms = 0 if queue.oldest_due_ms is None else now_ms - queue.oldest_due_ms
+        backlog = ""
+        if queue.ready:
+            backlog = f"{queue.ready:,} due, the oldest for {format_duration(max(waited_ms, 0))}."
+        if queue.state == "paused":
+            yield found("warning", f"Queue {queue.name} is paused", backlog)
+        elif waited_ms >= LONG_WAIT_MS and (reason := wait_reason(queue, now_ms)):
+            severity: Severity = "critical" if reason.stuck else "warning"
+            title = f"Queue {queue.name} is {'stuck' if reason.stuck else 'behind'}"
+            yield found(severity, title, f"{reason.text}. {backlog}")
+    if page.cursor is not None:
+        title = f"Only the first {len(page.queues):,} queues were checked"
+        yield Finding("info", title, "", "queues")
+
+
+def check_schedules(unhealthy: messages.ScheduleList) -> Iterator[Finding]:
+    """Report the schedules that are late, failing or blocked; those with one cause together."""
+    groups: dict[tuple[str, str], list[messages.ScheduleView]] = {}
+    for schedule in unhealthy.schedules:
+        assert schedule.health is not None
+        groups.setdefault((schedule.health.status, schedule.health.cause), []).append(schedule)
+    for (status, cause), (first, *others) in groups.items():
+        more = f"and {len(others):,} more are" if others else "is"
+        title = f"Schedule {first.name or first.job_id} {more} {status}"
+        severity: Severity = "warning" if status == "late" else "critical"
+        yield Finding(severity, title, f"{cause.rstrip('.')}.", "schedules", first.job_id)
+    if unhealthy.cursor is not None:
+        yield Finding("info", "Not all schedules were checked", "", "schedules")
+
+
+def check_dead_letters(
+    last_hour: messages.DeadGroups, handled: Mapping[tuple[str, str, str], int]
+) -> Iterator[Finding]:
+    """Report recent dead letters, with their most common causes.
+
+    `handled` counts those that need no attention, by queue, task and error type.
+    """
+    if (total := last_hour.total - sum(handled.values())) > 0:
+        counts = [
+            (group.count - handled.get((group.queue, group.task, group.error_type), 0), group)
+            for group in last_hour.groups
+        ]
+        causes = ", ".join(
+            f"{group.task or group.queue}: {group.error_type or 'no error type'} ({count:,})"
+            for count, group in sorted(counts, key=lambda one: -one[0])[:3]
+            if count > 0
+        )
+        title = f"{total:,} dead letter{'' if total == 1 else 's'} in the last hour"
+        yield Finding("warning", title, causes, "dead")
+
+
+def check_notifications(page: messages.NotificationRuleList) -> Iterator[Finding]:
+    """Report the rules whose last notification has not reached anyone."""
+    for rule in page.rules:
+        last = rule.last_notification
+        if last is not None and last.problem:
+            title = f"A notification of rule {rule.name} has not been delivered"
+            yield Finding("critical", title, last.problem, "executions", last.execution_id)

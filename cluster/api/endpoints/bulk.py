@@ -1,0 +1,348 @@
+"""Endpoints that preview, start, follow and stop bulk actions (decision 0041)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Annotated, Any, Final, cast, get_args
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
+from timeball.client.messages.warnings import epoch_seconds_hint
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, QUEUE_DRAINING, Endpoints, Reply
+from timeball.cluster.api.writes import Write
+from timeball.cluster.background.selection import Selection
+from timeball.cluster.history.search_text import parse_filter, parse_search
+from timeball.cluster.services.scope import NO_JOB
+from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import bulk, feature_levels
+from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, StartBulk, StopBulk
+from timeball.cluster.state.schema.results import ChangeStatus
+from timeball.cluster.state.schema.settings import DRAINING
+from timeball.cluster.wire.ids import decode_job_id
+from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import PagePosition, decode_cursor, encode_cursor, parse_number
+from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
+
+endpoints = Endpoints("bulk actions")
+
+PREVIEW_PAGES: Final = 200
+PREVIEW_DEAD_PAGES: Final = 20
+"""What one request of a preview examines. A page of dead letters may come from the archive."""
+_MAX_WAIT_MS: Final = 5_000
+_POLL_S: Final = 0.05
+_CURSOR: Final = "bulk"
+_ACTION: Final = Reply(messages.BulkAction, "The action and its progress.")
+_HELD: Final = (ExecutionState.LEASED, ExecutionState.RUNNING)
+_UNKNOWN_REASON: Final = "A later release gave this reason. Upgrade this node to see what it means."
+_EXPLANATIONS: Final = {
+    obstacles.RUNNING: "A worker has them. Cancelling them asks it to stop.",
+    obstacles.SCHEDULE: "They are runs of a schedule. Pause, trigger or cancel the schedule.",
+    obstacles.WORKFLOW_STEP: "They are steps of workflows. Retry or cancel the workflow.",
+    obstacles.ALREADY_DONE: "They are already due, in that queue, or asked to stop.",
+    obstacles.STATE_CHANGED: "They ended or changed before their turn.",
+    obstacles.QUEUE_KEY: "They are debounced, or hold a key that applies only within their queue.",
+    obstacles.KEY_TAKEN: "Another job now holds their idempotency key.",
+    obstacles.JOB_CANCELLED: "Their job has been cancelled.",
+    obstacles.EXPIRED: "They have expired.",
+    obstacles.NO_ROOM: "The queue or the cluster could take no more. Repeat the action later.",
+    obstacles.CLEANING_UP: "They are cancelled, and clean up. A forced cancel ends them now.",
+    obstacles.HANDLED: "Their parents have handled their failure. Replay one by its id if need be.",
+    obstacles.SUSPENDED: (
+        "They wait for a sleep, a message or a child. End the sleep, or send the message."
+    ),
+}
+
+_WAITING: Final = ("unfinished", "scheduled", "retry", "suspended")
+_STATES: Final = {
+    bulk.CANCEL: get_args(messages.UnfinishedFilterState),
+    bulk.EMPTY: ("unfinished",),
+    bulk.RUN_NOW: _WAITING,
+    bulk.MOVE: _WAITING,
+    bulk.RETRY: ("dead",),
+}
+"""The states that each action's filter may name. The first is its default."""
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk/preview",
+    id="previewBulk",
+    summary="Count what a bulk action would change, one part per request",
+    permission=permissions.READ,
+    kind="leader",
+    body=messages.PreviewBulk,
+    replies={200: Reply(messages.BulkPreview, "The counts of this part.")},
+    problems=(NOT_FOUND, QUEUE_DRAINING),
+)
+async def preview_bulk(call: Call) -> HandlerResult:
+    services = call.services
+    body: messages.PreviewBulk = call.body()
+    request = _parse_request(call, body)
+    _require_open(call, request.to_queue)
+    before, *rest = _parse_cursor(call, body.cursor, request.kind)
+    selection = Selection(services, request, before)
+    position: PagePosition | None = tuple(rest)
+    reasons: Counter[str] = Counter()
+    running = 0
+    for _ in range(PREVIEW_DEAD_PAGES if request.kind == bulk.RETRY else PREVIEW_PAGES):
+        if position is None:
+            break
+        found, position = await selection.page(position)
+        now_ms = services.now_ms()
+        for match in found:
+            reason = selection.obstacle(match, now_ms)
+            reasons[reason] += 1
+            running += not reason and match.execution.state in _HELD
+    return HandlerResult(
+        messages.BulkPreview(
+            matched=reasons.total(),
+            changed=reasons.pop("", 0),
+            asked_to_stop=running,
+            left_alone=_left_alone(sorted(reasons.items())),
+            cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
+        )
+    )
+
+
+def _parse_cursor(call: Call, text: str | None, kind: str) -> PagePosition:
+    """Return the number of the first job that is too new, and the position of the scan."""
+    if text is not None and kind == bulk.RETRY:
+        with suppress(InvalidRequest):
+            return decode_cursor(text, _CURSOR, 4) or ()
+    next_job = (call.services.state.applied_index + 1) * NUMBERED_PER_ENTRY
+    return decode_cursor(text, _CURSOR, 3) or (next_job,)
+
+
+def _require_open(call: Call, queue: str) -> None:
+    configured = call.services.state.configured.get(queue)
+    if configured is not None and configured.settings.state == DRAINING:
+        raise QueueDraining.at("to_queue", f"queue {queue!r} is draining: resume it first")
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk",
+    id="startBulk",
+    summary="Start to cancel, run, retry or move the executions that match a filter",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    body=messages.StartBulk,
+    replies={202: _ACTION},
+    problems=(LIMIT_REACHED, NOT_FOUND, QUEUE_DRAINING),
+)
+async def start_bulk(call: Call) -> HandlerResult:
+    body: messages.StartBulk = call.body()
+    request = _parse_request(call, body, body.expected)
+    write = Write(call, int)
+
+    async def propose() -> int:
+        _require_open(call, request.to_queue)
+        return await write.propose(StartBulk(request))
+
+    action_id = await write.run(propose)
+    if action_id == ChangeStatus.FULL:
+        raise Overloaded(
+            f"{bulk.MAX_RUNNING} bulk actions are running: wait for one to end, or stop one"
+        )
+    return HandlerResult(_view(_find(call, action_id)), status=202)
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/bulk",
+    id="listBulk",
+    summary="List the running and the latest bulk actions, newest first",
+    permission=permissions.READ,
+    replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
+)
+async def list_bulk(call: Call) -> HandlerResult:
+    await call.wait_until_fresh()
+    actions = [_view(one) for one in call.services.state.bulk_actions if _may_see(call, one)]
+    return HandlerResult(
+        messages.BulkActionList(actions=actions[::-1], applied_index=call.services.applied_index)
+    )
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/bulk/{bulk_id}",
+    id="getBulk",
+    summary="Get a bulk action's progress",
+    permission=permissions.READ,
+    parameters=(
+        Parameter(
+            "wait_ms",
+            Annotated[int, Meta(ge=0, le=_MAX_WAIT_MS)],
+            "Wait up to this long for the action to end.",
+            default=0,
+        ),
+    ),
+    replies={200: _ACTION},
+    problems=(NOT_FOUND,),
+)
+async def get_bulk(call: Call) -> HandlerResult:
+    wait_ms = parse_number(call.query, "wait_ms", range(_MAX_WAIT_MS + 1), 0)
+    await call.wait_until_fresh()
+    action_id, clock = _parse_id(call), asyncio.get_running_loop().time
+    deadline_s = clock() + wait_ms / 1000
+    while (action := _find(call, action_id)).state == bulk.RUNNING and clock() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
+    return HandlerResult(_view(action))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/bulk/{bulk_id}/stop",
+    id="stopBulk",
+    summary="Stop a bulk action; what it has done stays done",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    replies={200: _ACTION},
+    problems=(NOT_FOUND,),
+)
+async def stop_bulk(call: Call) -> HandlerResult:
+    await call.services.confirm_current()
+    action = _find(call, _parse_id(call))
+    detail = f"stopped by {call.key_name}" if call.key_name else ""
+    await Write(call, ChangeStatus).propose(StopBulk(action.id, detail))
+    return HandlerResult(_view(call.services.state.bulk_actions.get(action.id) or action))
+
+
+def _parse_id(call: Call) -> int:
+    try:
+        return decode_job_id(call.request.parameters["bulk_id"])
+    except ValueError:
+        return NO_JOB
+
+
+def _find(call: Call, action_id: int) -> bulk.BulkAction:
+    action = call.services.state.bulk_actions.get(action_id)
+    if action is None or not _may_see(call, action):
+        raise NotFound(f"no such bulk action: the cluster remembers the latest {bulk.MAX_KEPT}")
+    return action
+
+
+def _may_see(call: Call, action: bulk.BulkAction) -> bool:
+    """A key that is limited to queues sees the actions that cannot reach beyond them."""
+    scope, request = call.scope, action.request
+    if scope is None or tuple(scope.patterns) == request.scope:
+        return True
+    return scope.allows(request.queue) and scope.allows(request.to_queue or request.queue)
+
+
+def _view(action: bulk.BulkAction) -> messages.BulkAction:
+    request = action.request
+    return messages.BulkAction(
+        bulk_id=str(action.id),
+        action=cast("Any", bulk.CANCEL if request.kind == bulk.FORCE_CANCEL else request.kind),
+        force=request.kind == bulk.FORCE_CANCEL,
+        filter=msgspec.json.decode(request.filter),
+        to_queue=request.to_queue or None,
+        state=cast("Any", action.state),
+        detail=action.detail,
+        key_name=request.key_name or None,
+        started_at=render_timestamp(action.started_ms),
+        finished_at=render_optional(action.finished_ms),
+        expected=None if request.expected < 0 else request.expected,
+        matched=action.changed + sum(count for _, count in action.left_alone),
+        changed=action.changed,
+        asked_to_stop=action.asked_to_stop,
+        left_alone=_left_alone(action.left_alone),
+    )
+
+
+def _left_alone(counts: Iterable[tuple[str, int]]) -> list[messages.LeftAlone]:
+    """A leader with a later release may have counted a reason that this one does not know."""
+    return [
+        messages.LeftAlone(why, count, _EXPLANATIONS.get(why, _UNKNOWN_REASON))
+        for why, count in counts
+    ]
+
+
+# --- checking a request, and converting it to its stored form ----------------------------------
+
+
+def _parse_request(
+    call: Call, body: messages.BulkSelection, expected: int | None = None
+) -> bulk.BulkRequest:
+    """Raises InvalidRequest, and PermissionDenied or NotFound for a queue that it may not use."""
+    kind, conditions = body.action, _conditions(body.filter)
+    try:
+        parameters, content = parse_search(conditions)  # `q` may name a queue or a state
+        queue = parse_filter(call, parameters, "unfinished", content).queue
+    except InvalidRequest as error:
+        raise InvalidRequest.at(
+            f"filter.{error.errors[0].field}", error.errors[0].detail
+        ) from error
+    if parameters.get("state", "any") != "any":
+        conditions["state"] = parameters["state"]
+    state = conditions.get("state", _STATES[kind][0])
+    names_state = conditions.get("state", "unfinished") != "unfinished"
+    if not (content or names_state or parameters.keys() - {"q", "state"}):
+        raise InvalidRequest.at("filter", "it is empty: name a queue, a task or another condition")
+    _check_filter(kind, state, conditions)
+    if body.force and kind != bulk.CANCEL:
+        raise InvalidRequest.at("force", "only the action `cancel` accepts it")
+    is_forced = body.force and call.services.state.level >= feature_levels.CLEANUP
+    call.require_access(queue)
+    if (kind == bulk.MOVE) is (body.to_queue is None):
+        raise InvalidRequest.at("to_queue", "the action `move` needs it, and no other accepts it")
+    if body.to_queue is not None:
+        if call.scope is not None:
+            call.scope.require(body.to_queue, "to_")
+        call.services.require_queue(body.to_queue, "to_")
+        if body.to_queue == queue:
+            raise InvalidRequest.at("to_queue", "it is the filter's queue: name another one")
+    text = msgspec.json.encode(conditions).decode()
+    if len(text) > bulk.MAX_FILTER_CHARS:
+        raise InvalidRequest.at("filter", f"longer than {bulk.MAX_FILTER_CHARS} characters")
+    return bulk.BulkRequest(
+        bulk.FORCE_CANCEL if is_forced else kind,
+        text,
+        queue or "",
+        body.to_queue or "",
+        kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
+        call.key_name,
+        () if call.scope is None else tuple(call.scope.patterns),
+        -1 if expected is None else expected,
+    )
+
+
+def _conditions(wanted: messages.BulkFilter) -> dict[str, str]:
+    """Return the filter as the query parameters of a search."""
+    conditions: dict[str, str] = {}
+    for name, value in msgspec.structs.asdict(wanted).items():
+        if value is not None and name.endswith(("_after", "_before")):
+            time_ms = parse_timestamp(value, f"filter.{name}")
+            if hint := epoch_seconds_hint(time_ms):  # as a lower bound it would match everything
+                raise InvalidRequest.at(f"filter.{name}", hint)
+            conditions[name] = render_timestamp(time_ms)
+        elif value is not None:
+            conditions[name] = value
+    return conditions
+
+
+def _check_filter(kind: str, state: str, conditions: dict[str, str]) -> None:
+    for name in ("q", "text", "arg"):
+        if not conditions.get(name, "absent").strip():  # ignoring it would widen the action
+            raise InvalidRequest.at(f"filter.{name}", "empty: give a value, or leave it out")
+    if kind == bulk.EMPTY and conditions.keys() != {"queue"}:
+        raise InvalidRequest.at("filter", "`empty` takes only a queue: use `cancel` for a part")
+    if state not in _STATES[kind]:
+        hint = "; `run_now` ends the wait for a retry" if state == "retry" else ""
+        allowed = ", ".join(_STATES[kind])
+        raise InvalidRequest.at("filter.state", f"`{kind}` applies only to: {allowed}{hint}")
+    for name in ("finished_after", "finished_before"):
+        if name in conditions and kind != bulk.RETRY:
+            detail = "these executions have not finished: filter by creation or due time"
+            raise InvalidRequest.at(f"filter.{name}", detail)

@@ -1,0 +1,307 @@
+"""Endpoints that search executions, and complete the names of tasks and queues."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Annotated, Final, NamedTuple, get_args
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.payloads import render_value
+from timeball.cluster.api.endpoints.executions import render_execution
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.views.executions import rendered_size
+from timeball.cluster.archive.interface import ArchiveUnavailable, Scan
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.history import memory, search_text
+from timeball.cluster.history.lookups import (
+    executions_in,
+    history_status,
+    may_see,
+    required,
+    scope_of,
+)
+from timeball.cluster.history.search_text import IDEMPOTENCY_KEY, WORKER, parse_filter
+from timeball.cluster.search.arguments import masked_payload, summarize
+from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.wire.parameters import (
+    CURSOR,
+    ERROR_TYPE,
+    JOB,
+    LIMIT,
+    QUEUE,
+    TAG,
+    TASK_OR_EMPTY,
+    Identifier,
+    Parameter,
+    parse_text,
+    text_filter,
+)
+from timeball.cluster.wire.query import (
+    PagePosition,
+    count_fitting,
+    encode_cursor,
+    parse_choice,
+    parse_cursor,
+    parse_limit,
+    parse_number,
+    parse_queue_filter,
+    query_warnings,
+)
+from timeball.cluster.wire.timestamps import render_optional
+
+endpoints = Endpoints("history")
+
+_ARCHIVED, _RECENT, _UNFINISHED = "archived", "recent", "unfinished"
+"""The names of the three lists in cursors."""
+_START: Final = (2**62,)
+"""In the archived list, the position before the first."""
+_COMPLETE: Final = messages.HistoryStatus(state="complete")
+_FINISHED: Final = messages.ENDED | {"finished"}
+
+_MAX_NAMES: Final = 100
+_DEFAULT_NAMES: Final = 10
+_MAX_SCANNED: Final = 20_000
+"""Queues, and tasks, that one request examines in memory."""
+_TEXT: Final = text_filter(
+    "text", 0, messages.MAX_TASK_NAME, "Part of a name, in any case. Default: every name."
+)
+
+
+class _Part(NamedTuple):
+    """Consecutive results from one of the three lists."""
+
+    kind: str
+    found: Sequence[Execution]
+    positions: Sequence[PagePosition]
+    next_after: PagePosition | None
+    status: messages.HistoryStatus = _COMPLETE
+    reached_ms: int = 0
+    indexing: bool = False
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/history/executions",
+    id="searchExecutions",
+    summary="Search executions in any state, by content or by filters",
+    permission=permissions.READ,
+    parameters=(
+        *search_text.PARAMETERS,
+        QUEUE,
+        TASK_OR_EMPTY,
+        JOB,
+        Parameter(
+            "state",
+            messages.SearchState,
+            "Filter by state. Default: `any` in a search by content, otherwise `finished`.",
+        ),
+        Parameter("workflow", Identifier, "Only the steps of the workflow with this id."),
+        TAG,
+        WORKER,
+        ERROR_TYPE,
+        IDEMPOTENCY_KEY,
+        Parameter("finished_after", messages.Instant, "Only those ended at or after this time."),
+        Parameter("finished_before", messages.Instant, "Only those ended before this time."),
+        LIMIT,
+        CURSOR,
+    ),
+    replies={200: Reply(messages.SearchPage, "One page of executions.")},
+)
+async def search_executions(call: Call) -> HandlerResult:
+    query, content = search_text.parse_search(call.query)
+    limit = parse_limit(query)
+    state = parse_choice(query, "state", get_args(messages.SearchState)) or "finished"
+    wanted = parse_filter(call, query, state, content)
+    call.require_access(wanted.queue)
+    await call.wait_until_fresh()
+    bounds = [name for name in ("finished_after", "finished_before") if name in query]
+    if state in _FINISHED or (state == "any" and (bounds or _is_past_unfinished(query))):
+        return await _respond(call, [await _search_finished(call, wanted, limit, query)])
+    if bounds:
+        raise InvalidRequest.at(bounds[0], f"executions in the state {state!r} have not finished")
+    after = parse_cursor(query, _UNFINISHED, 2)
+    among = "unfinished" if state == "any" else state
+    found, next_after = await memory.search_unfinished(call, wanted, among, after, limit)
+    parts = [_Part(_UNFINISHED, found, [memory.by_job(one) for one in found], next_after)]
+    if state == "any" and next_after is None:
+        # In this order, an execution that finishes meanwhile is in both lists, not in neither.
+        room = limit - len(found)
+        parts.append(
+            await _search_finished(call, wanted, room, {})
+            if room
+            else _Part(_ARCHIVED, [], [], _START)
+        )
+    return await _respond(call, parts)
+
+
+def _is_past_unfinished(query: dict[str, str]) -> bool:
+    try:
+        parse_cursor(query, _UNFINISHED, 2)
+    except InvalidRequest:
+        return True
+    return False
+
+
+async def _search_finished(call: Call, wanted: Filter, limit: int, query: dict[str, str]) -> _Part:
+    """Search the archive, or memory if that fails. A list continues where it has begun."""
+    archive, after, problem = call.services.archive, None, ""
+    with suppress(InvalidRequest):
+        after = parse_cursor(query, _RECENT, 3)
+    if after is None:
+        position = parse_cursor(query, _ARCHIVED, 1)
+        if position is not None and position != _START:
+            scan = await required(archive.scan(wanted, position[0], limit))
+            return _archived_part(call, wanted, scan)
+        try:
+            return _archived_part(call, wanted, await archive.scan(wanted, None, limit))
+        except ArchiveUnavailable as error:
+            problem = str(error)
+    found, next_after = await memory.search_finished(call, wanted, after, limit)
+    status = history_status(call, problem or "this search began on a node without its archive")
+    positions = [memory.by_finish(one) for one in found]
+    return _Part(_RECENT, found, positions, next_after, status, next_after[0] if next_after else 0)
+
+
+def _archived_part(call: Call, wanted: Filter, scan: Scan) -> _Part:
+    page = scan.page
+    items = [one for one in page.items if may_see(call, one.execution.job)]
+    found, positions = executions_in(call, items), [(one.position,) for one in items]
+    next_after = None if page.next_after is None else (page.next_after,)
+    status = history_status(call, from_ms=wanted.from_ms)
+    return _Part(_ARCHIVED, found, positions, next_after, status, scan.reached_ms, scan.indexing)
+
+
+async def _respond(call: Call, parts: list[_Part]) -> HandlerResult:
+    services, end = call.services, parts[-1]
+    rows = [(part, *one) for part in parts for one in zip(part.found, part.positions, strict=True)]
+    count = count_fitting(rendered_size(one) + len(payload_of(one)) for _, one, _ in rows)
+    if count < len(rows):
+        part, last, position = rows[count - 1]
+        end = part._replace(next_after=position, reached_ms=last.finished_ms)
+    # One that has finished during the search is listed once, in its later state.
+    found = {memory.by_job(one): one for _, one, _ in rows[:count]}
+    now_ms = services.wall_clock_ms()
+    views: list[messages.FoundExecution] = []
+    async for chunk in memory.in_chunks(call, found.values()):
+        views += [_found_view(call, one, now_ms) for one in chunk]
+    return HandlerResult(
+        messages.SearchPage(
+            executions=views,
+            cursor=None if end.next_after is None else encode_cursor(end.kind, end.next_after),
+            history=parts[-1].status,
+            applied_index=services.applied_index,
+            warnings=query_warnings(call.query),
+            progress=_progress(call, end),
+            suggestion=None if views else search_text.suggest(call.query.get("q", "")),
+        )
+    )
+
+
+def _progress(call: Call, end: _Part) -> messages.SearchProgress | None:
+    if end.next_after is None:
+        return None
+    if end.kind == _UNFINISHED:
+        older = call.services.state.list_jobs(after=end.next_after[0] + 1, limit=1).items
+        reached = render_optional(older[0].created_ms if older else 0)
+        detail = f"searched the unfinished jobs created since {reached or 'the start'}"
+        return messages.SearchProgress(among="unfinished", reached_at=reached, detail=detail)
+    reached = render_optional(end.reached_ms)
+    detail = f"searched the executions that finished since {reached}"
+    if reached is None:
+        detail = "searched the unfinished executions, but no finished ones yet"
+    if end.indexing:
+        detail += "; the archive is still being indexed, so the search is slower than usual"
+    return messages.SearchProgress(among="finished", reached_at=reached, detail=detail)
+
+
+def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.FoundExecution:
+    job, payload = execution.job, payload_of(execution)
+    fields = msgspec.structs.asdict(render_execution(call, execution, now_ms))
+    fields["summary"] = summarize(payload)
+    return messages.FoundExecution(
+        **fields,
+        payload=render_value(masked_payload(payload), call.request.response_format),
+        tags=job.options.tags,
+        idempotency_key=job.idempotency_key or None,
+        job_name=(job.recurrence and job.recurrence.name) or None,
+    )
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/history/names",
+    id="completeNames",
+    summary="Complete the name of a task or queue",
+    permission=permissions.READ,
+    parameters=(
+        _TEXT,
+        QUEUE,
+        Parameter(
+            "limit",
+            Annotated[int, Meta(ge=1, le=_MAX_NAMES)],
+            "Maximum number of tasks, and of queues.",
+            default=_DEFAULT_NAMES,
+        ),
+    ),
+    replies={200: Reply(messages.Names, "The names that contain the text.")},
+)
+async def complete_names(call: Call) -> HandlerResult:
+    """Merge the names in memory with those in the statistics of the latest days."""
+    text = (parse_text(call.query, _TEXT) or "").lower()
+    queue = parse_queue_filter(call.query)
+    limit = parse_number(call.query, "limit", range(1, _MAX_NAMES + 1), _DEFAULT_NAMES)
+    call.require_access(queue)
+    await call.wait_until_fresh()
+    tasks, queues, whole = await _in_memory(call, text, queue)
+    problem = ""
+    try:
+        archived = await call.services.archive.names(text, queue, scope_of(call))
+    except ArchiveUnavailable as error:
+        problem = str(error)
+    else:
+        tasks.update(archived.tasks)
+        queues.update(archived.queues)
+    return HandlerResult(
+        messages.Names(
+            tasks=_best(tasks, text, limit),
+            queues=_best(queues, text, limit),
+            truncated=not whole or max(len(tasks), len(queues)) > limit,
+            history=history_status(call, problem),
+            applied_index=call.services.applied_index,
+        )
+    )
+
+
+async def _in_memory(call: Call, text: str, queue: str | None) -> tuple[set[str], set[str], bool]:
+    """Return the matching tasks and queues, and whether all were examined."""
+    state, time_slice = call.services.state, call.services.time_slice
+    names = [queue] if queue else call.queue_names("", _MAX_SCANNED, state.queue_names)
+    tasks: set[str] = set()
+    queues: set[str] = set()
+    room = _MAX_SCANNED
+    await time_slice.begin()
+    for name in names:
+        counts = state.queues.get(name)
+        if text in name.lower() and (counts is not None or queue is None):
+            queues.add(name)
+        if counts is not None:
+            tasks.update([task for task in islice(counts.tasks, room) if text in task.lower()])
+            room = max(0, room - len(counts.tasks))
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return tasks, queues, room > 0 and len(names) < _MAX_SCANNED
+
+
+def _best(names: Collection[str], text: str, limit: int) -> list[str]:
+    """Sort the names that start with the text before the others."""
+    return heapq.nsmallest(limit, names, lambda name: (not name.lower().startswith(text), name))

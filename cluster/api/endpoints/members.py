@@ -1,0 +1,331 @@
+"""Endpoints that add, move and remove members, and transfer the leadership.
+
+Each request states a result rather than a step, so repeating an interrupted one finishes it.
+
+The archive is not replicated: each node derives its own, and copies what it lacks from its peers.
+So a node may leave only while a voter that stays has everything that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from http import HTTPStatus
+from typing import Literal
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, InvalidRequest, NotFound, Unavailable
+from timeball.client.messages import ArchiveView, ClusterView
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.endpoints.cluster import is_live_voter, node_statuses
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.writes import record_action
+from timeball.cluster.config import Address
+from timeball.cluster.config.address import parse_address
+from timeball.cluster.http.messages import Response
+from timeball.cluster.raft.errors import NotLeader
+from timeball.cluster.raft.members import ClusterMember
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import parse_choice
+
+_log = logging.getLogger(__name__)
+
+endpoints = Endpoints("cluster")
+
+_ACTIVATION_TRIES = 40
+_ACTIVATION_PAUSE_S = 0.05
+"""A new leader needs two commits before it serves requests."""
+
+MAX_LAG = 1_000
+"""A node that lacks more entries may get a snapshot instead, and then needs its peers' archives."""
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/cluster/members",
+    id="listMembers",
+    summary="List the members, with the progress of those that are catching up",
+    permission=permissions.READ_CLUSTER,
+    kind="leader",
+    replies={200: Reply(messages.Membership, "The members, as the leader has them.")},
+)
+async def list_members(call: Call) -> HandlerResult:
+    return HandlerResult(_membership(call.services))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/cluster/members",
+    id="addMember",
+    summary="Add a node, which gets its vote once it has caught up",
+    permission=permissions.ADMIN_CLUSTER,
+    body=messages.NewMember,
+    replies={200: Reply(messages.Membership, "The node is a member.")},
+    problems=(CONFLICT,),
+)
+async def add_member(call: Call) -> HandlerResult:
+    services = call.services
+    new: messages.NewMember = call.body()
+    raft, http = _parse("raft", new.raft), _parse("http", new.http)
+    async with _changing(services):
+        _require_unused(services, new.name, raft, http)
+        _require_no_wildcards(services, new.name)
+        await services.replica.add_member(new.name, (raft.host, raft.port), str(http))
+    return await _changed(call, new.name)
+
+
+@endpoints.declare(
+    "PATCH",
+    "/v1/cluster/members/{name}",
+    id="moveMember",
+    summary="Change a node's addresses",
+    permission=permissions.ADMIN_CLUSTER,
+    body=messages.MemberMove,
+    replies={200: Reply(messages.Membership, "The other nodes use the new addresses.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def move_member(call: Call) -> HandlerResult | Response:
+    services, name = call.services, call.request.parameters["name"]
+    move: messages.MemberMove = call.body()
+    if move.raft is None and move.http is None:
+        raise InvalidRequest.at("raft", "give a new address as `raft`, `http` or both")
+    async with _changing(services):
+        old = _require_member(services, name)
+        raft = Address(*old.raft) if move.raft is None else _parse("raft", move.raft)
+        http = _parse("http", old.http if move.http is None else move.http)
+        _require_unused(services, name, raft, http)
+        _require_no_wildcards(services, name)
+        new = ((raft.host, raft.port), str(http))
+        # Until its restart, the other nodes could not forward requests to a leader that has moved.
+        moves_leader = name == services.me.name and new != (old.raft, old.http)
+        if successor := moves_leader and _successor(services):
+            await services.replica.transfer_leadership(successor)
+        else:
+            await services.replica.move_member(name, *new)
+    return await (_ask_new_leader(call) if successor else _changed(call, name))
+
+
+@endpoints.declare(
+    "DELETE",
+    "/v1/cluster/members/{name}",
+    id="removeMember",
+    summary="Remove a node, whether it is running, dead or the leader",
+    permission=permissions.ADMIN_CLUSTER,
+    parameters=(
+        Parameter(
+            "lose_history",
+            Literal["true", "false"],
+            "`true`: remove it even if it may have history that no other node has.",
+            default="false",
+        ),
+    ),
+    replies={200: Reply(messages.Membership, "The node is no longer a member.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def remove_member(call: Call) -> HandlerResult | Response:
+    services, name = call.services, call.request.parameters["name"]
+    lose_history = parse_choice(call.query, "lose_history", ("true", "false")) == "true"
+    async with _changing(services):
+        if services.replica.members.removal(name) is None:
+            _require_member(services, name)
+        _require_no_wildcards(services, name)
+        warnings = () if lose_history else await _require_history_elsewhere(call, name)
+        removed = False
+        with suppress(NotLeader):  # a leader that is to leave only hands over
+            await services.replica.remove_member(name)
+            removed = True
+    return await (_changed(call, name, warnings) if removed else _ask_new_leader(call))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/cluster/transfer",
+    id="transferLeadership",
+    summary="Make a node the leader",
+    permission=permissions.ADMIN_CLUSTER,
+    body=messages.LeadershipTransfer,
+    replies={200: Reply(messages.Membership, "The node is the leader.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def transfer_leadership(call: Call) -> HandlerResult | Response:
+    services = call.services
+    transfer: messages.LeadershipTransfer = call.body()
+    async with _changing(services):
+        _require_member(services, transfer.name)
+        if transfer.name != services.me.name:
+            if (health := services.roster.health).is_isolated(transfer.name):
+                why = health.address_failure(transfer.name)
+                raise Conflict(f"node {transfer.name!r} cannot lead: {why}")
+            await services.replica.transfer_leadership(transfer.name)
+    done = transfer.name == services.me.name
+    return await (_changed(call, transfer.name) if done else _ask_new_leader(call))
+
+
+@asynccontextmanager
+async def _changing(services: Services) -> AsyncIterator[None]:
+    """Make one change at a time, so that its checks hold until it is made."""
+    services.require_level(feature_levels.MEMBERSHIP_CHANGES, "changing members or the leader")
+    async with services.membership_lock:
+        if not services.serving():
+            raise NotLeader(None)
+        yield
+
+
+async def _changed(call: Call, name: str, warnings: tuple[str, ...] = ()) -> HandlerResult:
+    _log.info("%s succeeded for node %s", call.action, name)
+    await record_action(call, name)
+    return HandlerResult(_membership(call.services, warnings))
+
+
+def _successor(services: Services) -> str:
+    """Return the reachable voter that has most of the log; empty if there is none."""
+    voters = [peer for peer in services.replica.peers() if is_live_voter(services, peer)]
+    voters = [peer for peer in voters if not services.roster.health.is_isolated(peer.name)]
+    return max(voters, key=lambda peer: peer.match_index or 0).name if voters else ""
+
+
+async def _ask_new_leader(call: Call) -> Response:
+    """Let the new leader finish and record the request, even one that was forwarded already."""
+    services = call.services
+    assert services.forward is not None, "a node of a cluster can reach its peers"
+    for _ in range(_ACTIVATION_TRIES):
+        try:
+            response = await services.forward(call.request)
+            if response.status != HTTPStatus.SERVICE_UNAVAILABLE:
+                return response
+        except Unavailable as error:
+            _log.debug("waiting for the new leader: %s", error)
+        await asyncio.sleep(_ACTIVATION_PAUSE_S)
+    raise Unavailable("this node is no longer the leader, and no other responds yet: retry")
+
+
+def _parse(field: str, text: str) -> Address:
+    try:
+        address = parse_address(text)
+    except ValueError as error:
+        raise InvalidRequest.at(field, str(error)) from None
+    if address.is_wildcard:
+        detail = f"other nodes cannot connect to {address}; give the machine's own name or address"
+        raise InvalidRequest.at(field, detail)
+    return address
+
+
+def _require_member(services: Services, name: str) -> ClusterMember:
+    members = services.replica.members
+    if (member := members.get(name)) is None:
+        known = ", ".join(members.names)
+        raise NotFound.at("name", f"no node is named {name[:80]!r}; the nodes are {known}")
+    return member
+
+
+def _require_unused(services: Services, name: str, raft: Address, http: Address) -> None:
+    wanted = {raft.normalized(), http.normalized()}
+    if len(wanted) == 1:
+        raise InvalidRequest.at("http", f"{http} is the node's Raft address; use another port")
+    for node in services.roster.nodes:
+        for address in (node.raft, node.http):
+            if node.name != name and address.normalized() in wanted:
+                raise Conflict(f"node {node.name} has the address {address}; use another")
+
+
+def _require_no_wildcards(services: Services, changed: str) -> None:
+    """The first change stores the addresses in the leader's file, and every node then uses them."""
+    if services.replica.members.index:
+        return
+    for node in services.roster.nodes:
+        for key, address in (("raft", node.raft), ("http", node.http)):
+            if node.name != changed and address.is_wildcard:
+                raise Conflict(
+                    f"other nodes cannot connect to node {node.name} at {address}; in the "
+                    f"configuration file of node {services.me.name}, set {key} to the machine's "
+                    f"own address and {key}_listen to the wildcard, and restart that node"
+                )
+
+
+def _membership(services: Services, warnings: tuple[str, ...] = ()) -> messages.Membership:
+    replica, roster = services.replica, services.roster
+    members, peers = replica.members, {peer.name: peer for peer in replica.peers()}
+    return messages.Membership(
+        cluster=services.settings.name,
+        cluster_id=replica.cluster_id,
+        index=members.index,
+        leader=replica.leader or services.me.name,
+        members=[
+            messages.MemberView(
+                name=node.name,
+                raft=str(node.raft),
+                http=str(node.http),
+                votes=roster.votes(node.name),
+                progress=roster.progress(peers.get(node.name)),
+            )
+            for node in roster.nodes
+        ],
+        removed=tuple(one.name for one in members.removed if one.name not in members),
+        warnings=(*warnings, *roster.warnings()),
+    )
+
+
+# --- keeping the removal of a node from losing history -----------------------------------------
+
+
+async def _require_history_elsewhere(call: Call, name: str) -> tuple[str, ...]:
+    """Raise Conflict if removing node `name` may lose history. Return warnings for the caller."""
+    services = call.services
+    replica, own = services.replica, services.archive.status()
+    staying = [voter for voter in replica.members.voters if voter != name]
+    if name not in replica.members.voters or not staying:
+        return ()  # a non-voter has only copies, and consensus keeps the last voter
+    if services.me.name in staying and own.state == "complete" and not own.complete_since_ms:
+        return ()
+    current_index = replica.commit_index - MAX_LAG
+    views = {each.name: each.view for each in (await node_statuses(call)).nodes}
+    leaving = None if (view := views.get(name)) is None else view.archive
+    if leaving is not None and leaving.state == "off":
+        return ()
+    lacks = {voter: _lack(views.get(voter), leaving, current_index) for voter in staying}
+    if all(lacks.values()) and (leaving is not None or set(lacks.values()) != {_OFF}):
+        reasons = "; ".join(f"node {voter} {lack}" for voter, lack in lacks.items())
+        start = "" if leaving is not None else f"start node {name} and "
+        raise Conflict(
+            f"node {name} may have history that no other voter has: {reasons}. To keep it, {start}"
+            "wait until another node's archive is complete; to give it up, remove the node with "
+            "--lose-history (lose_history=true)"
+        )
+    if leaving is None and not any(_is_whole(views.get(voter)) for voter in staying):
+        return (
+            f"node {name} did not respond, and its archive may have history that the other nodes "
+            "lack: keep its data directory if you need that",
+        )
+    return ()
+
+
+_OFF = "keeps no archive"
+
+
+def _lack(view: ClusterView | None, leaving: ArchiveView | None, current_index: int) -> str:
+    """Say why a node cannot stand in for the archive that is leaving; empty if it can."""
+    if view is None or view.archive is None:
+        return "does not respond"
+    archive = view.archive
+    if archive.state != "complete":
+        return _OFF if archive.state == "off" else f"has an archive that is {archive.state}"
+    if view.applied_index < current_index:
+        return "is far behind"
+    if leaving is None or leaving.oldest_at is None or archive.complete_since_at is None:
+        return ""
+    # These timestamps have one format, so they compare as text.
+    has_all_from = max(leaving.oldest_at, leaving.complete_since_at or "")
+    if has_all_from < archive.complete_since_at:
+        return f"lacks some of what finished before {archive.complete_since_at}"
+    return ""
+
+
+def _is_whole(view: ClusterView | None) -> bool:
+    archive = None if view is None else view.archive
+    return archive is not None and archive.state == "complete" and not archive.complete_since_at

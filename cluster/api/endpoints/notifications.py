@@ -1,0 +1,341 @@
+"""Endpoints that put, list, delete and test notification rules (decision 0042)."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+from msgspec.structs import asdict
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest, NotFound
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.errors import conflict_at
+from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.parsing.job_options import as_set
+from timeball.cluster.api.parsing.jobs import parse_retry_policy
+from timeball.cluster.api.problems import cluster_full
+from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.writes import Write
+from timeball.cluster.background.notifications import Composer, latest_error
+from timeball.cluster.log_time import format_duration
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.apply.notifications.counting import error_type_of
+from timeball.cluster.state.model.records import ExecutionState
+from timeball.cluster.state.schema import feature_levels, notifications, operations
+from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
+from timeball.cluster.state.schema.definitions import NewJob, Options
+from timeball.cluster.state.schema.notifications import (
+    Condition,
+    NotificationRule,
+    RuleDefinition,
+    Sent,
+)
+from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.wire.ids import EXECUTION_STATE_NAMES, encode_execution_id, execution_state
+from timeball.cluster.wire.timestamps import render_optional, render_timestamp
+
+endpoints = Endpoints("notifications")
+
+_JOB_FILTERS = ("queues", "tasks", "tags", "schedules")
+_FIELDS = {
+    notifications.JOB_DIED: _JOB_FILTERS,
+    notifications.WORKFLOW_FAILED: ("queues", "schedules", "workflows"),
+    notifications.SCHEDULE_OVERDUE: (*_JOB_FILTERS, "for_ms"),
+    notifications.QUEUE_STUCK: ("queues", "for_ms"),
+    notifications.CLUSTER_NEAR_LIMIT: (),
+}
+"""The fields that each kind of condition accepts."""
+_DEFAULT_FOR_MS = {notifications.SCHEDULE_OVERDUE: 3_600_000, notifications.QUEUE_STUCK: 300_000}
+_MAX_CONDITION_BYTES = 4_096
+_UI_URL = re.compile(r"https?://[\w.:\[\]-]+(/[\w./~%-]*)?", re.ASCII)
+
+LATE_MS = 30_000
+"""A notification that waits longer for a worker needs attention."""
+_CONDITIONS = {
+    notifications.JOB_DIED: "A job dies",
+    notifications.WORKFLOW_FAILED: "A workflow fails",
+    notifications.SCHEDULE_OVERDUE: "A schedule has had no success for {}",
+    notifications.QUEUE_STUCK: "A queue is stuck for {}",
+    notifications.CLUSTER_NEAR_LIMIT: "The cluster is near a limit, or a node has a problem",
+}
+
+
+class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
+    to: list[str]
+    sender: str = ""
+
+
+@endpoints.declare(
+    "PUT",
+    "/v1/notification-rules/{name}",
+    id="putNotificationRule",
+    summary="Create or replace a notification rule",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    body=messages.NotificationRulePut,
+    replies={
+        200: Reply(messages.NotificationRuleChanged, "The rule existed."),
+        201: Reply(messages.NotificationRuleChanged, "The rule was created."),
+    },
+    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+)
+async def put_rule(call: Call) -> HandlerResult:
+    body: messages.NotificationRulePut = call.body()
+    definition = _parse_rule(call, _parse_name(call), body)
+    status = await Write(call, ChangeStatus).propose(operations.PutNotificationRule(definition))
+    if status is ChangeStatus.FULL:
+        raise cluster_full(
+            f"the cluster has reached its limit of {notifications.MAX_RULES} notification rules:"
+            " delete some, or combine their filters"
+        )
+    if status is ChangeStatus.TAKEN:
+        raise conflict_at("name", "a rule for other queues has this name: choose another")
+    if status is ChangeStatus.INVALID:
+        raise InvalidRequest.at("job", "a value exceeds the limits of a job")
+    name: Any = status.name.lower()
+    changed = messages.NotificationRuleChanged(definition.name, name)
+    return HandlerResult(changed, 201 if status is ChangeStatus.CREATED else 200)
+
+
+@endpoints.declare(
+    "GET",
+    "/v1/notification-rules",
+    id="listNotificationRules",
+    summary="List notification rules, with their state and their last notification",
+    permission=permissions.READ,
+    replies={200: Reply(messages.NotificationRuleList, "All rules, by name.")},
+)
+async def list_rules(call: Call) -> HandlerResult:
+    await call.wait_until_fresh()
+    services, scope = call.services, _scope_of(call)
+    rules = [rule for _, rule in sorted(services.state.notification_rules.items())]
+    views = [rule_view(services, rule) for rule in rules if rule.definition.is_within(scope)]
+    return HandlerResult(messages.NotificationRuleList(views, services.applied_index))
+
+
+@endpoints.declare(
+    "DELETE",
+    "/v1/notification-rules/{name}",
+    id="deleteNotificationRule",
+    summary="Delete a notification rule, and cancel its undelivered notifications",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    replies={200: Reply(messages.NotificationRuleChanged, "The rule is deleted.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def delete_rule(call: Call) -> HandlerResult:
+    name = _parse_name(call)
+    operation = operations.DeleteNotificationRule(name, _scope_of(call))
+    if await Write(call, ChangeStatus).propose(operation) is ChangeStatus.UNKNOWN:
+        raise _no_such_rule(name)
+    return HandlerResult(messages.NotificationRuleChanged(name, "deleted"))
+
+
+@endpoints.declare(
+    "POST",
+    "/v1/notification-rules/{name}/test",
+    id="testNotificationRule",
+    summary="Create a rule's job with a test notification",
+    permission=permissions.ADMIN,
+    idempotent=True,
+    replies={201: Reply(messages.NotificationTestSent, "The job was created.")},
+    problems=(NOT_FOUND, CONFLICT),
+)
+async def send_test(call: Call) -> HandlerResult:
+    name, write = _parse_name(call), Write(call, Changed)
+
+    async def attempt() -> Changed:
+        rule = call.services.state.notification_rules.get(name)
+        if rule is None:
+            raise _no_such_rule(name)
+        payload = Composer(call.services, rule).test()
+        return await write.propose(operations.SendTestNotification(name, _scope_of(call), payload))
+
+    result = await write.run(attempt)
+    if result.status is not ChangeStatus.CREATED:
+        raise _no_such_rule(name)
+    execution_id = encode_execution_id(str(result.job), result.version)
+    return HandlerResult(messages.NotificationTestSent(execution_id), 201)
+
+
+def _no_such_rule(name: str) -> NotFound:
+    return NotFound.at(
+        "name", f"no notification rule is named {name!r}; see `timeball notify list`"
+    )
+
+
+def _scope_of(call: Call) -> tuple[str, ...]:
+    return () if call.scope is None else tuple(call.scope.patterns)
+
+
+def _parse_name(call: Call) -> str:
+    """Return the name in the path of a write, which needs the feature level."""
+    name = call.request.parameters["name"]
+    if re.match(messages.QUEUE_NAME, name) is None:
+        raise InvalidRequest.at("name", f"expected {messages.NAME_RULE}")
+    call.services.require_level(feature_levels.NOTIFICATIONS, "a notification rule")
+    return name
+
+
+def _parse_rule(call: Call, name: str, body: messages.NotificationRulePut) -> RuleDefinition:
+    if body.ui_url and not _UI_URL.fullmatch(body.ui_url):
+        detail = "expected an address such as https://jobs.example.com/ui/, without ? or #"
+        raise InvalidRequest.at("ui_url", detail)
+    if body.include_output and body.condition.kind != notifications.JOB_DIED:
+        raise InvalidRequest.at("include_output", "allowed only with the condition job_died")
+    return RuleDefinition(
+        name,
+        _parse_condition(call, body.condition),
+        _parse_job(call, body.job),
+        body.group_ms,
+        body.send_cleared,
+        body.include_output,
+        body.ui_url,
+        body.owner,
+        _scope_of(call),
+    )
+
+
+def _parse_condition(call: Call, given: messages.NotificationCondition) -> Condition:
+    kind, allowed = given.kind, _FIELDS[given.kind]
+    for field in given.__struct_fields__[1:]:
+        if getattr(given, field) and field not in allowed:
+            others = f"only {', '.join(allowed)}" if allowed else "no filter"
+            raise InvalidRequest.at(f"condition.{field}", f"{kind} takes {others}")
+    filters = {field: as_set(getattr(given, field)) for field in (*_JOB_FILTERS, "workflows")}
+    for field, patterns in filters.items():
+        for pattern in patterns:
+            is_queue = field != "queues" or re.match(messages.QUEUE_PATTERN, pattern)
+            if "*" in pattern[:-1] or not is_queue:
+                detail = f"expected a name, or a prefix followed by *, got {pattern!r}"
+                raise InvalidRequest.at(f"condition.{field}", detail)
+    if kind == notifications.CLUSTER_NEAR_LIMIT and call.principal is not None:
+        call.principal.require(permissions.ADMIN_CLUSTER)
+    for pattern in given.queues:
+        call.require_access(pattern)
+    pack_value(
+        [list(each) for each in filters.values()], "condition", max_bytes=_MAX_CONDITION_BYTES
+    )
+    return Condition(kind, for_ms=given.for_ms or _DEFAULT_FOR_MS.get(kind, 0), **filters)
+
+
+def _parse_job(call: Call, job: messages.NotificationJob) -> NewJob:
+    if call.scope is not None:
+        call.scope.require(job.queue, "job.")
+    call.services.require_queue(job.queue, "job.")
+    reserved = ("notification",) if job.task else ("notification", "task")
+    for name in reserved:
+        if name in job.args:
+            raise InvalidRequest.at(f"job.args.{name}", "this name is reserved: choose another")
+    if job.task == messages.MAIL_TASK:
+        _check_mail(job.args)
+    return NewJob(
+        job.queue,
+        pack_value(dict(sorted(job.args.items())), "args", "job.", notifications.MAX_ARGS_BYTES),
+        priority=job.priority,
+        retry=parse_retry_policy(job.retry, "job."),
+        timeout_ms=job.timeout_ms or 0,
+        options=Options(
+            requires=as_set(job.requires), tags=(notifications.NOTIFICATION_TAG,), task=job.task
+        ),
+    )
+
+
+def _check_mail(args: dict[str, Any]) -> None:
+    """Refuse now what would otherwise fail with the first real notification."""
+    try:
+        mail = msgspec.convert(args, _MailArguments)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest.at("job.args", f'expected {{"to": [addresses]}}: {error}') from None
+    if not mail.to:
+        raise InvalidRequest.at("job.args.to", "give at least one address")
+    for address in [*mail.to, *filter(None, [mail.sender])]:
+        if not re.match(messages.MAIL_ADDRESS, address):
+            detail = f"expected a plain address such as ops@example.com, got {address[:80]!r}"
+            raise InvalidRequest.at("job.args", detail)
+
+
+# --- rendering ---------------------------------------------------------------------------------
+
+
+def rule_view(services: Services, rule: NotificationRule) -> messages.NotificationRuleView:
+    """Render a rule with its state."""
+    definition, incident = rule.definition, rule.incident
+    condition, job, options = definition.condition, definition.job, definition.job.options
+    fields: dict[str, Any] = asdict(condition) | {"for_ms": condition.for_ms or None}
+    since_ms = incident.since_ms if incident else rule.first_ms if rule.count else 0
+    return messages.NotificationRuleView(
+        name=definition.name,
+        condition=messages.NotificationCondition(**fields),
+        job=messages.NotificationJob(
+            task=(options or NO_OPTIONS).task,
+            args=msgspec.msgpack.decode(job.payload),
+            queue=job.queue,
+            priority=job.priority,
+            retry=messages.Retry(**asdict(job.retry or DEFAULT_POLICY)),
+            timeout_ms=job.timeout_ms or None,
+            requires=(options or NO_OPTIONS).requires,
+        ),
+        group_ms=definition.group_ms,
+        send_cleared=definition.send_cleared,
+        include_output=definition.include_output,
+        ui_url=definition.ui_url,
+        owner=definition.owner,
+        description=describe(condition),
+        state="firing" if incident or rule.count else "ok",
+        since=render_optional(since_ms),
+        count=rule.count + (incident.total if incident else 0),
+        unreported=rule.count,
+        subjects=incident.subjects if incident else (),
+        last_notification=_last_delivery(services, rule),
+    )
+
+
+def describe(condition: Condition) -> str:
+    """Describe a condition, such as "A job dies (queue billing; task charge)"."""
+    filters = [
+        f"{field[:-1]} {', '.join(patterns)}"
+        for field, patterns in asdict(condition).items()
+        if isinstance(patterns, tuple) and patterns
+    ]
+    text = _CONDITIONS[condition.kind].format(format_duration(condition.for_ms))
+    return f"{text} ({'; '.join(filters)})" if filters else text
+
+
+def _last_delivery(
+    services: Services, rule: NotificationRule
+) -> messages.NotificationDelivery | None:
+    """A later test is shown instead, unless it would hide a notification that is on its way."""
+    last, test = rule.last, rule.test
+    if test is not None and (last is None or (last.outcome and test.job > last.job)):
+        return _delivery(services, rule, test)
+    return None if last is None else _delivery(services, rule, last)
+
+
+def _delivery(
+    services: Services, rule: NotificationRule, sent: Sent
+) -> messages.NotificationDelivery:
+    execution = services.state.execution(sent.job, sent.nominal_ms)
+    state, error = EXECUTION_STATE_NAMES[ExecutionState(sent.outcome)], sent.error_type
+    if execution is not None:
+        state, (message, _) = execution_state(execution), latest_error(execution)
+        error = ": ".join(filter(None, (error_type_of(execution), message.partition("\n")[0])))
+    waited_ms, problem = services.now_ms() - sent.created_ms, ""
+    if state == "dead":
+        problem = f"Its job is dead: {error}"
+    elif state == "retry":
+        problem = f"Its job failed and is being retried: {error}"
+    elif state == "scheduled" and waited_ms >= LATE_MS:
+        queue = rule.definition.job.queue
+        problem = f"It has waited for {format_duration(waited_ms)} for a worker of queue {queue}"
+    return messages.NotificationDelivery(
+        execution_id=encode_execution_id(str(sent.job), sent.nominal_ms),
+        created_at=render_timestamp(sent.created_ms),
+        state=state,
+        test=sent is rule.test,
+        problem=problem,
+    )

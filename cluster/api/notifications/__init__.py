@@ -1,1 +1,0 @@
-"""Notification rules: their endpoints, and the content of notifications (decision 0042)."""

@@ -1,0 +1,177 @@
+"""Administrative writes: each takes effect at most once per request id, by means of receipts, and
+is recorded in the event stream with the name of the API key that requested it.
+
+Below feature level 2, and without a request id, each attempt is a request of its own. A response
+carries `Timeball-Idempotent` only if the guarantee holds, so a client knows what it can trust.
+
+An admin action is a request that needs the admin role and is not a GET (see `Call.action`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from hashlib import blake2b
+from typing import Generic, TypeVar
+
+import msgspec
+
+from timeball.client.errors import Conflict, InvalidRequest, KeyReused, NotFound, PreconditionFailed
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.handler import (
+    APPLIED_INDEX,
+    IDEMPOTENT,
+    Deferred,
+    Handler,
+    HandlerResult,
+    parse_request_id,
+)
+from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
+from timeball.cluster.api.problems import problem_response
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.operations import (
+    AdminOperation,
+    Audited,
+    CreateApiKey,
+    Idempotent,
+    RevokeApiKey,
+)
+from timeball.cluster.state.schema.results import Recorded
+
+T = TypeVar("T")
+_FINAL_ERRORS = (Conflict, InvalidRequest, NotFound, PreconditionFailed)
+"""Errors that are a request's outcome. After any other error the client retries."""
+
+_log = logging.getLogger(__name__)
+
+
+def marking_idempotent(handler: Handler, services: Services) -> Handler:
+    """Wrap a handler that proposes through a `Write`, so that its responses carry `IDEMPOTENT`."""
+
+    async def attempt(request: Request) -> HandlerResult | Response:
+        response = handler(request)
+        assert not isinstance(response, Deferred), "the handler must be a coroutine"
+        return await response
+
+    async def handle(request: Request) -> HandlerResult | Response:
+        if not _request_id(services, request):
+            return await attempt(request)
+        try:
+            response = await attempt(request)
+        except _FINAL_ERRORS as error:
+            response = problem_response(error, request.response_format)
+            response.headers[APPLIED_INDEX] = str(services.applied_index)
+        response.headers[IDEMPOTENT] = "true"
+        return response
+
+    return handle
+
+
+class Write(Generic[T]):
+    """One attempt of a request whose operation has a result of type `T`."""
+
+    def __init__(self, call: Call, result_type: type[T], part: int = 0) -> None:
+        """`part` tells apart the operations of a request that needs several."""
+        self._call = call
+        self._services = call.services
+        self._request = call.request
+        self._result_type = result_type
+        self._client_id = _request_id(call.services, call.request)
+        self._request_id = call.scoped(self._client_id)
+        if part and self._request_id:
+            self._request_id += f"\n{part}"  # no client's id contains a line break
+        self.context = ""
+        """What the response needs besides the result. Set it before `propose`; afterwards it is
+        that of the attempt that took effect."""
+
+    @property
+    def gets_receipt(self) -> bool:
+        """Whether the request has an id, and the cluster records receipts."""
+        return bool(self._request_id)
+
+    async def propose(self, operation: AdminOperation) -> T:
+        """Propose the operation; return its result or an earlier attempt's. Raises KeyReused."""
+        operation = audited(self._call, operation)
+        if not self._request_id:
+            result: T = await self._call.propose(operation)
+            return result
+        once = Idempotent(self._request_id, _fingerprint(self._request), operation, self.context)
+        return self._read(await self._call.propose(once))
+
+    async def run(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Call `attempt`, which checks the state and then proposes, unless the outcome is known.
+
+        An earlier attempt may have changed what the checks look at. So an error is final only if
+        a leader that is known to be current has no receipt.
+        """
+        if not self._request_id:
+            return await attempt()
+        state = self._services.state
+        recorded = state.receipt(self._request_id)
+        if recorded is None:
+            try:
+                return await attempt()
+            except _FINAL_ERRORS:
+                await self._services.confirm_current()
+                recorded = state.receipt(self._request_id)
+                if recorded is None:
+                    raise
+        return self._read(recorded)
+
+    def _read(self, recorded: Recorded) -> T:
+        if recorded.fingerprint != _fingerprint(self._request):
+            raise KeyReused.at(
+                "request_id",
+                f"request id {self._client_id!r} was already used with another method, path,"
+                " body or precondition; use a new id for each request",
+            )
+        self.context = recorded.context
+        return msgspec.msgpack.decode(recorded.verdict, type=self._result_type)
+
+
+def _request_id(services: Services, request: Request) -> str:
+    """Return the id under which the request gets a receipt, or "" if it gets none."""
+    request_id = parse_request_id(request)
+    return request_id if request_id and services.state.level >= feature_levels.RECEIPTS else ""
+
+
+def _fingerprint(request: Request) -> bytes:
+    conditions = (request.headers.get(name, "") for name in (IF_MATCH, IF_NONE_MATCH))
+    head = "\n".join((request.method, request.path, *conditions, ""))
+    return blake2b(head.encode(errors="replace") + request.body, digest_size=8).digest()
+
+
+def audited(call: Call, operation: AdminOperation) -> AdminOperation:
+    """Wrap the operation of an admin action, so that applying it emits the event.
+
+    A cluster that requires no keys records only changes to keys.
+    """
+    of_keys = isinstance(operation, CreateApiKey | RevokeApiKey)
+    is_audited = call.action and (call.key_name or of_keys)
+    if not is_audited or call.services.state.level < feature_levels.ADMIN_EVENTS:
+        return operation
+    parameters = call.request.parameters
+    target = next(iter(parameters.values()), "")
+    if isinstance(operation, CreateApiKey):
+        target = operation.key.name
+    return Audited(call.key_name, call.action, target, parameters.get("queue", ""), operation)
+
+
+async def record_action(call: Call, target: str = "", action: str = "") -> None:
+    """Record an admin action that has no log operation of its own, after it has succeeded.
+
+    Only a leader can emit the event, so every node also writes the action to its process log.
+    `action` names a request that other roles may make too.
+    """
+    services, action = call.services, action or call.action
+    if not call.key_name:
+        return
+    _log.info("API key %r requested %s on node %s", call.key_name, action, services.me.name)
+    if services.serving() and services.state.level >= feature_levels.ADMIN_EVENTS:
+        try:
+            await services.propose(Audited(call.key_name, action, target))
+        except ConsensusError as error:
+            _log.warning("could not record %s in the event stream: %r", action, error)

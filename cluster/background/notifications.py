@@ -1,0 +1,225 @@
+"""Writes the payloads of notifications.
+
+An error message or output may quote an argument in any form. So both are left out for a job that
+has sensitive arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.messages import Notification, NotificationExample
+from timeball.cluster.config.settings import UI_PATH
+from timeball.cluster.log_time import format_duration
+from timeball.cluster.search.arguments import arguments_of, masked_payload, summarize
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.model.records import Execution, payload_of
+from timeball.cluster.state.model.workflows import DEAD
+from timeball.cluster.state.schema import notifications
+from timeball.cluster.state.schema.defaults import NO_OPTIONS
+from timeball.cluster.state.schema.notifications import Example, Incident, NotificationRule
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
+from timeball.cluster.wire.timestamps import render_timestamp
+
+WITHHELD = "(not shown, because the job has sensitive arguments)"
+_COMMAND_TASK = "timeball.command"
+_MAX_MESSAGE = 400
+_MAX_OUTPUT_BYTES = 2_000
+_MAX_PAYLOAD_BYTES = 60_000
+_WORDS = {
+    notifications.JOB_DIED: ("job died", "jobs died"),
+    notifications.WORKFLOW_FAILED: ("workflow failed", "workflows failed"),
+    notifications.SCHEDULE_OVERDUE: ("schedule is overdue", "schedules are overdue"),
+    notifications.QUEUE_STUCK: ("queue is stuck", "queues are stuck"),
+    notifications.CLUSTER_NEAR_LIMIT: ("cluster warning", "cluster warnings"),
+}
+_ALL_CLEAR = {
+    notifications.JOB_DIED: "no job has died for {quiet}, after {total:,} in all",
+    notifications.WORKFLOW_FAILED: "no workflow has failed for {quiet}, after {total:,} in all",
+    notifications.SCHEDULE_OVERDUE: "no schedule is overdue any more",
+    notifications.QUEUE_STUCK: "no queue is stuck any more",
+    notifications.CLUSTER_NEAR_LIMIT: "no limit is near, and no node has a problem any more",
+}
+_SECTIONS = {
+    notifications.JOB_DIED: "dead",
+    notifications.WORKFLOW_FAILED: "workflows",
+    notifications.SCHEDULE_OVERDUE: "schedules",
+    notifications.QUEUE_STUCK: "queues",
+    notifications.CLUSTER_NEAR_LIMIT: "cluster",
+}
+"""The section of the web UI for each kind of condition."""
+
+
+def has_sensitive(payload: bytes) -> bool:
+    """Whether a stored payload has an argument that must not be shown."""
+    return masked_payload(payload) != payload
+
+
+def latest_error(execution: Execution) -> tuple[str, str]:
+    """Return the message, and the end of the output, of the latest attempt that has ended."""
+    attempt = next((each for each in reversed(execution.attempts) if each.finished_ms), None)
+    if attempt is None:
+        return "", ""
+    if has_sensitive(payload_of(execution)):
+        return WITHHELD, ""
+    output = attempt.output[-_MAX_OUTPUT_BYTES:].decode("utf-8", "ignore")
+    cut = "…" if len(attempt.output) > _MAX_OUTPUT_BYTES else ""
+    return _shortened(attempt.error.message if attempt.error else ""), cut + output
+
+
+def _arguments(execution: Execution) -> str:
+    """A crontab's job shows its command, and not its variables, which may be secrets."""
+    payload = payload_of(execution)
+    args = arguments_of(payload) if execution.job.options.task == _COMMAND_TASK else None
+    command = args.get("command") if isinstance(args, dict) else None
+    return _shortened(command) if isinstance(command, str) else summarize(payload)
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= _MAX_MESSAGE else text[: _MAX_MESSAGE - 1] + "…"
+
+
+class Composer:
+    """Writes the next notification of a rule. Each method returns the payload of its job."""
+
+    def __init__(self, services: Services, rule: NotificationRule) -> None:
+        self._services = services
+        self._rule = rule
+        self._kind = rule.definition.condition.kind
+
+    def events(self, incident: Incident) -> bytes:
+        """Report the rule's unreported events, which `incident` includes."""
+        rule = self._rule
+        describe = self._death if self._kind == notifications.JOB_DIED else self._workflow
+        examples = [describe(each) for each in rule.examples]
+        more = "more " if incident.total > rule.count else ""
+        title = self._title(rule.count, more, examples)
+        query = {"state": "failed"} if self._kind == notifications.WORKFLOW_FAILED else {}
+        if sum(each.count for each in examples) == rule.count and not query:
+            for field in ("queue", "task"):
+                if len(values := {getattr(each, field) for each in examples}) == 1 and all(values):
+                    query[field] = values.pop()
+        url = self._url(_SECTIONS[self._kind]) + (f"?{urlencode(query)}" if query else "")
+        return self._payload("firing", title, incident, rule.count, examples, url=url)
+
+    def subjects(
+        self, incident: Incident, found: Sequence[NotificationExample], cleared: Sequence[str]
+    ) -> bytes:
+        """Report the schedules, queues or limits that are affected now, and those that were."""
+        section = _SECTIONS[self._kind]
+        examples = [
+            replace(each, url=self._url(section, each.id or each.queue))
+            for each in found[: notifications.MAX_EXAMPLES]
+        ]
+        title = self._title(incident.total, "", examples)
+        return self._payload("firing", title, incident, incident.total, examples, cleared)
+
+    def cleared(self, incident: Incident) -> bytes:
+        """Report that the condition has cleared."""
+        quiet = format_duration(self._services.now_ms() - self._rule.event_ms)
+        title = f"Cleared: {_ALL_CLEAR[self._kind].format(quiet=quiet, total=incident.total)}"
+        return self._payload("cleared", title, incident, cleared=incident.subjects)
+
+    def test(self) -> bytes:
+        """Write a test notification."""
+        title = f"Test of the notification rule {self._rule.definition.name}"
+        return self._payload("test", title, Incident(self._services.now_ms(), 0, 0))
+
+    def _title(self, count: int, more: str, examples: Sequence[NotificationExample]) -> str:
+        names = list(dict.fromkeys(each.name for each in examples))
+        is_partial = len(names) > 3 or sum(each.count for each in examples) < count
+        listed = f": {', '.join(names[:3])}{', …' * is_partial}" if names else ""
+        return f"{count:,} {more}{_WORDS[self._kind][count != 1]}{listed}"
+
+    def _death(self, example: Example) -> NotificationExample:
+        execution_id = encode_execution_id(str(example.id), example.nominal_ms)
+        view = NotificationExample(
+            name=example.name or f"a job in queue {example.queue}",
+            id=execution_id,
+            queue=example.queue,
+            error_type=example.error_type,
+            count=example.count,
+            url=self._url("executions", execution_id),
+        )
+        execution = self._services.state.execution(example.id, example.nominal_ms)
+        if execution is None:  # purged, or only in the archive
+            return view
+        message, output = latest_error(execution)
+        return replace(
+            view,
+            task=execution.job.options.task,
+            arguments=_arguments(execution),
+            message=message,
+            output=output if self._rule.definition.include_output else "",
+        )
+
+    def _workflow(self, example: Example) -> NotificationExample:
+        workflow_id = encode_workflow_id(example.id)
+        view = NotificationExample(
+            name=example.name or workflow_id,
+            id=workflow_id,
+            count=example.count,
+            url=self._url("workflows", workflow_id),
+        )
+        workflow = self._services.state.workflows.get(example.id)
+        for subgraph in workflow.subgraphs.values() if workflow else ():
+            if (place := subgraph.states.find(DEAD)) >= 0 and (end := subgraph.ends[place]):
+                job = subgraph.graph.steps[place].job
+                error_type, _, message = (end.error or end.reason).partition(": ")
+                # A step may also receive what an earlier one was given.
+                if any(has_sensitive(step.job.payload) for step in subgraph.graph.steps):
+                    error_type, message = error_type if message else "", WITHHELD
+                return replace(
+                    view,
+                    queue=job.queue,
+                    task=(job.options or NO_OPTIONS).task,
+                    error_type=error_type[:_MAX_MESSAGE],
+                    message=_shortened(f"step {subgraph.name_of(place)}: {message}"),
+                )
+        return view
+
+    def _url(self, section: str, name: str = "") -> str:
+        base = self._rule.definition.ui_url or self._services.me.http_url + UI_PATH
+        return f"{base.rstrip('/')}/#/{section}{name and '/'}{quote(name, safe='')}"
+
+    def _payload(
+        self,
+        status: messages.NotificationStatus,
+        title: str,
+        incident: Incident,
+        count: int = 0,
+        examples: Sequence[NotificationExample] = (),
+        cleared: Sequence[str] = (),
+        url: str = "",
+    ) -> bytes:
+        services, definition = self._services, self._rule.definition
+        notification = Notification(
+            id=f"{definition.name}.{status}.{services.applied_index}.{services.now_ms()}",
+            rule=definition.name,
+            cluster=services.settings.name,
+            condition=self._kind,
+            status=status,
+            title=title,
+            count=count,
+            total=incident.total,
+            since=render_timestamp(incident.since_ms),
+            examples=tuple(examples),
+            cleared=tuple(cleared),
+            url=url or self._url(_SECTIONS[self._kind]),
+        )
+        task = (definition.job.options or NO_OPTIONS).task
+        args: dict[str, Any] = msgspec.msgpack.decode(definition.job.payload)
+        headers = {notifications.NOTIFICATION_HEADER: definition.name}
+        while True:
+            args["notification"] = notification
+            call = {"task": task, "args": args, "headers": headers}
+            payload = msgspec.msgpack.encode(call if task else args)
+            if len(payload) <= _MAX_PAYLOAD_BYTES or not notification.examples:
+                return payload
+            notification = replace(notification, examples=notification.examples[:-1])

@@ -1,0 +1,120 @@
+"""Finds the executions that a bulk action matches, a page at a time, with the matcher of search.
+
+Unfinished executions come oldest first, so that a move keeps their order. Dead letters come newest
+first, from memory and then from the archive.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from timeball.client.errors import Unavailable
+from timeball.cluster.history.children import handled_among
+from timeball.cluster.history.dead_pages import Letter, dead_page
+from timeball.cluster.history.memory import ContentTest, matches_filter
+from timeball.cluster.history.replays import MAX_ARCHIVED
+from timeball.cluster.history.search_text import parse_filter, parse_search
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import QueueScope, ScopedCall
+from timeball.cluster.state.bulk import obstacles
+from timeball.cluster.state.queries import DeadFilter
+from timeball.cluster.state.schema.bulk import RETRY, BulkRequest
+from timeball.cluster.wire.ids import has_state
+from timeball.cluster.wire.query import PagePosition, parse_time_range
+
+PAGE: Final = 250
+"""Records that one page examines."""
+
+
+class Matches(NamedTuple):
+    """The matches of one page, and where the next one starts; None at the end."""
+
+    found: list[Letter]
+    next_after: PagePosition | None
+
+
+class Selection:
+    """The executions that match a request, among those that its API key may see."""
+
+    def __init__(self, services: Services, request: BulkRequest, before: int) -> None:
+        """Only what the log had numbered below `before` matches."""
+        self.request = request
+        self._before = before
+        self._machine = services.state
+        conditions: dict[str, str] = msgspec.json.decode(request.filter)
+        query, content = parse_search(conditions)
+        self.call = ScopedCall(services, QueueScope(request.scope) if request.scope else None)
+        self._state = conditions.get("state", "dead" if request.kind == RETRY else "unfinished")
+        self._wanted = parse_filter(self.call, query, self._state, content)
+        self._has_content = ContentTest(self.call, self._wanted)
+        self._created = parse_time_range(query, "created")
+        self._due = parse_time_range(query, "due")
+
+    async def page(self, after: PagePosition) -> Matches:
+        """Examine the next records. Raises Unavailable while the archive may lack some."""
+        await self.call.services.time_slice.wait_for_turn()
+        if self.request.kind == RETRY:
+            return await self._dead_page(after)
+        job_id, nominal_ms = after or (0, 0)
+        page = self._machine.list_unfinished((job_id, nominal_ms), self._before, PAGE)
+        found = [
+            Letter(one, (one.job.id, one.nominal_ms))
+            for one in page.items
+            if one.sequence < self._before
+            and (self._state == "unfinished" or has_state(one, self._state))
+        ]
+        return Matches(await self._matching(found), page.next_after)
+
+    async def _dead_page(self, after: PagePosition) -> Matches:
+        wanted, call = self._wanted, self.call
+        narrowed = DeadFilter(
+            queue=wanted.queue,
+            task=wanted.task,
+            job=wanted.job,
+            error_type=wanted.error_type,
+            died_after_ms=wanted.from_ms,
+            died_before_ms=wanted.before_ms,
+            visible=call.visible,
+        )
+        complete = call.services.archive.status().has_all_dead_letters
+        page = await dead_page(call, narrowed, after or None, PAGE, MAX_ARCHIVED if complete else 0)
+        next_after, history = page.next_after, page.history
+        was_read = complete and (len(after) == 3 or history is None or history.state != "degraded")
+        if next_after is None and history is not None and history.state != "off" and not was_read:
+            if not page.letters:
+                raise Unavailable(f"older dead letters are in the archive, but {history.detail}")
+            next_after = page.letters[-1].position
+        found = [one for one in page.letters if one.execution.token < self._before]
+        found = await self._matching(found)
+        handled = await handled_among(call, [one.execution for one in found])
+        return Matches(
+            [one._replace(handled=one.execution in handled) for one in found], next_after
+        )
+
+    async def _matching(self, candidates: list[Letter]) -> list[Letter]:
+        time_slice, found = self.call.services.time_slice, []
+        for candidate in candidates:
+            if self._wanted.content and time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
+            execution = candidate.execution
+            if (
+                matches_filter(self.call, self._wanted, execution)
+                and self._created.holds(execution.job.created_ms)
+                and self._due.holds(execution.due_ms)
+                and self._has_content(execution)
+            ):
+                found.append(candidate)
+        return found
+
+    def obstacle(self, match: Letter, now_ms: int) -> str:
+        """Return why the action would leave a match alone; "" if it would not."""
+        if match.archived is not None and match.archived.step is not None:
+            return obstacles.WORKFLOW_STEP
+        if match.handled:
+            return obstacles.HANDLED
+        machine = self._machine
+        return obstacles.obstacle(
+            self.request, match.execution, now_ms, machine.workflows, machine.keys
+        )

@@ -1,0 +1,105 @@
+"""Finds children by what their parents have made of them, in memory and in the archive.
+
+A child whose failure its parent has handled must not run again: the parent has gone on without it,
+and has perhaps undone its other steps. The children of a parent that has ended go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+
+from timeball.client.errors import Unavailable
+from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.lookups import may_see
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.durable import CheckpointStatus
+
+_Identity = tuple[int, int]
+
+
+async def handled_among(
+    call: ScopedCall, letters: Iterable[Execution], *, use_archive: bool = True
+) -> set[Execution]:
+    """Return the dead children whose failure an ancestor has handled, or is about to handle."""
+    handled: set[Execution] = set()
+    open_questions = [(letter, letter) for letter in letters]  # each with its dead ancestor
+    while open_questions:
+        by_parent: dict[_Identity, list[tuple[Execution, Execution]]] = {}
+        for letter, dead in open_questions:
+            if dead.table is not None and (link := dead.table.parent) is not None:
+                by_parent.setdefault((link.job, link.nominal_ms), []).append((letter, dead))
+        open_questions = []
+        async for identity, parent in _find(call, list(by_parent), use_archive):
+            for letter, dead in by_parent[identity]:
+                verdict = _has_handled(parent, dead)
+                if verdict:
+                    handled.add(letter)
+                elif verdict is None and parent is not None:
+                    open_questions.append((letter, parent))
+        if open_questions:
+            await call.services.time_slice.wait_for_turn()
+    return handled
+
+
+def _has_handled(parent: Execution | None, child: Execution) -> bool | None:
+    """Return None if the parent has died without handling it, so that its own parent decides."""
+    assert child.table is not None
+    assert child.table.parent is not None
+    name, table = child.table.parent.checkpoint, None if parent is None else parent.table
+    stored = None if table is None else table.checkpoints.get(name)
+    if (
+        parent is None
+        or table is None
+        or stored is None
+        or (stored.child or (0,))[0] != child.job.id
+    ):
+        return child.table.failure_reported  # the parent is gone, or has dropped the call
+    has_failed = stored.status is CheckpointStatus.FAILED
+    if parent.state is not ExecutionState.DEAD:
+        return has_failed
+    return True if has_failed and name not in table.recent_failures else None
+
+
+async def _find(
+    call: ScopedCall, named: list[_Identity], use_archive: bool
+) -> AsyncIterator[tuple[_Identity, Execution | None]]:
+    """Yield each execution, or None for one that cannot be read."""
+    missing: dict[_Identity, None] = {}
+    for identity in named:
+        if (execution := call.services.state.execution(*identity)) is None:
+            missing[identity] = None
+        else:
+            yield identity, execution
+    if missing and use_archive and call.services.archive.status().state != "off":
+        with suppress(Unavailable):
+            async for identity, archived in read_archived(call, list(missing)):
+                del missing[identity]
+                yield identity, None if archived is None else archived.execution
+    for identity in missing:
+        yield identity, None
+
+
+async def unfinished_children(call: ScopedCall, executions: Iterable[Execution]) -> list[int]:
+    """Return the job ids of the visible descendants that go on although these have ended."""
+    state, found = call.services.state, []
+    ended = [one for one in executions if one.state in TERMINAL]
+    while ended:
+        calls = [one for each in ended if each.table for one in each.table.checkpoints.values()]
+        ended, gone = [], []
+        for stored in calls:
+            if stored.child is None:
+                continue
+            if (job := call.job(stored.child[0])) is None:
+                gone += [stored.child] if stored.status is CheckpointStatus.FAILED else []
+            elif (child := state.executions_of(job)[0]).state in TERMINAL:
+                ended.append(child)
+            elif not child.cancel_requested:
+                found.append(job.id)
+        async for _, dead in _find(call, gone, True):
+            if dead is not None and may_see(call, dead.job) and dead.table and dead.table.children:
+                ended.append(dead)
+        await call.services.time_slice.wait_for_turn()
+    return found

@@ -1,0 +1,292 @@
+"""Builds the records with which dead letters in the archive are replayed.
+
+A durable task resumes only if its table is at hand. So a replay carries the dead children that have
+left memory, and the retry of a workflow carries its dead steps.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client.errors import Conflict, Unavailable
+from timeball.cluster.archive.interface import Archived
+from timeball.cluster.history.lookups import required
+from timeball.cluster.raft.errors import ConsensusError
+from timeball.cluster.services.node import Services
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.apply.durable.endings import call_outcome
+from timeball.cluster.state.archived_letters import MAX_PARTS, PART_BYTES, staging
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
+from timeball.cluster.state.model.workflows import DEAD, Workflow, workflow_id_of
+from timeball.cluster.state.schema import durable, feature_levels
+from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.durable import CheckpointStatus
+from timeball.cluster.state.schema.operations import StageLetter
+from timeball.cluster.state.snapshot.dead_letter import Family, Related, encode_letter
+from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
+
+_log = logging.getLogger(__name__)
+
+_MAX_BYTES: Final = MAX_PARTS * PART_BYTES
+_MAX_WARNINGS: Final = 10
+_NOT_RESUMED: Final = (
+    durable.CHILD_CANCELLED,
+    durable.CHILD_EXPIRED,
+    durable.CHILD_RESULT_TOO_LARGE,
+)
+
+
+@asynccontextmanager
+async def exclusive_letters(services: Services) -> AsyncIterator[None]:
+    """Hold the lock for replays and purges. Then discard a staged record that was not used."""
+    async with services.dead_letter_lock:
+        try:
+            yield
+        finally:
+            if services.state.has_staged_letter:
+                with suppress(ConsensusError):  # the next holder or the next term discards it
+                    await services.propose(StageLetter(0, b""))
+
+
+async def record_of(
+    call: ScopedCall, dead: Execution, archived: Archived | None
+) -> tuple[bytes, int]:
+    """Return what `ReplayArchived` carries for a letter, and the size of the letter's record.
+
+    A record that exceeds `PART_BYTES` may be staged, so it must be the last of its operation.
+    """
+    services, job, ended = call.services, dead.job, None
+    record, table = b"", dead.table
+    if archived is not None:
+        if job.recurrence is not None and services.state.job(job.id) is None:
+            ended = await required(services.archive.job(job.id)) or job
+        record, table = await _encoded(call, archived, ended)
+    if (run := services.state.workflows.get(workflow_id_of(dead))) is not None:
+        related = await _steps_of(call, run)
+    elif table is None:
+        return record, len(record)
+    else:
+        in_memory = services.state.execution(job.id, dead.nominal_ms)
+        related = await children_of(call, in_memory.table if in_memory else table)
+    if related:
+        record = msgspec.msgpack.encode(Family(record, related))
+    is_durable = related or table is not None
+    return await _staged(call, record) if is_durable else record, len(record)
+
+
+async def children_of(call: ScopedCall, table: Table | None) -> list[Related]:
+    """Find the descendants that a replay resumes. Add a warning to `call` for one that is gone."""
+    return await _related(call, _failed_children(call, table))
+
+
+async def family_of(call: ScopedCall, workflow: Workflow) -> bytes:
+    """Return what `RetryWorkflow` carries for the durable steps that it resumes."""
+    related = await _steps_of(call, workflow)
+    return await _staged(call, msgspec.msgpack.encode(Family(b"", related))) if related else b""
+
+
+async def may_replay_run(call: ScopedCall, dead: Execution) -> bool:
+    """Return False for a schedule's run whose replay could lose checkpoints. Warn through `call`.
+
+    A replayed run starts in a later entry, and below feature level 10, retention may remove its
+    dead steps until then. A retry of its workflow has no such gap.
+    """
+    state, workflow_id = call.services.state, workflow_id_of(dead)
+    if not workflow_id:
+        return True
+    execution_id = encode_execution_id(str(dead.job.id), dead.nominal_ms)
+    workflow = f"workflow {encode_workflow_id(workflow_id)}"
+    if (run := state.workflows.get(workflow_id)) is None:
+        add_warning(
+            call, f"{workflow} of {execution_id} has left memory, so all its steps run again"
+        )
+    elif state.level < feature_levels.WAITING_RUNS and (related := await _steps_of(call, run)):
+        if _is_near_retention(state, related):
+            add_warning(
+                call,
+                f"{execution_id} was not replayed, because memory is so full that its steps could"
+                f" lose their checkpoints before it starts: retry {workflow} instead",
+            )
+            return False
+        if _must_wait(state, dead):
+            add_warning(
+                call,
+                f"{execution_id} waits for another run of its schedule: if its dead steps leave"
+                " memory meanwhile (see `keep_dead`), they run again without their checkpoints",
+            )
+    return True
+
+
+def _is_near_retention(state: StateMachine, related: list[Related]) -> bool:
+    """Whether the dead letters in memory, with these, exceed half of one of their limits."""
+    settings, memory = state.settings, state.memory
+    archived = [one.record for one in related if one.record]
+    size = sum(map(len, archived))
+    return (
+        2 * (len(state.dead) + len(archived)) > settings.keep_dead
+        or 2 * (memory.dead + size) > settings.keep_dead_bytes
+        or memory.used + size > memory.retention_limit
+    )
+
+
+def _must_wait(state: StateMachine, dead: Execution) -> bool:
+    """Whether another run of its schedule has begun, and may not overlap with it."""
+    job = state.job(dead.job.id)
+    recurrence = None if job is None else job.recurrence
+    if recurrence is None or recurrence.timetable.overlap == ALLOW:
+        return False
+    return any(one.token for one in recurrence.live.values())
+
+
+def add_warning(call: ScopedCall, warning: str) -> None:
+    """Log a warning about a replay, and add it to the response."""
+    if len(call.warnings) < _MAX_WARNINGS and warning not in call.warnings:
+        call.warnings += (warning,)
+        _log.warning("replay: %s", warning)
+
+
+async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
+    has_level = call.services.state.level >= feature_levels.DURABLE_TASKS
+    if not (has_level and workflow.finished_ms and workflow.counts[DEAD]):
+        return []
+    steps = [
+        (end.job, end.nominal_ms)
+        for subgraph in workflow.subgraphs.values()
+        for place, end in enumerate(subgraph.ends)
+        if end is not None
+        and subgraph.states[place] == DEAD
+        # After a failed parent, a step gets new input and is a new job.
+        and not any(map(subgraph.has_failed, subgraph.graph.steps[place].after))
+    ]
+    return await _related(call, steps)
+
+
+async def _staged(call: ScopedCall, record: bytes) -> bytes:
+    if len(record) <= PART_BYTES:
+        return record
+    _require_fitting(len(record))
+    parts, reference = staging(record)
+    for part in parts:
+        await call.services.propose(part)
+    return reference
+
+
+def _require_fitting(size: int) -> None:
+    if size > _MAX_BYTES:
+        raise Conflict(
+            f"the dead children or steps that would resume have left memory and exceed"
+            f" {_MAX_BYTES >> 20} MiB: first replay some of the children, or purge some of the"
+            " steps, which then start from the top"
+        )
+
+
+def _failed_children(call: ScopedCall, table: Table | None) -> list[tuple[int, int]]:
+    """Return the children that a replay tries again, except those that it always creates again."""
+    if table is None:
+        return []
+    children = []
+    for name in table.recent_failures:
+        child, error = table.checkpoints[name].child, table.checkpoints[name].error
+        if child is not None and not call.may_see_relative(table, child[0]):
+            add_warning(
+                call, f"call {name!r} stays failed: this API key may not use its child's queue"
+            )
+        elif child is not None and not (error and error.error_type in _NOT_RESUMED):
+            children.append(child)
+    return children
+
+
+async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Related]:
+    """Find the durable ones of these children or steps, and in turn their failed children."""
+    state, size = call.services.state, 0
+    related: list[Related] = []
+    while named:
+        jobs = [(one, state.job(one[0])) for one in named]
+        named = []
+        for execution in [one for _, job in jobs if job for one in state.executions_of(job)]:
+            if execution.table is not None:
+                related.append(Related(execution.job.id, execution.nominal_ms))
+            if execution.state is ExecutionState.DEAD:
+                named += _failed_children(call, execution.table)
+        async for identity, archived in read_archived(
+            call, [one for one, job in jobs if job is None]
+        ):
+            _check(call, identity, archived)
+            if archived is None or (table := archived.execution.table) is None:
+                continue
+            if archived.execution.state is ExecutionState.DEAD:
+                record, table = await _encoded(call, archived, None)
+                related.append(Related(*identity, record))
+                named += _failed_children(call, table)
+                size += len(record)
+            elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
+                related.append(Related(*identity, result=(table.parent, archived.execution.result)))
+                size += len(archived.execution.result)
+            _require_fitting(size)
+    return related
+
+
+async def read_archived(
+    call: ScopedCall, named: list[tuple[int, int]]
+) -> AsyncIterator[tuple[tuple[int, int], Archived | None]]:
+    """Read executions page by page, because each read waits for the archive's next write."""
+    while named:
+        page = await required(call.services.archive.executions(named))
+        for pair in zip(named, page, strict=False):
+            yield pair
+        named = named[len(page) :]
+
+
+def _check(call: ScopedCall, identity: tuple[int, int], archived: Archived | None) -> None:
+    """Warn of a child or a step that is gone, and refuse one whose record may be out of date."""
+    if archived is not None and archived.execution.table is None:
+        return
+    execution_id = encode_execution_id(str(identity[0]), identity[1])
+    if archived is None:
+        gone = f"{execution_id} is no longer stored"
+        add_warning(call, f"{gone}: it runs as a new job, without any checkpoints")
+    elif not (status := call.services.archive.status()).has_all_dead_letters:
+        detail = f"{execution_id} cannot resume from an incomplete history: {status.detail}"
+        raise Unavailable(detail)
+
+
+async def _encoded(
+    call: ScopedCall, archived: Archived, ended: Job | None
+) -> tuple[bytes, Table | None]:
+    """Return a letter's record, and the table in it."""
+    record, table = await _with_ended_calls(call, archived)
+    return encode_letter(record, archived.execution, ended), table
+
+
+async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRecord, Table | None]:
+    """Add the outcomes of the children that ended after the letter was archived.
+
+    The state machine does this for the children that are still in memory.
+    """
+    record, services = archived.record, call.services
+    stored = archived.execution.table
+    if stored is None or not stored.children:
+        return record, stored
+    table = Table.from_record(stored.stored())
+    calls = {
+        identity: name
+        for name, job_id in stored.children.items()
+        if (identity := table.checkpoints[name].child) and services.state.job(job_id) is None
+    }
+    async for identity, child in read_archived(call, list(calls)):
+        if child is not None:
+            name = calls[identity]
+            table.note_end(identity[0], child.execution.job.queue)
+            outcome = call_outcome(table, name, child.execution, has_memory=True)
+            table.put(replace(outcome, finished_ms=child.execution.finished_ms))
+            if outcome.status is CheckpointStatus.FAILED:
+                table.recent_failures.append(name)
+    return replace(record, execution=replace(record.execution, table=table.stored())), table

@@ -1,0 +1,268 @@
+"""Searches the executions in memory, a time slice at a time.
+
+That is where unfinished executions are, and the only source on a node without an archive.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.rows import workflow_label
+from timeball.cluster.derived import SEARCH
+from timeball.cluster.search.pending import content_of, cost_of
+from timeball.cluster.search.terms import Matcher, Query, Term
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.state.model.events import error_type_of
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.queries import MAX_SCANNED, is_visible
+from timeball.cluster.wire.ids import has_state
+from timeball.cluster.wire.query import PagePosition
+
+_CHUNK: Final = 250
+"""Executions between two checks of the clock."""
+MAX_INDEXED: Final = 250_000
+"""How much one request adds to the index of unfinished jobs, by `pending.cost_of`."""
+MAX_MATCHED: Final = 50_000
+"""How much content one request compares, in the same unit."""
+
+Found = tuple[list[Execution], PagePosition | None]
+"""A page, and the position at which the next one starts."""
+
+
+async def in_chunks(
+    call: ScopedCall, executions: Iterable[Execution]
+) -> AsyncIterator[list[Execution]]:
+    """Yield executions in small lists, and let other work run in between.
+
+    The iterable must tolerate changes of the state, and the executions may have changed.
+    """
+    time_slice, rest = call.services.time_slice, iter(executions)
+    await time_slice.begin()
+    while chunk := list(islice(rest, _CHUNK)):
+        yield chunk
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+
+
+def by_finish(execution: Execution) -> PagePosition:
+    """The sort key of finished executions."""
+    return execution.finished_ms, execution.job.id, execution.nominal_ms
+
+
+def by_job(execution: Execution) -> PagePosition:
+    """The sort key of unfinished executions."""
+    return execution.job.id, execution.nominal_ms
+
+
+async def search_finished(
+    call: ScopedCall, wanted: Filter, after: PagePosition | None, limit: int
+) -> Found:
+    """Search the finished executions that retention has kept."""
+
+    def admits(execution: Execution) -> bool:
+        return (
+            execution.state in (wanted.states or TERMINAL)
+            and wanted.from_ms <= execution.finished_ms < wanted.before_ms
+            and matches_filter(call, wanted, execution)
+        )
+
+    candidates = call.services.state.finished_executions()
+    return await _newest(call, wanted, candidates, admits, by_finish, after, limit)
+
+
+async def search_unfinished(
+    call: ScopedCall, wanted: Filter, state: str, after: PagePosition | None, limit: int
+) -> Found:
+    """Search the executions in one unfinished state, or in any if `state` is "unfinished"."""
+    machine = call.services.state
+
+    def admits(execution: Execution) -> bool:
+        return (
+            execution.state not in TERMINAL
+            and (state == "unfinished" or has_state(execution, state))
+            and matches_filter(call, wanted, execution)
+        )
+
+    counts = machine.queues.get(wanted.queue or "")
+    if wanted.queue is not None and (counts is None or not counts.scheduled + counts.leased):
+        return [], None
+    if wanted.job is not None:
+        job = machine.job(wanted.job)
+        candidates = [] if job is None else list(machine.executions_of(job))
+    elif (jobs := await _indexed_jobs(call, wanted)) is not None:
+        return await _first_matches(call, wanted, _executions_of(call, jobs, after), admits, limit)
+    elif state in ("leased", "running"):
+        candidates = list(machine.leased.values())
+    elif state == "retry" and len(machine.retrying) <= MAX_SCANNED:
+        candidates = list(machine.retrying)
+    elif wanted.content:
+        return await _first_matches(call, wanted, _all_executions(call, after), admits, limit)
+    else:
+        return await _scan_jobs(call, wanted, admits, after, limit)
+    return await _newest(call, wanted, candidates, admits, by_job, after, limit)
+
+
+async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
+    """Return the unfinished jobs that may match; None if the index cannot tell, or not yet."""
+    labels = [wanted.tag, wanted.idempotency_key]
+    terms = [Term(values=(one.lower(),)) for one in labels if one is not None]
+    query: Query = tuple((*one, *terms) for one in wanted.content or [()])
+    index, time_slice, spent = call.services.pending_index, call.services.time_slice, 0
+    if index is None or not query[0]:
+        return None
+    await time_slice.begin()
+    try:
+        for cost in index.update():
+            spent += cost
+            if spent > MAX_INDEXED:
+                break
+            if time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
+        return index.candidates(query)
+    except Exception as error:  # noqa: BLE001 — a scan gives the same result
+        call.services.views.failed(SEARCH, error, index.clear)
+        return None
+
+
+def _executions_of(
+    call: ScopedCall, jobs: set[int], after: PagePosition | None
+) -> Iterator[Execution]:
+    state = call.services.state
+    for job_id in sorted(jobs, reverse=True):
+        if (job := state.job(job_id)) is not None:
+            for execution in reversed(state.executions_of(job)):
+                if after is None or by_job(execution) < after:
+                    yield execution
+
+
+def _all_executions(call: ScopedCall, after: PagePosition | None) -> Iterator[Execution]:
+    position = None if after is None else (after[0], after[1])
+    while True:
+        page = call.services.state.list_executions(after=position, limit=_CHUNK)
+        yield from page.items
+        if (position := page.next_after) is None:
+            return
+
+
+async def _first_matches(
+    call: ScopedCall,
+    wanted: Filter,
+    candidates: Iterable[Execution],
+    admits: Callable[[Execution], bool],
+    limit: int,
+) -> Found:
+    """Test executions that come in the order of the list, until the page or the work is done."""
+    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
+    found: list[Execution] = []
+    last: PagePosition | None = None
+    await time_slice.begin()
+    for count, execution in enumerate(candidates):
+        if len(found) == limit or count + matches.spent > MAX_MATCHED:
+            return found, last
+        last = by_job(execution)
+        if admits(execution) and matches(execution):
+            found.append(execution)
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return found, None
+
+
+class ContentTest:
+    """Tests the content of executions, and counts the work."""
+
+    def __init__(self, call: ScopedCall, wanted: Filter) -> None:
+        self._state = call.services.state
+        self._matcher = Matcher(wanted.content) if wanted.content else None
+        self.spent = 0
+
+    def __call__(self, execution: Execution) -> bool:
+        if self._matcher is None:
+            return True
+        content = content_of(self._state, execution)
+        self.spent += cost_of(content)
+        return self._matcher.matches(content)
+
+
+async def _scan_jobs(
+    call: ScopedCall,
+    wanted: Filter,
+    admits: Callable[[Execution], bool],
+    after: PagePosition | None,
+    limit: int,
+) -> Found:
+    """Walk the jobs from the newest. The page may end early, after a bounded number of them."""
+    time_slice = call.services.time_slice
+    position = None if after is None else (after[0], after[1])
+    found: list[Execution] = []
+    budget = 3 * MAX_SCANNED
+    await time_slice.begin()
+    while budget > 0:
+        page = call.services.state.list_executions(
+            after=position,
+            limit=_CHUNK,
+            queue=wanted.queue,
+            tag=wanted.tag,
+            visible=call.visible,
+        )
+        found += filter(admits, page.items)
+        position = page.next_after
+        if len(found) > limit:
+            return found[:limit], by_job(found[limit - 1])
+        if position is None or len(found) == limit:
+            break
+        budget -= _CHUNK if len(page.items) == _CHUNK else MAX_SCANNED
+        if time_slice.clock() >= time_slice.ends_s:
+            await time_slice.yield_now()
+    return found, position
+
+
+async def _newest(
+    call: ScopedCall,
+    wanted: Filter,
+    candidates: Iterable[Execution],
+    admits: Callable[[Execution], bool],
+    key: Callable[[Execution], PagePosition],
+    after: PagePosition | None,
+    limit: int,
+) -> Found:
+    """Return the `limit` admitted executions with the highest keys below `after`."""
+    highest: list[tuple[PagePosition, int, Execution]] = []
+    time_slice, matches = call.services.time_slice, ContentTest(call, wanted)
+    async for chunk in in_chunks(call, candidates):
+        for execution in filter(admits, chunk):
+            position = key(execution)
+            if wanted.content and time_slice.clock() >= time_slice.ends_s:
+                await time_slice.yield_now()
+            if (after is None or position < after) and matches(execution):
+                heapq.heappush(highest, (position, id(execution), execution))
+                if len(highest) > limit + 1:
+                    heapq.heappop(highest)
+    highest.sort(reverse=True)
+    found = [execution for _, _, execution in highest[:limit] if admits(execution)]
+    return found, highest[limit - 1][0] if len(highest) > limit else None
+
+
+def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bool:
+    """Test every condition except the content, the state and the time of finishing."""
+    job = execution.job
+    return (
+        wanted.queue in (None, job.queue)
+        and wanted.task in (None, job.options.task)
+        and wanted.job in (None, job.id)
+        and wanted.idempotency_key in (None, job.idempotency_key)
+        and (wanted.tag is None or wanted.tag in job.options.tags)
+        and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
+        and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
+        and (wanted.label is None or wanted.label == _label_of(call, execution))
+        and (call.scope is None or is_visible(job, call.scope.allows))
+    )
+
+
+def _label_of(call: ScopedCall, execution: Execution) -> str:
+    step = call.services.state.workflows.steps_by_job.get(execution.job.id)
+    return "" if step is None else workflow_label(step[0].workflow.id)

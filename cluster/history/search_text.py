@@ -1,0 +1,244 @@
+"""Parses the text of a search into filters and terms. Every client sends it as it was typed.
+
+order=1042  customer.name="Jane Doe"     an argument
+task:charge  state:dead                  a filter
+1042  "connection refused"               an id, a value, a name, or words of an error
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple, get_args
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import SearchState
+from timeball.cluster.archive.queries import Filter
+from timeball.cluster.archive.rows import workflow_label
+from timeball.cluster.history.lookups import scope_of
+from timeball.cluster.search.terms import Place, Query, Term, text_of, words_of
+from timeball.cluster.services.scope import ScopedCall
+from timeball.cluster.wire.ids import (
+    EXECUTION_STATES,
+    decode_execution_id,
+    decode_job_id,
+    decode_workflow_id,
+    id_hint,
+)
+from timeball.cluster.wire.parameters import ERROR_TYPE, TASK_OR_EMPTY, parse_text, text_filter
+from timeball.cluster.wire.query import (
+    parse_job_filter,
+    parse_queue_filter,
+    parse_tag_filter,
+    parse_time_range,
+)
+
+MAX_TEXT: Final = 2_000
+MAX_TERMS: Final = 32
+Q: Final = text_filter(
+    "q",
+    0,
+    MAX_TEXT,
+    'A query, such as `order=1042 task:charge "connection refused"`. Every term must match.',
+)
+TEXT: Final = text_filter(
+    "text", 1, MAX_TEXT, "Ids, values, names or words of an error. It has no `field:` filters."
+)
+ARG: Final = text_filter(
+    "arg", 1, MAX_TEXT, 'Arguments, separated by spaces: `order=1042 customer.name="Jane Doe"`.'
+)
+PARTITION_KEY: Final = text_filter("partition_key", 1, 255, "Filter by the job's partition key.")
+CONCURRENCY_KEY: Final = text_filter(
+    "concurrency_key", 1, 255, "Filter by the job's concurrency key."
+)
+PARAMETERS: Final = (Q, TEXT, ARG, PARTITION_KEY, CONCURRENCY_KEY)
+
+_FILTERS: Final = frozenset(
+    {"queue", "task", "job", "workflow", "state", "tag", "worker", "error_type", "idempotency_key"}
+)
+"""The fields of a query that stand for the parameter of the same name."""
+_KEYS: Final[dict[str, Place]] = {
+    "key": "key",
+    "partition_key": "partition_key",
+    "concurrency_key": "concurrency_key",
+}
+_FIELDS: Final = "|".join(sorted({*_FILTERS, *_KEYS, "error", "id"}))
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+_TOKEN: Final = re.compile(
+    rf"(?:(?P<field>{_FIELDS}):(?=\S)|(?P<name>{_QUOTED}|[\w.$@-]++)=)?"
+    rf"(?P<value>{_QUOTED}(?=,?(?:\s|$))|(?(name)\S*|\S+)),?",
+    re.DOTALL,
+)
+_PAIR: Final = re.compile(
+    rf"{_QUOTED}|(?<!\S)(?P<name>[^\W\d][\w.-]*+)"
+    r"(?:(?P<sign>\s*+[:=]++\s*+)|\s++(?=\S*[\d@]|\"|\S+$))"
+    rf"#?(?P<value>{_QUOTED}|[\w-][^\s:=]*+)(?!\S)",
+    re.DOTALL,
+)
+"""A name and its value. After only a space, the value is quoted, last, or has a digit or `@`."""
+_DECIMAL: Final = re.compile(r"-?[0-9]{1,18}\.[0-9]{1,18}")
+WORKER: Final = text_filter("worker", 1, 128, "Only executions that this worker attempted.")
+IDEMPOTENCY_KEY: Final = text_filter(
+    "idempotency_key", 1, 255, "Filter by the job's idempotency key."
+)
+
+
+class _Token(NamedTuple):
+    field: str
+    name: str
+    value: str
+    text: str
+
+
+class Parsed(NamedTuple):
+    """The parameters of a search, with the filters in `q` among them, and its terms."""
+
+    parameters: dict[str, str]
+    content: Query
+
+
+def parse_search(query: dict[str, str]) -> Parsed:
+    """Parse `PARAMETERS`. Raises InvalidRequest."""
+    parameters, terms, loose = dict(query), [], []
+    for token in _tokens("q", parse_text(query, Q)):
+        if token.field in _FILTERS:
+            if parameters.setdefault(token.field, token.value) != token.value:
+                raise InvalidRequest.at("q", f"`{token.field}` is given two different values")
+        elif token.field:
+            terms.append(_field_term(token.field, token.value))
+        elif token.name:
+            terms.append(_argument_term(token))
+        else:
+            loose.append(token.value)
+    for token in _tokens("text", parse_text(query, TEXT)):
+        if token.name:  # an argument, or part of an error such as "status=500"
+            terms.append(replace(_argument_term(token), words=_words(token.text)))
+        else:
+            loose.append(token.text if token.field else token.value)
+    for token in _tokens("arg", parse_text(query, ARG)):
+        if not token.name:
+            raise InvalidRequest.at(
+                "arg",
+                f"expected name=value, got {token.text[:50]!r}; put a value that has spaces in"
+                " double quotes",
+            )
+        terms.append(_argument_term(token))
+    keys = {one.name: parse_text(query, one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
+    terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
+    if any(parameter.name in query for parameter in PARAMETERS):
+        parameters.setdefault("state", "any")
+    return Parsed(parameters, _alternatives(terms, loose))
+
+
+def suggest(text: str) -> str | None:
+    """Rewrite what looks like names and values in the syntax of `q`; None if nothing does."""
+    rewritten = _PAIR.sub(_as_term, text.strip())
+    return None if rewritten == text.strip() else rewritten
+
+
+def _as_term(pair: re.Match[str]) -> str:
+    name, value = pair["name"], pair["value"]
+    if name is None or (pair["sign"] == ":" and name in _FIELDS.split("|")):
+        return pair[0]
+    is_state = name == "state" and value in get_args(SearchState)
+    is_filter = is_state or name in _FILTERS - {"state", "job", "workflow"}
+    return f"{name}{':' if is_filter else '='}{value}"
+
+
+def _alternatives(terms: list[Term], loose: list[str]) -> Query:
+    """Several loose words match one by one, or as one value: `Jane Doe` needs no quotes."""
+    whole = (*terms, _loose_term(" ".join(loose))) if loose else tuple(terms)
+    worded = [_loose_term(text) for text in loose if words_of(text)]
+    if len(loose) > 1 and worded:
+        return whole, (*terms, *worded)
+    return (whole,) if whole else ()
+
+
+def _tokens(name: str, text: str | None) -> Iterator[_Token]:
+    for count, found in enumerate(_TOKEN.finditer(text or "")):
+        if count == MAX_TERMS:
+            raise InvalidRequest.at(name, f"more than {MAX_TERMS} terms: leave some out")
+        value = found["value"]
+        if found["name"] and found.end() < len(found.string):  # as copied from a summary
+            value = value.removesuffix(",")
+        yield _Token(found["field"] or "", _unquote(found["name"] or ""), _unquote(value), found[0])
+
+
+def _unquote(text: str) -> str:
+    return re.sub(r'\\(["\\])', r"\1", text[1:-1]) if re.fullmatch(_QUOTED, text, re.S) else text
+
+
+def _spellings(text: str) -> tuple[str, ...]:
+    number = text_of(float(text)) if _DECIMAL.fullmatch(text) else None
+    return (text.lower(),) if number in (None, text) else (text, str(number))
+
+
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(words_of(text)))[:MAX_TERMS]
+
+
+def _argument_term(token: _Token) -> Term:
+    return Term(values=_spellings(token.value), place="argument", path=token.name.lower())
+
+
+def _loose_term(text: str) -> Term:
+    return replace(_id_term(text), values=_spellings(text), words=_words(text))
+
+
+def _id_term(text: str) -> Term:
+    with suppress(ValueError):
+        return Term(job=decode_job_id(text))
+    with suppress(ValueError):
+        job, nominal_ms = decode_execution_id(text)
+        return Term(job=job, nominal_ms=nominal_ms)
+    return Term()
+
+
+def _field_term(field: str, value: str) -> Term:
+    if field in _KEYS:
+        return Term(values=(value.lower(),), place=_KEYS[field])
+    if field == "error":
+        if not words_of(value):
+            raise InvalidRequest.at("q", f"`error:` needs a word, got {value[:50]!r}")
+        return Term(words=_words(value))
+    if re.fullmatch(r"wf-[0-9]+", value):
+        return Term(values=(value,))
+    if not (term := _id_term(value)).job:
+        raise InvalidRequest.at(
+            "q",
+            f"`id:` needs the id of an execution, job or workflow, got {value[:50]!r};"
+            " for an argument, write id=…",
+        )
+    return term
+
+
+def parse_filter(call: ScopedCall, query: dict[str, str], state: str, content: Query) -> Filter:
+    """Parse the parameters of a search. Raises InvalidRequest."""
+    finished = parse_time_range(query, "finished")
+    return Filter(
+        queue=parse_queue_filter(query),
+        task=parse_text(query, TASK_OR_EMPTY),
+        job=parse_job_filter(query),
+        states=(EXECUTION_STATES[state],) if state in messages.ENDED else None,
+        tag=parse_tag_filter(query),
+        worker=parse_text(query, WORKER),
+        error_type=parse_text(query, ERROR_TYPE),
+        idempotency_key=parse_text(query, IDEMPOTENCY_KEY),
+        label=_parse_workflow(query),
+        content=content,
+        from_ms=finished.from_ms,
+        before_ms=finished.before_ms,
+        scope=scope_of(call),
+    )
+
+
+def _parse_workflow(query: dict[str, str]) -> str | None:
+    text = query.get("workflow")
+    if text is not None and decode_workflow_id(text) < 0:
+        detail = id_hint(text, f"expected an id such as wf-4096, got {text[:50]!r}")
+        raise InvalidRequest.at("workflow", detail)
+    return None if text is None else workflow_label(decode_workflow_id(text))

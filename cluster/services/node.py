@@ -1,0 +1,235 @@
+"""What requests and background work use of a Raft group and its node, passed as one value."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from timeball.client.errors import Conflict, NotFound, OutcomeUnknown
+from timeball.cluster.archive.interface import Archive
+from timeball.cluster.config import NodeSettings, Settings
+from timeball.cluster.derived import HEALTH, DerivedViews
+from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.event_log import EventLog
+from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.log_time import LogTime
+from timeball.cluster.raft.errors import OutcomeUnknown as ConsensusOutcomeUnknown
+from timeball.cluster.raft.errors import Overloaded
+from timeball.cluster.raft.interface import Replica
+from timeball.cluster.roster import Roster
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.time_slice import TimeSlice
+from timeball.cluster.schedule_health import Health, ScheduleJudge
+from timeball.cluster.search.pending import PendingIndex
+from timeball.cluster.services.completion_waiters import CancelWaiters, CompletionWaiters
+from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.records import Job
+from timeball.cluster.state.schema.declarations import MAX_DECLARATIONS
+from timeball.cluster.state.schema.operations import AnyOperation
+from timeball.cluster.upgrade import level_error
+from timeball.cluster.wire.ids import check_queue_name
+
+HOLD_S: Final = 120
+"""How long a declaration withstands superseded ones after its last confirmation."""
+
+Propose = Callable[[AnyOperation], Promise[Any]]
+MAX_TURN_WAIT_S: Final = 1.0
+PARTLY_APPLIED: Final = "part of the batch may have been applied: retry the whole request"
+
+
+class Holds:
+    """When a worker last confirmed each declaration in effect, by job name.
+
+    Only the leader knows this. A new leader treats every declaration as just confirmed.
+    """
+
+    def __init__(self) -> None:
+        self._term = -1
+        self._since_s = 0.0
+        self._confirmed_s: dict[str, float] = {}
+
+    def enter(self, term: int) -> None:
+        """Call this first in each request. It forgets what an earlier term saw."""
+        if term != self._term or len(self._confirmed_s) > 2 * MAX_DECLARATIONS:
+            self._term, self._since_s = term, _now_s()
+            self._confirmed_s.clear()
+
+    def confirm(self, name: str) -> None:
+        """Record that live code agrees with the declaration in effect."""
+        self._confirmed_s[name] = _now_s()
+
+    def is_held(self, name: str) -> bool:
+        """Whether code that agrees with the declaration in effect may still be running."""
+        return _now_s() - self._confirmed_s.get(name, self._since_s) < HOLD_S
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Services:
+    """The parts of a node that requests use."""
+
+    settings: Settings
+    me: NodeSettings
+    state: StateMachine
+    replica: Replica
+    roster: Roster
+    event_log: EventLog
+    """Recent events, for the event stream."""
+    completion_waiters: CompletionWaiters
+    """Requests that wait for an execution to end."""
+    dispatcher: Dispatcher
+    propose: Propose
+    """Submits one operation to the log. Awaiting the promise returns its result or raises."""
+    congested: Callable[[], bool]
+    """Whether proposals wait so long that new jobs should be rejected."""
+    serving: Callable[[], bool]
+    """Whether this node is the active leader."""
+    take_snapshot: Callable[[], int]
+    """Starts a snapshot of this node's state and returns the log index that it covers."""
+    ready: Callable[[], bool]
+    """Whether this node has caught up and reaches a majority."""
+    wall_clock_ms: Callable[[], int]
+    log_time: LogTime
+    scrape_metrics: Callable[[], Awaitable[bytes]]
+    """Renders the node's metrics in the Prometheus text format."""
+    openapi_document: bytes
+    """Built before the node serves, because building it would stall the event loop."""
+    ask_node: Callable[[str, Request], Awaitable[Response]] | None = None
+    """Sends a read to the node at a base URL. Raises Unavailable if there is no response."""
+    forward: Callable[[Request], Awaitable[Response]] | None = None
+    """Sends a write to the leader; see `Forwarder.forward`."""
+    catch_up: Callable[[], Awaitable[None]] | None = None
+    version: str = ""
+    core: str = ""
+    """The node's release, and whether its hot paths are compiled."""
+    archive: Archive = field(default_factory=Archive)
+    """Finished executions and statistics on this node's disk."""
+    pending_index: PendingIndex | None = None
+    """Finds unfinished jobs by their content. Without it, a search scans them."""
+    views: DerivedViews = field(default_factory=lambda: DerivedViews(time.monotonic))
+    """Receives the failures of what is only derived from the state."""
+    cancel_waiters: CancelWaiters = field(default_factory=CancelWaiters)
+    declaration_holds: Holds = field(default_factory=Holds)
+    """Which declarations of jobs in code live workers have confirmed."""
+    time_slice: TimeSlice = field(default_factory=TimeSlice)
+    """Shared by all requests that parse or render large batches."""
+    batch_turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(2))
+    """Batches of jobs that are parsed at a time. With two, a slow one does not hold up the rest."""
+    digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one state digest at a time: each open snapshot makes every change more expensive."""
+    dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
+    membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one change of the members or of the leader at a time."""
+
+    @property
+    def applied_index(self) -> int:
+        """The log index of the state that responses are based on."""
+        return self.replica.applied_index
+
+    def now_ms(self) -> int:
+        """Return the current time, but never less than log time, even if the clock steps back."""
+        return max(self.wall_clock_ms(), self.state.log_time_ms)
+
+    def schedule_health(self, job: Job) -> Health:
+        """Judge a recurring job by what this node knows now."""
+        dispatcher = self.dispatcher if self.serving() else None
+        try:
+            return ScheduleJudge(self.state, dispatcher, self.now_ms()).health_of(job)
+        except Exception as error:  # noqa: BLE001 — one schedule must not hide the others
+            self.views.failed(HEALTH, error)
+        return Health("blocked", f"Its health is unknown: see the log of node {self.me.name}", 0)
+
+    async def wait_until_caught_up(self) -> None:
+        """Wait until the state is no older than before a restart. Raises Unavailable."""
+        if self.catch_up is not None:
+            await self.catch_up()
+
+    async def confirm_current(self) -> None:
+        """Wait until the state includes every acknowledged write; raises like a strong read."""
+        await self.replica.read(0, strong=True)
+
+    def require_level(self, needed: int, feature: str) -> None:
+        """Raise Conflict if a member's release lacks a feature.
+
+        While the level may still rise, raise LevelTooLow, which makes the client retry.
+        """
+        if self.state.level < needed:
+            error = level_error(self.state, self.replica, needed, feature)
+            raise error if error.awaited else Conflict(str(error))
+
+    def require_capacity(self) -> None:
+        """Raise Overloaded while the node is congested. Call it before any work on new jobs.
+
+        Claims and reports never call it, because they are what relieves the congestion.
+        """
+        if self.congested():
+            raise Overloaded
+
+    async def admit_batch(self) -> None:
+        """Take one of `batch_turns`, which the caller releases. Raises Overloaded.
+
+        A batch counts towards congestion only once it is proposed. Without turns, any number that
+        arrive together would be admitted, and parsing them would delay claims and reports.
+        """
+        self.require_capacity()
+        clock = asyncio.get_running_loop().time
+        arrived_s = clock()
+        await self.batch_turns.acquire()
+        if self.congested() or clock() - arrived_s > MAX_TURN_WAIT_S:
+            self.batch_turns.release()
+            raise Overloaded
+
+    def require_queue(self, queue: str, prefix: str = "") -> None:
+        """Check that the cluster serves `queue`. Errors name the field `{prefix}queue`.
+
+        Raises InvalidRequest for an invalid name, and NotFound for one that the `queues` setting
+        leaves out.
+        """
+        check_queue_name(queue, prefix)
+        queues = self.settings.queues
+        if queues is not None and queue not in queues:
+            detail = (
+                f"queue {queue!r} is not in this cluster's `queues` setting: add it on all nodes"
+            )
+            raise NotFound.at(f"{prefix}queue", detail)
+
+    def require_known_queue(self, queue: str | None) -> None:
+        """Raise NotFound for a queue that is neither configured nor holds any job."""
+        state = self.state
+        if queue is None or queue in state.queues or queue in state.configured:
+            return
+        if queue not in (self.settings.queues or ()):
+            detail = f"no queue {queue!r}: a queue exists only while it holds jobs or has settings"
+            raise NotFound.at("queue", detail)
+
+
+async def all_results(proposed: Sequence[Promise[Any]]) -> list[Any]:
+    """Wait for the operations that one request was split into, and return their results in order.
+
+    If some failed and others may have been applied, the outcome of the whole request is unknown,
+    whatever each error says about its own part.
+    """
+    results: list[Any] = []
+    failures: list[Exception] = []
+    for promise in proposed:
+        try:
+            results.append(await promise.wait())
+        except Exception as error:  # noqa: BLE001 — raised below, when all parts have ended
+            failures.append(error)
+    if not failures:
+        return results
+    unknown = bool(results) or any(
+        isinstance(failure, ConsensusOutcomeUnknown | OutcomeUnknown) for failure in failures
+    )
+    if unknown and len(proposed) > 1:
+        raise OutcomeUnknown(PARTLY_APPLIED) from failures[0]
+    raise failures[0]

@@ -1,0 +1,142 @@
+"""The queues that an API key is limited to, and work that stays within them."""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from timeball.client import messages
+from timeball.client.errors import PermissionDenied
+from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.model.durable import Table
+from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.queries import QueuePredicate, is_visible
+from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.api_keys import in_scope
+from timeball.cluster.state.schema.durable import Checkpoint
+from timeball.cluster.state.schema.operations import AnyOperation, Scoped
+
+NO_JOB: Final = 0
+"""No job has this id, because ids derive from log indexes, which start at 1."""
+
+
+class QueueScope:
+    """The queues that a key is limited to: exact names, and prefixes that end in `*`."""
+
+    def __init__(self, patterns: Sequence[str]) -> None:
+        self.patterns = tuple(sorted(set(patterns)))
+        self.allows = in_scope(self.patterns)
+        """Whether a queue is in scope. Cluster-wide events have no queue, and are not."""
+        digest = blake2b(" ".join(self.patterns).encode(), digest_size=12).hexdigest()
+        self.request_id_prefix = f"{digest}:"
+        """Puts the key's request ids into a namespace of their own. It depends on the patterns
+        alone, so a retry is still recognised after the key was replaced by an equal one."""
+
+    def require(self, queue: str, prefix: str = "") -> None:
+        """Raise PermissionDenied unless the queue is in scope, whether or not it exists."""
+        if not self.allows(queue):
+            raise PermissionDenied(
+                f"{prefix}queue: this API key may not use queue {queue[:80]!r}; it is limited to"
+                f" {', '.join(self.patterns)}"
+            )
+
+    def confine(self, job: messages.NewJob, prefix: str, header_key: str = "") -> messages.NewJob:
+        """Check a new job's queue, and make its idempotency key local to that queue.
+
+        A cluster-wide idempotency key would reveal, or block, the jobs of other queues.
+        """
+        self.require(job.queue, prefix)
+        if not (job.idempotency_key or header_key):
+            return job
+        rule = replace(job.idempotency or messages.Idempotency(), scope="queue")
+        return replace(job, idempotency=rule)
+
+    def names_after(self, names: SortedNames, after: str, limit: int) -> Iterable[str]:
+        """Return names in scope, including the first `limit` of them that sort after `after`."""
+        for pattern in self.patterns:
+            stem = pattern.removesuffix("*")
+            wanted = limit if pattern.endswith("*") else 1
+            found = names.starting_at(stem, wanted) if stem > after else names.after(after, wanted)
+            yield from filter(self.allows, found)
+
+
+class ScopedCall:
+    """Work on behalf of an API key: a request, or a step of a bulk action.
+
+    It reaches jobs and queues through these methods, which hide everything outside the queues that
+    the key is limited to.
+    """
+
+    __slots__ = ("archived_steps", "scope", "services", "warnings")
+
+    def __init__(self, services: Services, scope: QueueScope | None) -> None:
+        self.services: Final = services
+        """The Raft group that does the work."""
+        self.scope: Final = scope
+        """None if the caller may use every queue."""
+        self.archived_steps: dict[int, tuple[int, str]] | None = None
+        """The workflow and step of each job that this call has read from the archive."""
+        self.warnings: tuple[str, ...] = ()
+        """What a replay has found that the caller should be told."""
+
+    @property
+    def visible(self) -> QueuePredicate | None:
+        """The filter to apply to lists; None if the caller may see every queue."""
+        return None if self.scope is None else self.scope.allows
+
+    def require_access(self, queue: str | None) -> None:
+        """Raise PermissionDenied if the request names a queue that the caller may not use."""
+        if self.scope is not None and queue is not None:
+            self.scope.require(queue)
+
+    def job(self, job_id: int) -> Job | None:
+        """Return a job, or None if it does not exist or is hidden from the caller."""
+        return self._unless_hidden(self.services.state.job(job_id))
+
+    def named_job(self, name: str) -> Job | None:
+        """Return the job with a name, or None if there is none or it is hidden from the caller."""
+        return self._unless_hidden(self.services.state.named(name))
+
+    def _unless_hidden(self, job: Job | None) -> Job | None:
+        if job is None or self.scope is None or is_visible(job, self.scope.allows):
+            return job
+        return None
+
+    def may_see_relative(self, table: Table, job_id: int) -> bool:
+        """Return whether the caller may see the parent or a child of the execution with `table`."""
+        if self.scope is None:
+            return True
+        job = self.services.state.job(job_id)
+        return self.scope.allows(table.last_queue(job_id) if job is None else job.queue)
+
+    def may_resume(self, execution: Execution, checkpoint: Checkpoint) -> bool:
+        """Return whether a worker gets a checkpoint. It gets the calls that it could have made."""
+        table = execution.table
+        if self.scope is None or checkpoint.child is None or table is None:
+            return True
+        job_id = checkpoint.child[0]
+        if job_id in table.queues:
+            return any(map(self.scope.allows, table.queues[job_id]))
+        job = self.services.state.job(job_id)  # a call from before feature level 9
+        return job is None or self.scope.allows(job.queue)
+
+    def propose(self, operation: AnyOperation) -> Promise[Any]:
+        """Propose an operation on existing jobs. Its effects stay within the caller's queues."""
+        if self.scope is not None and self.services.state.level >= feature_levels.SCOPED_OPERATIONS:
+            operation = Scoped(self.scope.patterns, operation)
+        return self.services.propose(operation)
+
+    def accessible_id(self, job_id: int) -> int:
+        """Return the job id to use in an operation: `NO_JOB` unless the caller can see the job.
+
+        The request then takes exactly the path of one for a job that does not exist. An id that
+        is unknown now is replaced too: it may be another queue's when the operation is applied.
+        """
+        return job_id if self.scope is None or self.job(job_id) is not None else NO_JOB

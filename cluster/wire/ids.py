@@ -1,0 +1,118 @@
+"""The ids of jobs, executions and workflows, and the names of queues and states.
+
+Ids are opaque strings to clients.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Final
+
+from mypy_extensions import i64
+
+from timeball.client import messages
+from timeball.client.errors import InvalidRequest
+from timeball.client.messages import NAME_RULE, QUEUE_NAME
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.model.workflows import ID_PREFIX
+
+MAX_DIGITS: Final = 16
+"""The longest number within an id."""
+_WORKFLOW: Final[str] = ID_PREFIX
+_ZERO: Final = 48
+_SHOWN: Final = 80
+_ROW_ID: Final = (
+    "an id that starts with 'outbox:' names a row in the application's database, which the cluster"
+    " does not know: get the cluster's id with `Outbox.created(id)`"
+)
+
+EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
+    state.name.lower(): state for state in ExecutionState
+} | {"retry": ExecutionState.SCHEDULED, "suspended": ExecutionState.SCHEDULED}
+EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
+    ExecutionState.SCHEDULED: "scheduled",
+    ExecutionState.LEASED: "leased",
+    ExecutionState.RUNNING: "running",
+    ExecutionState.SUCCEEDED: "succeeded",
+    ExecutionState.DEAD: "dead",
+    ExecutionState.CANCELLED: "cancelled",
+    ExecutionState.SKIPPED: "skipped",
+}
+
+
+def encode_execution_id(job_id: str, nominal_ms: int) -> str:
+    """Build an execution id from its job's id and its nominal time in epoch milliseconds."""
+    return f"{job_id}-{nominal_ms}"
+
+
+def decode_execution_id(text: str) -> tuple[int, int]:
+    """Parse an execution id as (job, nominal time). Raises ValueError if it is malformed."""
+    dash = text.find("-")
+    job, nominal_ms = _number(text, 0, dash), _number(text, dash + 1, len(text))
+    if job < 0 or nominal_ms < 0:
+        raise ValueError(f"not an execution id: {text[:_SHOWN]!r}")
+    return job, nominal_ms
+
+
+def decode_job_id(text: str) -> int:
+    """Parse a job id. Raises ValueError if it is malformed."""
+    job = _number(text, 0, len(text))
+    if job < 0:
+        raise ValueError(f"not a job id: {text[:_SHOWN]!r}")
+    return job
+
+
+def encode_workflow_id(workflow: int) -> str:
+    """Build a workflow id."""
+    return f"{_WORKFLOW}{workflow}"
+
+
+def decode_workflow_id(text: str) -> int:
+    """Parse a workflow id. A malformed one gives -1, which no workflow has."""
+    return _number(text, len(_WORKFLOW), len(text)) if text.startswith(_WORKFLOW) else -1
+
+
+def id_hint(text: str, otherwise: str) -> str:
+    """Return what to do about an id that matches nothing."""
+    return _ROW_ID if text.startswith("outbox:") else otherwise
+
+
+def _number(text: str, start: i64, end: i64) -> i64:
+    """Parse `text[start:end]` as a decimal number, or return -1."""
+    if not 0 < end - start <= MAX_DIGITS:
+        return -1
+    number: i64 = 0
+    for place in range(start, end):
+        digit: i64 = ord(text[place]) - _ZERO
+        if not 0 <= digit <= 9:
+            return -1
+        number = number * 10 + digit
+    return number
+
+
+def check_queue_name(name: str, prefix: str = "") -> None:
+    """Raise InvalidRequest for the field `prefix` + "queue" if `name` is not a valid queue name."""
+    if not _can_name_queue(name):
+        detail = f"expected {NAME_RULE}, got {name[:80]!r}"
+        raise InvalidRequest.at(f"{prefix}queue", detail)
+
+
+@functools.lru_cache(maxsize=1024)
+def _can_name_queue(name: str) -> bool:
+    """Most requests name one of a few queues, and matching a pattern is slow."""
+    return re.match(QUEUE_NAME, name) is not None
+
+
+def execution_state(execution: Execution) -> messages.ExecutionStateName:
+    """Return the API name of an execution's state: `retry` if it is scheduled after an attempt."""
+    if execution.state is ExecutionState.SCHEDULED and execution.attempts_used:
+        return "scheduled" if execution.resumes else "retry"
+    return EXECUTION_STATE_NAMES[execution.state]
+
+
+def has_state(execution: Execution, name: str) -> bool:
+    """Return whether an execution matches a filter for a key of `EXECUTION_STATES`."""
+    return execution.suspended if name == "suspended" else execution_state(execution) == name
