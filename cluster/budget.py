@@ -9,8 +9,8 @@ from collections.abc import Callable
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.operations import Operation, SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 _log = logging.getLogger(__name__)
 

@@ -1,91 +1,55 @@
-"""The commands `timeball server`, `timeball dev` and `timeball recover`.
-
-Exit codes: 0 normal shutdown; 2 invalid configuration or a port in use; 3 a data file is unreadable
-or corrupted; 4 the node halted because continuing would be unsafe. One line on standard error gives
-the reason.
-"""
+"""The commands `timeball server`, `timeball dev` and `timeball recover`; see `exit_codes`."""
 
 from __future__ import annotations
-
-import gc
-
-if __name__ == "__main__":
-    gc.disable()  # collections would take a sixth of the time of the imports
 
 import asyncio
 import contextlib
 import faulthandler
+import gc
 import logging
 import random
 import signal
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 import uvloop
 from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
-from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.config import Settings, load_settings
 from timeball.cluster.config.join_marker import JoinMarker
 from timeball.cluster.dev.companion import Companion
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
+from timeball.cluster.exit_codes import (
+    EXIT_CONFIG,
+    EXIT_DAMAGED,
+    EXIT_REMOVED,
+    CommandFailed,
+    reporting_errors,
+)
 from timeball.cluster.monitoring.connectivity import ConnectivityMonitor
-from timeball.cluster.node import EXIT_CONFIG, EXIT_DAMAGED, EXIT_HALTED, EXIT_REMOVED, Node
+from timeball.cluster.node import Node
 from timeball.cluster.raft.config import RaftSettings
-from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted, Misconfigured, Removed
+from timeball.cluster.raft.errors import Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
 from timeball.cluster.runtime import timerfd as alarm
-from timeball.cluster.runtime.aligned_timers import AlignedTimers
-from timeball.cluster.runtime.loop_errors import log_loop_error
 from timeball.cluster.runtime.resources import MIB, plan_memory
-from timeball.cluster.runtime.timers import LoopTimers, Timers, wall_clock_ms
+from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers, wall_clock_ms
 from timeball.cluster.state.machine import StateMachine
+
+if __name__ == "__main__":
+    gc.disable()  # collections would take a sixth of the time of the imports
 
 _log = logging.getLogger("timeball")
 
 NODES = ("a", "b", "c")
 HTTP_PORT = 7001
 RAFT_PORT_OFFSET = 100
-
-
-class CommandFailed(click.ClickException):
-    """Ends a command with a one-line message."""
-
-
-class WrongConfiguration(CommandFailed):
-    """The configuration is invalid, or a port is in use."""
-
-    exit_code = EXIT_CONFIG
-
-
-class UnusableFiles(CommandFailed):
-    """A data file is unreadable or corrupted."""
-
-    exit_code = EXIT_DAMAGED
-
-
-class Stopped(CommandFailed):
-    """The node has halted itself."""
-
-    exit_code = EXIT_HALTED
-
-
-class NoLongerMember(CommandFailed):
-    """The node was removed from its cluster."""
-
-    exit_code = EXIT_REMOVED
-
-
-_FAILURES: dict[int | None, type[CommandFailed]] = {
-    EXIT_CONFIG: WrongConfiguration,
-    EXIT_DAMAGED: UnusableFiles,
-    EXIT_HALTED: Stopped,
-    EXIT_REMOVED: NoLongerMember,
-}
 
 
 @click.command()
@@ -107,26 +71,21 @@ _FAILURES: dict[int | None, type[CommandFailed]] = {
 )
 @log_format_option
 @click.option("--check-host", is_flag=True, hidden=True)  # set by `timeball dev`
+@reporting_errors()
 def server(config: Path, name: str, log_format: LogFormat, check_host: bool) -> None:
     """Run one node of a cluster."""
-    try:
-        settings = load_settings(config)
-        # Before the next check, because an updated file no longer lists a removed node.
-        if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
-            raise NoLongerMember(str(Removed(name)))
-        settings.node(name)
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+    settings = load_settings(config)
+    # Before the next check, because an updated file no longer lists a removed node.
+    if MetadataStore(RealDisk(), settings.data_dir(name)).is_of_removed(name):
+        raise CommandFailed(str(Removed(name)), EXIT_REMOVED)
+    settings.node(name)
     if check_host and settings.process.allowed_hosts is None:
         settings = replace(settings, process=replace(settings.process, allowed_hosts=()))
     log_to_stderr(log_format, settings.process.log_level, name)
     faulthandler.enable(sys.__stderr__ or 2)  # msgspec crashes if it cannot grow its output buffer
     for warning in settings.warnings:
         _log.warning("%s: %s", settings.path, warning)
-    try:
-        sys.exit(uvloop.run(_serve(settings, name)))
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+    sys.exit(uvloop.run(_serve(settings, name)))
 
 
 async def _serve(settings: Settings, name: str) -> int:
@@ -166,10 +125,6 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         loop.add_signal_handler(number, node.request_stop)
     try:
         await node.start()
-    except (Corrupted, DiskFull, Misconfigured) as error:
-        raise UnusableFiles(str(error)) from error
-    except Halted as error:
-        raise Stopped(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, name) from error
     _log.info(
@@ -185,16 +140,17 @@ async def _run_node(settings: Settings, name: str, timers: Timers) -> int:
         monitoring.cancel()
 
 
-def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> UnusableFiles:
+def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> CommandFailed:
     directory = settings.data_dir(name)
     if isinstance(error, FileExistsError | NotADirectoryError):
         for path in (directory, *directory.parents):
             if path.is_file():
-                return UnusableFiles(
+                return CommandFailed(
                     f"{path} is a file, not a directory; move it, or change process.data_dir "
-                    f"in {settings.path}"
+                    f"in {settings.path}",
+                    EXIT_DAMAGED,
                 )
-    return UnusableFiles(f"{error.filename or directory}: {error.strerror or error}")
+    return CommandFailed(f"{error.filename or directory}: {error.strerror or error}", EXIT_DAMAGED)
 
 
 @click.command()
@@ -217,6 +173,7 @@ def _unusable_data_dir(error: OSError, settings: Settings, name: str) -> Unusabl
     show_default=True,
     help=f"First of three consecutive HTTP ports. The Raft ports are {RAFT_PORT_OFFSET} higher.",
 )
+@reporting_errors()
 def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base_port: int) -> None:
     """Run a three-node development cluster on this machine, until Ctrl-C.
 
@@ -232,15 +189,13 @@ def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base
             write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
         cluster = LocalCluster(config, check_host=True)
     except OSError as error:
-        raise WrongConfiguration(f"{error.filename}: {error.strerror}") from error
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+        raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error
     changed = cluster.settings.join  # by `timeball cluster add` or the like
     if not changed and [node.http.port for node in cluster.settings.nodes] != http_ports:
         detail = (
             f"{config} was created with other ports; pass the same --base-port, or another --data"
         )
-        raise WrongConfiguration(detail)
+        raise CommandFailed(detail, EXIT_CONFIG)
     companions = [Companion("the sample workload", "timeball.bench.sample")] if sample else []
     if worker_arguments:
         arguments = ("worker", "--reload", *worker_arguments)
@@ -268,12 +223,11 @@ async def _develop(cluster: LocalCluster, companions: list[Companion]) -> None:
         if running.done():
             await running
         click.echo("stopping")
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
     except NodeFailed as error:
         line = error.log.splitlines()[-1] if error.log else "its log is empty"
         detail = f"node {error.name} exited: {line.removeprefix('Error: ')}"
-        raise _FAILURES.get(error.code, CommandFailed)(detail) from error
+        code = error.code or 1
+        raise CommandFailed(detail, code if EXIT_CONFIG <= code <= EXIT_REMOVED else 1) from error
     except TimeoutError as error:
         raise CommandFailed(f"{error}\nSee {cluster.config.parent}/*.log") from error
     finally:
@@ -327,6 +281,7 @@ async def _watch_nodes(cluster: LocalCluster) -> None:
     is_flag=True,
     help="Confirm that writes missing from the survivor will be lost.",
 )
+@reporting_errors()
 def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
     """Rebuild a cluster from ONE surviving node after a majority of its disks is lost for good.
 
@@ -338,17 +293,15 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
     If nodes were ever added, removed or moved, the nodes in the configuration file become the
     members. The file may then list only the survivor, to grow again with `timeball cluster add`.
     """
-    try:
-        settings = load_settings(config)
-        settings.node(survivor)
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
+    settings = load_settings(config)
+    settings.node(survivor)
     names = [node.name for node in settings.nodes]
     if not force_new_cluster:
-        raise WrongConfiguration(
+        raise CommandFailed(
             f"nothing was changed. Recovery loses every write that node {survivor} does not have, "
             "even acknowledged ones. If a majority of the disks cannot be restored, add "
-            "--force-new-cluster"
+            "--force-new-cluster",
+            EXIT_CONFIG,
         )
     rng = random.SystemRandom()
     try:
@@ -362,10 +315,6 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
             lambda: rng.randrange(1, MAX_INCARNATION),
             settings.members(),
         )
-    except (Corrupted, Misconfigured) as error:
-        raise UnusableFiles(str(error)) from error
-    except Halted as error:
-        raise Stopped(str(error)) from error
     except OSError as error:
         raise _unusable_data_dir(error, settings, survivor) from error
     click.echo(
@@ -389,3 +338,14 @@ if __name__ == "__main__":
     gc.freeze()
     gc.enable()
     main()
+
+
+def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """The exception handler of a node's event loop. It logs all but one harmless error.
+
+    A forwarded request is cancelled when the leader changes. If its TLS handshake has just ended,
+    uvloop writes to the transport that it has closed, and reports that as a fatal error.
+    """
+    in_tls = context["message"] == "Fatal error on SSL protocol"
+    if not (in_tls and "the handler is closed" in str(context.get("exception"))):
+        loop.default_exception_handler(context)

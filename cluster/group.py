@@ -55,7 +55,7 @@ from timeball.cluster.services.completion_waiters import CancelWaiters, Completi
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.schema import operations
-from timeball.cluster.state.schema.budget import Budget
+from timeball.cluster.state.schema.settings import Budget
 from timeball.cluster.upgrade import FeatureLevelUpgrader, level_check
 
 _log = logging.getLogger(__name__)

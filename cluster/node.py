@@ -14,11 +14,9 @@ import errno
 import logging
 import random
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-
-from prometheus_client import Gauge
 
 from timeball.cluster.api.app import ApiApplication, GroupAccess
 from timeball.cluster.api.auth.authenticator import Authenticator
@@ -30,16 +28,14 @@ from timeball.cluster.archive.links import Location, ProcessLink
 from timeball.cluster.config import Address, ConfigError, NodeSettings, Settings
 from timeball.cluster.derived import DerivedViews
 from timeball.cluster.dispatch.config import DispatchSettings
+from timeball.cluster.exit_codes import EXIT_HALTED, EXIT_REMOVED
 from timeball.cluster.group import RaftGroup
 from timeball.cluster.http.buffers import BufferPool
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
-from timeball.cluster.monitoring import build_info
-from timeball.cluster.monitoring.archive_metrics import ArchiveMetrics
-from timeball.cluster.monitoring.clock_steps import ClockStepMonitor
-from timeball.cluster.monitoring.http_metrics import HttpMetrics, TlsMetrics
-from timeball.cluster.monitoring.loop_lag import LoopLagMonitor
+from timeball.cluster.monitoring import build_info, node_metrics
 from timeball.cluster.monitoring.metrics import Metrics
+from timeball.cluster.monitoring.monitors import ClockStepMonitor, LoopLagMonitor
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
@@ -53,10 +49,6 @@ from timeball.cluster.ui.routes import ui_routes
 
 _log = logging.getLogger(__name__)
 
-EXIT_CONFIG = 2
-EXIT_DAMAGED = 3
-EXIT_HALTED = 4
-EXIT_REMOVED = 5
 EXECUTIONS_BOUND = 500
 """The most executions leased by one claim, and by one entry: half of a full entry. A third would do
 without a backlog, but a backlog must drain faster than new jobs arrive."""
@@ -101,19 +93,13 @@ class Node:
         self._stop_requested = asyncio.Event()
         self.stalls = LoopLagMonitor()
         self.views = DerivedViews(clock)
-        self.metrics = Metrics(self)
+        self.metrics = Metrics(self.views)
         self.tls = None
         if settings.tls is not None:  # `cryptography` is slow to import, and large
             from timeball.cluster.tls import NodeTls
 
             self.tls = NodeTls(settings, name)
-            self.metrics.registry.register(TlsMetrics(self.tls))
         self._exposure = settings.exposure_warning([self.me])
-        Gauge(
-            "timeball_http_exposed_without_auth",
-            "1 if this node listens beyond loopback and requires no API key.",
-            registry=self.metrics.registry,
-        ).set(self._exposure is not None)
         self.clocks = ClockStepMonitor(wall_clock_ms, self.metrics.clock_stepped)
         self.stalls.observe_ms.append(self.metrics.loop_stall.observe_ms)
         if archive is None and disk is None and member is None:
@@ -137,8 +123,6 @@ class Node:
             archive=archive,
             memory=memory,
         )
-        if group.archive is not None:
-            self.metrics.registry.register(ArchiveMetrics(group.archive))
         if (tls := self.tls) is not None:
             tls.members = lambda: group.consensus.members
             group.roster.health.sources.append(tls.problems)
@@ -181,17 +165,24 @@ class Node:
             responses=responses,
             tls=None if tls is None else ServerTls(tls.http_server_context, tls.accepts_plain),
         )
-        self.metrics.registry.register(HttpMetrics(self.http))
+        self._add_metrics()
 
-    @property
-    def open_requests(self) -> int:
-        """The number of requests in flight."""
-        return self.http.open_requests
-
-    @property
-    def response_counts(self) -> Mapping[tuple[str, str, int], int]:
-        """Responses sent, by method, route and status."""
-        return self.application.response_counts
+    def _add_metrics(self) -> None:
+        group, add = self.group, self.metrics.add
+        self.metrics.watch(group.services)
+        add(node_metrics.member_metrics, group.services)
+        add(node_metrics.log_metrics, group.consensus, group.commit)
+        add(node_metrics.storage_metrics, group.consensus)
+        add(node_metrics.time_metrics, group.services, self.guarded_clock, self.stalls)
+        add(node_metrics.build_metrics, self._exposure is not None)
+        add(node_metrics.state_metrics, group.state)
+        add(node_metrics.workflow_metrics, group.state)
+        add(node_metrics.event_metrics, group.event_log)
+        add(node_metrics.http_metrics, self.http, self.application.response_counts)
+        if self.tls is not None:
+            add(node_metrics.tls_metrics, self.tls)
+        if group.archive is not None:
+            add(node_metrics.archive_metrics, group.archive)
 
     async def start(self) -> None:
         """Open files and ports and join the cluster.

@@ -15,7 +15,6 @@ from timeball.cluster.dispatch.dispatcher import Dispatcher
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.state.apply.timetables import OVERLAP, SUPERSEDED
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
@@ -25,7 +24,7 @@ from timeball.cluster.state.model.records import (
     OutcomeKind,
     Recurrence,
 )
-from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.model.timetables import outcome_of, waits
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.model.workflows import workflow_id_of
 from timeball.cluster.state.schema.definitions import CANCEL_RUNNING

@@ -14,11 +14,11 @@ from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors import no_such_job
 from timeball.cluster.api.handler import Deferred, HandlerResult
 from timeball.cluster.api.parsing.jobs import parse_job_id
+from timeball.cluster.http.buffers import ByteSemaphore
 from timeball.cluster.http.messages import Request, Response
-from timeball.cluster.runtime.byte_semaphore import ByteSemaphore
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
-from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.wire.query import parse_query
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from timeball.cluster.archive.commands import Found, ListSteps, ListWorkflows, Read
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, WorkflowFilter
-from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder, decode_steps
+from timeball.cluster.archive.rebuild import WorkflowBuilder, decode_steps
 from timeball.cluster.archive.rows import Row
 from timeball.cluster.archive.storage import outlines
 from timeball.cluster.state.model.workflows import Workflow

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from timeball.cluster.archive.rebuild_workflows import SUMMARY_FIELDS
+from timeball.cluster.archive.rebuild import SUMMARY_FIELDS
 from timeball.cluster.state.model.workflows import Workflow
 
 _PART_BYTES: Final = 64 * 1024

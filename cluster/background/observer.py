@@ -15,8 +15,8 @@ from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning, queue_details, wait_reason
 from timeball.cluster.state.apply.notifications.counting import schedule_name, watches
+from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.indexes.memory import WARNING_PCT
-from timeball.cluster.state.indexes.recurring_jobs import listing_key
 from timeball.cluster.state.model.records import ExecutionState, Job
 from timeball.cluster.state.schema import notifications
 from timeball.cluster.state.schema.notifications import NotificationRule, matches

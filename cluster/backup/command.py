@@ -20,10 +20,9 @@ from timeball.cluster.backup.restore import (
     require_empty,
     write_data_directory,
 )
-from timeball.cluster.cli import UnusableFiles, WrongConfiguration
-from timeball.cluster.config import ConfigError, Settings, load_settings
+from timeball.cluster.config import Settings, load_settings
+from timeball.cluster.exit_codes import EXIT_DAMAGED, CommandFailed, reporting_errors
 from timeball.cluster.log_time import MAX_AHEAD_MS
-from timeball.cluster.raft.errors import DiskFull, Misconfigured
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import cluster_id
 from timeball.cluster.runtime.timers import wall_clock_ms
@@ -56,6 +55,7 @@ from timeball.cluster.state.machine import StateMachine
     "tokens rising. Use the same value on every node.",
 )
 @click.option("--check", is_flag=True, help="Only verify FILE. Nothing is written.")
+@reporting_errors()
 def restore(
     file: Path, config: Path | None, name: str | None, generation: int, check: bool
 ) -> None:
@@ -75,14 +75,14 @@ def restore(
             raise click.UsageError("pass --config and --node, or --check to verify only")
         else:
             _restore(file, load_settings(config), name, generation)
-    except ConfigError as error:
-        raise WrongConfiguration(str(error)) from error
     except BadBackup as error:
-        raise UnusableFiles(f"cannot restore {file}: {error}. Nothing was written.") from error
-    except (Misconfigured, DiskFull) as error:
-        raise UnusableFiles(str(error)) from error
+        raise CommandFailed(
+            f"cannot restore {file}: {error}. Nothing was written.", EXIT_DAMAGED
+        ) from error
     except OSError as error:
-        raise UnusableFiles(f"{error.filename or file}: {error.strerror or error}") from error
+        raise CommandFailed(
+            f"{error.filename or file}: {error.strerror or error}", EXIT_DAMAGED
+        ) from error
 
 
 def _restore(file: Path, settings: Settings, name: str, generation: int) -> None:
@@ -117,9 +117,10 @@ def _restore_archive(
         with file.open("rb") as data:
             executions = restore_archive(data, info, state, directory, limits)
     except ArchiveUnavailable as error:
-        raise UnusableFiles(
+        raise CommandFailed(
             f"the jobs were restored, but the archive was not: {error}. Delete {directory} and "
-            "start the node, or empty its data directory and restore again"
+            "start the node, or empty its data directory and restore again",
+            EXIT_DAMAGED,
         ) from error
     click.echo(f"archived executions: {executions:,}")
 

@@ -16,8 +16,7 @@ from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.dispatch.scheduler import Scheduler
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
 from timeball.cluster.dispatch.workflows import WorkflowDriver
-from timeball.cluster.runtime.loop_errors import reraise
-from timeball.cluster.runtime.promise import Promise
+from timeball.cluster.runtime.promise import Promise, reraise
 from timeball.cluster.runtime.timers import LoopTimers, Timers
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.expiry import may_run_on

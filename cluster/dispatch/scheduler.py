@@ -23,12 +23,12 @@ from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided
 from timeball.cluster.dispatch.recurring.planner import Planner
-from timeball.cluster.dispatch.recurring.workflow_runs import RunStarter
 from timeball.cluster.dispatch.unclaimed_expiry import Expirer
 from timeball.cluster.dispatch.worker_registry import WorkerRegistry
+from timeball.cluster.dispatch.workflows import RunStarter
 from timeball.cluster.runtime.timers import Handle
-from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import Timer, TimingWheel
 

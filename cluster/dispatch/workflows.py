@@ -1,15 +1,23 @@
-"""Keeps entries coming while workflows or cancelled parents have work left from the last entry."""
+"""Proposes what workflows need from the leader: starts of scheduled runs, and further entries."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
 
 from timeball.cluster.dispatch.interfaces import Context
-from timeball.cluster.state.schema.operations import ContinueWorkflows
+from timeball.cluster.dispatch.outbox import Outbox
+from timeball.cluster.state.model.records import Execution, ExecutionState
+from timeball.cluster.state.schema.operations import ContinueWorkflows, StartWorkflowRuns
+
+_BYTES_PER_WEIGHT = 256
 
 
 class WorkflowDriver:
-    """Proposes one `ContinueWorkflows` at a time, for one leader term."""
+    """Keeps entries coming while workflows or cancelled parents have work left from the last one.
+
+    It proposes one `ContinueWorkflows` at a time, for one leader term.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -38,3 +46,53 @@ class WorkflowDriver:
     def _check_again(self) -> None:
         self._proposed = False
         self.check()
+
+
+class RunStarter:
+    """Starts a workflow for each due occurrence of a job that has steps.
+
+    That takes the place of a worker's claim. The state machine ignores a repeated start.
+    """
+
+    def __init__(
+        self, context: Context, *, reschedule: Callable[[Sequence[Execution]], None]
+    ) -> None:
+        """`reschedule` receives the occurrences that are still scheduled after their entry."""
+        self._reschedule = reschedule
+        self._proposed: set[Execution] = set()
+        self._starts: Outbox[Execution] = Outbox(
+            "workflows", context,
+            build=lambda executions: StartWorkflowRuns(
+                [(execution.job.id, execution.nominal_ms) for execution in executions]
+            ),
+            wanted=self._is_wanted, settled=self._settled, weigh=_weight,
+        )  # fmt: skip
+
+    def due(self, execution: Execution) -> None:
+        """Start an occurrence that is due and that no rule holds back."""
+        if execution not in self._proposed:
+            self._proposed.add(execution)
+            self._starts.put(execution)
+
+    def close(self) -> None:
+        """Stop at the end of the term."""
+        self._starts.close()
+        self._proposed.clear()
+
+    def _is_wanted(self, execution: Execution) -> bool:
+        """The outbox forgets an item that is not wanted, and retries one that is."""
+        if execution.state is not ExecutionState.SCHEDULED:
+            self._proposed.discard(execution)
+        return execution in self._proposed
+
+    def _settled(self, executions: Sequence[Execution], _results: Sequence[object]) -> None:
+        self._proposed.difference_update(executions)
+        if left := [one for one in executions if one.state is ExecutionState.SCHEDULED]:
+            self._reschedule(left)
+
+
+def _weight(execution: Execution) -> int:
+    """Cover the ids of a graph and a workflow, and the work of building the graph."""
+    workflow = execution.job.options.workflow
+    assert workflow is not None
+    return 2 + workflow.step_count + len(workflow.steps) // _BYTES_PER_WEIGHT

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from timeball.cluster.dispatch.claims.queue_limits import HELD_BACK_BY
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.monitoring.families import gauge
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.schema.settings import PAUSED, QUEUE_STATES
@@ -99,31 +100,24 @@ class QueueMetrics(Collector):
         """The families of what was read."""
         for metric, depths in self._depths.items():
             if depths:
-                yield _family(metric, self._texts[metric], "queue", depths)
-        yield _family(
+                yield gauge(metric, self._texts[metric], depths, "queue")
+        yield gauge(
             "oldest_due_age_seconds",
             "Age of the oldest due execution that is waiting for a worker, in seconds (leader "
             "only)",
-            "queue",
             {label: max(self._now_ms - due, 0) / 1000 for label, due in self._oldest_ms.items()},
+            "queue",
         )
-        yield _family(
+        yield gauge(
             "configured_queues",
             "Queues that have custom settings, by state",
-            "state",
             self._states,
+            "state",
         )
         if self._dispatcher is not None:
-            yield _family(
+            yield gauge(
                 "held_back_queues",
                 "Queues whose due executions are held back by a setting, by reason (leader only)",
-                "reason",
                 self._held_back,
+                "reason",
             )
-
-
-def _family(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    family = GaugeMetricFamily(f"timeball_{name}", text, labels=(label,))
-    for key, value in values.items():
-        family.add_metric((key,), value)
-    return family

@@ -8,13 +8,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, get_args
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from timeball.client.messages import HealthStatus, owner_of
 from timeball.cluster.dispatch.dispatcher import Dispatcher
+from timeball.cluster.monitoring.families import gauge
 from timeball.cluster.schedule_health import UNHEALTHY, Health, ScheduleJudge
-from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 
@@ -77,21 +78,18 @@ class ScheduleMetrics(Collector):
         """The families of what was read."""
         if not self._leading:
             return
-        counts = _gauge("schedules", "Recurring jobs by health", "health")
-        for status in get_args(HealthStatus):
-            counts.add_metric([status], self._shown.counts[status])
-        yield counts
-        text = f"1 for each of the first {LABELLED_SCHEDULES} late, failing or blocked schedules"
-        unhealthy = _gauge("unhealthy_schedule", text, "schedule", "health")
-        for name, status in self._shown.unhealthy.items():
-            unhealthy.add_metric([name, status], 1)
-        yield unhealthy
-        text = f"When each of the first {LABELLED_SCHEDULES} named schedules last succeeded, or 0"
-        successes = _gauge("schedule_last_success_timestamp_seconds", text, "schedule")
-        for name, succeeded_ms in self._shown.succeeded_ms.items():
-            successes.add_metric([name], succeeded_ms / 1_000)
-        yield successes
-
-
-def _gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"timeball_{name}", f"{text} (leader only)", labels=labels)
+        counts = {status: self._shown.counts[status] for status in get_args(HealthStatus)}
+        yield gauge("schedules", "Recurring jobs by health (leader only)", counts, "health")
+        first = f"each of the first {LABELLED_SCHEDULES}"
+        yield gauge(
+            "unhealthy_schedule",
+            f"1 for {first} late, failing or blocked schedules (leader only)",
+            dict.fromkeys(self._shown.unhealthy.items(), 1),
+            ("schedule", "health"),
+        )
+        yield gauge(
+            "schedule_last_success_timestamp_seconds",
+            f"When {first} named schedules last succeeded, or 0 (leader only)",
+            {name: time_ms / 1_000 for name, time_ms in self._shown.succeeded_ms.items()},
+            "schedule",
+        )

@@ -12,8 +12,8 @@ from timeball.cluster.config.address import Address
 from timeball.cluster.config.loader import load_settings
 from timeball.cluster.config.schema import ConfigError
 from timeball.cluster.config.settings import Settings
+from timeball.cluster.exit_codes import reporting_errors
 from timeball.cluster.provisioning.member_files import set_members
-from timeball.cluster.provisioning.options import InvalidConfig
 from timeball.cluster.tls import NodeTls
 from timeball.cluster.tls.credentials import load_credentials
 from timeball.cluster.tls.pem import CertificateError
@@ -44,6 +44,7 @@ config.add_command(set_members)
     help="Also check that this user, on this machine, can use that node's files.",
 )
 @click.option("--strict", is_flag=True, help="Exit with 1 if there are warnings.")
+@reporting_errors()
 def check(file: Path | None, option: Path | None, node: str | None, strict: bool) -> None:
     """Validate a configuration file and print a summary.
 
@@ -53,12 +54,9 @@ def check(file: Path | None, option: Path | None, node: str | None, strict: bool
     path = file or option
     if path is None:
         raise click.UsageError("give the configuration file as FILE, --config or TIMEBALL_CONFIG")
-    try:
-        settings = load_settings(path)
-        if node is not None:
-            _check_node(settings, node)
-    except ConfigError as error:
-        raise InvalidConfig(str(error)) from error
+    settings = load_settings(path)
+    if node is not None:
+        _check_node(settings, node)
     click.echo(f"{path} is valid")
     for label, text in _summary(settings):
         click.echo(f"  {label:<9} {text}")

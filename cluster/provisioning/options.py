@@ -10,15 +10,10 @@ from collections.abc import Iterator
 import click
 
 from timeball.cluster.config import ConfigError
+from timeball.cluster.exit_codes import EXIT_CONFIG, CommandFailed
 from timeball.cluster.tls.pem import CertificateError
 
 _DNS_NAME = re.compile(r"(?!.{254})([\w-]{1,63}\.)*(?!\d+\.?\Z)[\w-]{1,63}\.?", re.ASCII)
-
-
-class InvalidConfig(click.ClickException):
-    """Ends the command with the exit code that `timeball server` uses for the same mistake."""
-
-    exit_code = 2
 
 
 @contextlib.contextmanager
@@ -27,10 +22,10 @@ def reporting_file_errors() -> Iterator[None]:
     try:
         yield
     except (ConfigError, CertificateError) as error:
-        raise InvalidConfig(str(error)) from error
+        raise CommandFailed(str(error), EXIT_CONFIG) from error
     except OSError as error:
-        raise InvalidConfig(
-            f"cannot write {error.filename or 'a file'}: {error.strerror}"
+        raise CommandFailed(
+            f"cannot write {error.filename or 'a file'}: {error.strerror}", EXIT_CONFIG
         ) from error
 
 

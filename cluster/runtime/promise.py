@@ -119,3 +119,8 @@ class _Sleeper(Watcher):
     def settled(self) -> None:
         if not self.woken.cancelled():
             self.woken.set_result(None)
+
+
+def reraise(error: Exception) -> None:
+    """Leave an error to whatever runs the callback."""
+    raise error

@@ -14,7 +14,7 @@ from timeball.client import messages
 from timeball.client.errors import PermissionDenied
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.queries import QueuePredicate, is_visible

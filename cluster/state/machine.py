@@ -18,11 +18,11 @@ from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state import archived_letters, queries
 from timeball.cluster.state.apply import (
-    api_keys,
-    audit,
+    admin,
     budget,
     catchup_budget,
     dead_letters,
+    executions,
     job_updates,
     jobs,
     leases,
@@ -31,12 +31,11 @@ from timeball.cluster.state.apply import (
     receipts,
     rewind,
     timetables,
-    unclaimed_expiry,
     workers,
 )
-from timeball.cluster.state.apply.annotations import annotate
 from timeball.cluster.state.apply.declarations import declare_job, declare_queue
 from timeball.cluster.state.apply.durable import checkpoints, children, room, suspension
+from timeball.cluster.state.apply.durable.tables import annotate
 from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
@@ -46,10 +45,9 @@ from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.durable import DurableIndex, Need
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
+from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.outbox import RowReceipts
-from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
-from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
@@ -124,7 +122,7 @@ def _apply_once(store: Store, operation: operations.Idempotent) -> Recorded:
 
 
 def _apply_audited(store: Store, operation: operations.Audited) -> object:
-    return audit.apply_audited(store, operation, _RULES)
+    return admin.apply_audited(store, operation, _RULES)
 
 
 def _apply_scoped(store: Store, scoped: operations.Scoped) -> object:
@@ -158,15 +156,15 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
     operations.ParkTimetables: timetables.park_timetables,
     operations.PurgeDead: dead_letters.purge_dead,
     operations.ConfigureQueue: queues.configure_queue,
-    operations.SkipExpired: unclaimed_expiry.skip_expired,
+    operations.SkipExpired: executions.skip_expired,
     operations.InstructWorker: workers.instruct_worker,
     operations.RewindLogTime: rewind.rewind_log_time,
     operations.Idempotent: _apply_once,
     operations.Audited: _apply_audited,
     operations.Scoped: _apply_scoped,
     operations.DeclareJob: declare_job,
-    operations.CreateApiKey: api_keys.create_api_key,
-    operations.RevokeApiKey: api_keys.revoke_api_key,
+    operations.CreateApiKey: admin.create_api_key,
+    operations.RevokeApiKey: admin.revoke_api_key,
     operations.UploadGraph: graphs.upload_graph,
     operations.CreateWorkflow: lifecycle.create_workflow,
     operations.CancelWorkflow: lifecycle.cancel_workflow,

@@ -26,10 +26,9 @@ from timeball.cluster.state.indexes.durable import DurableIndex
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
+from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import MemoryAccount
 from timeball.cluster.state.indexes.outbox import RowReceipts
-from timeball.cluster.state.indexes.recurring_jobs import RecurringJobs
-from timeball.cluster.state.indexes.sorted_names import SortedNames
 from timeball.cluster.state.indexes.workflows import Workflows
 from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
 from timeball.cluster.state.model.events import EventBatch

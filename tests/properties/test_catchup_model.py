@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, OutcomeKind
 from timeball.cluster.state.schema.definitions import At, Dates, Every, Timetable
 from timeball.cluster.state.schema.operations import (

@@ -24,14 +24,13 @@ from support.workflows.state_driver import Driver, steps
 from timeball.bench.archive.searches import succeeded
 from timeball.cluster.archive import packing, rebuild, rows
 from timeball.cluster.archive.capture import Capture
-from timeball.cluster.archive.rebuild_workflows import WorkflowBuilder
+from timeball.cluster.archive.rebuild import WorkflowBuilder
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job, JobState
 from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointWrite
@@ -47,7 +46,7 @@ from timeball.cluster.state.schema.operations import (
     WriteCheckpoints,
     encode_entry,
 )
-from timeball.cluster.state.schema.settings import QueueChange, QueueSettings, RateLimit
+from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 pytestmark = pytest.mark.slow

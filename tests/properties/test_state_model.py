@@ -31,7 +31,6 @@ from support.state_model import (
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import RETRY, EventKind
-from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
     ExecutionState,
     Outcome,
@@ -40,6 +39,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.schema.operations import (
     Advance,
     AdvanceTimetables,
@@ -72,11 +72,7 @@ from timeball.cluster.state.schema.operations import (
     UpdateJob,
     encode_entry,
 )
-from timeball.cluster.state.schema.results import (
-    AdvanceResult,
-    ChangeStatus,
-    JobsCreated,
-)
+from timeball.cluster.state.schema.results import AdvanceResult, ChangeStatus, JobsCreated
 from timeball.cluster.state.schema.settings import QueueChange, RateLimit
 from timeball.cluster.state.store import EndedJob
 

@@ -17,8 +17,7 @@ import msgspec
 from support.core_days import a_day
 from timeball.cluster.state.indexes.idempotency_keys import short_fingerprint
 from timeball.cluster.state.machine import ApplyResult, StateMachine
-from timeball.cluster.state.model.backoff import backoff_ms
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import backoff_ms, jitter_offset
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema.definitions import BACKOFFS, RetryPolicy
 from timeball.wheel import ReadySets, TimeBuckets, TimingWheel, partition_of, partition_of_numbers

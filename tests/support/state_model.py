@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from fractions import Fraction
 
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     ExecutionState,
     JobState,

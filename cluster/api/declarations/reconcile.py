@@ -29,7 +29,7 @@ from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.views.schedules import describe_timetable
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.services.node import Services, all_results
-from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.model.sizes import Usage, add_usage, new_job_bytes

@@ -32,7 +32,7 @@ from timeball.cluster.history.lookups import find_job, history_status, not_found
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule_health import UNHEALTHY
-from timeball.cluster.state.indexes.recurring_jobs import listing_key
+from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job, JobState
 from timeball.cluster.state.queries import MAX_SCANNED, is_visible
 from timeball.cluster.state.schema.definitions import Timetable

@@ -9,7 +9,7 @@ from timeball.client import messages
 from timeball.cluster.schedule.cron.description import describe_expression, listed
 from timeball.cluster.schedule.timetable import TimetableError, next_fires
 from timeball.cluster.schedule_health import Health
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import Job, JobState, Recurrence
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp

@@ -19,7 +19,7 @@ from timeball.cluster.api.views.durable import Caller, waits_of
 from timeball.cluster.api.views.schedules import upcoming
 from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.state.model.attempts import UNCOUNTED
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -29,7 +29,7 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome

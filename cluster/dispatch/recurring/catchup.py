@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from timeball.cluster.dispatch.recurring.missed_times import CountedTimes, WalkedTimes
 from timeball.cluster.schedule.timetable import Walk, first_after, is_simple, walk, walk_far
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,

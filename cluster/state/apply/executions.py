@@ -15,7 +15,6 @@ from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import EXPIRED, expires_by, expires_ms
-from timeball.cluster.state.model.overlap import first_in_line
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -27,10 +26,13 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import execution_bytes, kept_bytes
+from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.model.transitions import TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
+from timeball.cluster.state.schema.operations import SkipExpired
+from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.state.store import Store, count_key, is_idle
 
 # Module constants: reading an enum member from its class takes ten times as long.
@@ -368,3 +370,20 @@ def _insert(executions: dict[int, Execution], execution: Execution) -> None:
         later.append(executions.popitem()[1])
     executions[execution.nominal_ms] = execution
     executions.update([(one.nominal_ms, one) for one in reversed(later)])
+
+
+def skip_expired(store: Store, operation: SkipExpired) -> list[ItemResult]:
+    """Skip each execution that is still scheduled and has expired by log time."""
+    return [_skip_if_expired(store, *name) for name in operation.executions]
+
+
+def _skip_if_expired(store: Store, job_id: int, nominal_ms: int) -> ItemResult:
+    execution = store.execution(job_id, nominal_ms)
+    if execution is None:
+        return ItemResult.UNKNOWN
+    if execution.state is not ExecutionState.SCHEDULED or not expires_by(
+        execution, store.log_time_ms
+    ):
+        return ItemResult.STALE
+    skip_as_expired(store, execution, TransitionEvent.SKIP)
+    return ItemResult.ACCEPTED

@@ -20,9 +20,9 @@ from timeball.cluster.state.apply.timetables import (
     reset_to_present,
     skip_expired_of,
 )
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
     Execution,

@@ -22,8 +22,8 @@ from timeball.cluster.state.indexes.idempotency_keys import (
     key_name,
     short_fingerprint,
 )
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.model.records import (
     AT_INSTANT,
     Execution,

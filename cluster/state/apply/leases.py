@@ -21,9 +21,9 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from timeball.cluster.state.apply.annotations import set_progress
 from timeball.cluster.state.apply.budget import shed_details
 from timeball.cluster.state.apply.durable import cleanup, room
+from timeball.cluster.state.apply.durable.tables import set_progress
 from timeball.cluster.state.apply.executions import (
     CLEANUP_FAILED,
     finish,
@@ -40,7 +40,6 @@ from timeball.cluster.state.model.attempts import UNCOUNTED
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import (
     Attempt,
     Execution,
@@ -48,6 +47,7 @@ from timeball.cluster.state.model.records import (
     Outcome,
     retry_of,
 )
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent, move
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS

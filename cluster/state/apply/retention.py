@@ -24,7 +24,7 @@ from timeball.cluster.state.model.records import (
     run_details,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.timetable_history import outcome_of, record_outcome
+from timeball.cluster.state.model.timetables import outcome_of, record_outcome
 from timeball.cluster.state.model.workflows import RESET, Workflow, workflow_id_of
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.feature_levels import SEPARATE_DEAD_RUNS, WAITING_RUNS

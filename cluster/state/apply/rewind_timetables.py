@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from timeball.cluster.state.apply.executions import withdraw
 from timeball.cluster.state.indexes.fifo import Fifo
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -28,7 +28,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import kept_bytes
-from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.schema.definitions import At, Cron, Every
 from timeball.cluster.state.schema.limits import HISTORY_KEPT
 from timeball.cluster.state.schema.operations import OccurrenceOutcome

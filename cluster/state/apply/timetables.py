@@ -17,10 +17,9 @@ from timeball.cluster.state.apply.executions import (
     withdraw,
 )
 from timeball.cluster.state.indexes.dedup import RememberedRequest
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.jitter import jitter_offset
-from timeball.cluster.state.model.overlap import place_in_line
 from timeball.cluster.state.model.records import (
     Execution,
     ExecutionState,
@@ -32,7 +31,7 @@ from timeball.cluster.state.model.records import (
     origin_of,
 )
 from timeball.cluster.state.model.sizes import EXECUTION_BYTES
-from timeball.cluster.state.model.timetable_history import record_outcome
+from timeball.cluster.state.model.timetables import place_in_line, record_outcome
 from timeball.cluster.state.model.transitions import TransitionEvent
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.create_result import Created, CreateStatus

@@ -13,8 +13,8 @@ from timeball.cluster.state.archived_letters import letters_moved, replay_archiv
 from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
-from timeball.cluster.state.model.overlap import first_in_line
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job
+from timeball.cluster.state.model.timetables import first_in_line
 from timeball.cluster.state.schema.operations import Change, ReplayArchived, UpdateJob
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from timeball.cluster.state.indexes.sorted_names import SortedNames
+from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.sizes import string_bytes
 from timeball.cluster.state.schema.api_keys import ApiKey
 

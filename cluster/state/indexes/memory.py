@@ -17,8 +17,8 @@ from typing import Final
 
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.sizes import Usage, add_usage
-from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.limits import MAX_SETTING
+from timeball.cluster.state.schema.settings import DEFAULT_BUDGET, Budget
 
 RETENTION_PCT: Final = 50
 WARNING_PCT: Final = 60

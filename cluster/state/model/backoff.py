@@ -1,4 +1,4 @@
-"""The delay before a failed execution is retried."""
+"""Delays with jitter: before a failed execution is retried, and of a recurring job's due times."""
 
 # Compiled with mypyc.
 
@@ -44,3 +44,15 @@ def _plain_ms(policy: RetryPolicy, attempt: int) -> int:
         return policy.initial_ms
     delays_ms = policy.delays_ms
     return delays_ms[min(attempt, len(delays_ms)) - 1]
+
+
+def jitter_offset(job: int, jitter_ms: int) -> int:
+    """Return an offset from 0 to `jitter_ms` that depends only on the job id.
+
+    Every node computes the same value. A constant offset spreads jobs apart and keeps the order and
+    spacing of each job's occurrences.
+    """
+    if jitter_ms <= 0:
+        return 0
+    digest = hashlib.blake2b(b"jitter-%d" % job, digest_size=8).digest()
+    return int.from_bytes(digest, "big") % (jitter_ms + 1)

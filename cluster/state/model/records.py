@@ -24,8 +24,8 @@ from mypy_extensions import mypyc_attr
 from timeball.cluster.state.model.attempts import Attempt as Attempt
 from timeball.cluster.state.model.attempts import AttemptRecord as AttemptRecord
 from timeball.cluster.state.model.attempts import Outcome as Outcome
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.durable import Table
-from timeball.cluster.state.model.jitter import jitter_offset
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import Definition, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.durable import TableRecord  # noqa: F401 — named by a layout

@@ -22,7 +22,6 @@ import msgspec
 
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import ApiKey, Scope
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.bulk import FORCE_CANCEL, BulkRequest
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import NewJob as NewJob
@@ -30,7 +29,12 @@ from timeball.cluster.state.schema.definitions import Options, RetryPolicy, Time
 from timeball.cluster.state.schema.durable import Annotation, CheckpointWrite, Suspension
 from timeball.cluster.state.schema.notifications import Incident, RuleDefinition
 from timeball.cluster.state.schema.outbox import NamedChange
-from timeball.cluster.state.schema.settings import ClusterSettings, QueueChange, QueueSettings
+from timeball.cluster.state.schema.settings import (
+    Budget,
+    ClusterSettings,
+    QueueChange,
+    QueueSettings,
+)
 from timeball.cluster.state.schema.workflows import GraphPart
 
 NUMBERED_PER_ENTRY = 4096

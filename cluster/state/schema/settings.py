@@ -1,4 +1,4 @@
-"""Cluster and queue settings as the log and snapshots store them.
+"""Cluster and queue settings, and the memory budget, as the log and snapshots store them.
 
 All structs are positional. Add a field only at the end, with a default.
 """
@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.limits import MAX_SETTING
 
 
 class ClusterSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -105,3 +106,20 @@ class QueueChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if not self.archive_keep_ms == self.archive_max_bytes == -1:
             return feature_levels.ARCHIVE_LIMITS
         return feature_levels.FIRST_LEVEL
+
+
+class Budget(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How large the state may be, and how much of the room for new work one queue may take."""
+
+    max_bytes: int = 0
+    """0 means no limit."""
+    queue_share_pct: int = 90
+    node: str = ""
+    """The node whose memory decided `max_bytes`; "" if a setting did."""
+
+    def is_valid(self) -> bool:
+        """Check the limits."""
+        return 0 <= self.max_bytes <= MAX_SETTING and 0 < self.queue_share_pct <= 100
+
+
+DEFAULT_BUDGET: Final = Budget()

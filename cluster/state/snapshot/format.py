@@ -12,7 +12,6 @@ import msgspec
 
 from timeball.cluster.state.model.records import ExecutionRecord, JobRecord
 from timeball.cluster.state.schema.api_keys import ApiKey
-from timeball.cluster.state.schema.budget import DEFAULT_BUDGET, Budget
 from timeball.cluster.state.schema.bulk import BulkAction
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
@@ -20,7 +19,12 @@ from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.outbox import RowReceipt
 from timeball.cluster.state.schema.results import Recorded
-from timeball.cluster.state.schema.settings import ClusterSettings, QueueSettings
+from timeball.cluster.state.schema.settings import (
+    DEFAULT_BUDGET,
+    Budget,
+    ClusterSettings,
+    QueueSettings,
+)
 from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.workflow_format import AnyWorkflowRecord
 

@@ -9,11 +9,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from timeball.cluster.state.apply.jobs import shared_policy
-from timeball.cluster.state.indexes.idempotency_keys import (
-    UNTIL_ENDED,
-    IdempotencyKey,
-    key_name,
-)
+from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey, key_name
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.records import (
     Execution,
@@ -31,10 +27,8 @@ from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.cluster.state.schema.durable import TableRecord
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
-from timeball.cluster.state.schema.validation import (
-    is_valid_options,
-)
-from timeball.cluster.state.snapshot.table_checks import is_valid_table
+from timeball.cluster.state.schema.validation import is_valid_options
+from timeball.cluster.state.snapshot.durable import is_valid_table
 from timeball.cluster.state.store import NO_EXECUTIONS, Store, count_key, is_idle
 
 _TEXTS_SHARED: Final = 10_000

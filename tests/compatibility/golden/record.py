@@ -23,7 +23,6 @@ from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
 from timeball.cluster.state.schema import bulk, durable, feature_levels, notifications, operations
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
     At,
@@ -98,6 +97,7 @@ from timeball.cluster.state.schema.operations import (
 )
 from timeball.cluster.state.schema.outbox import NamedChange
 from timeball.cluster.state.schema.settings import (
+    Budget,
     ClusterSettings,
     QueueChange,
     QueueSettings,

@@ -9,7 +9,7 @@ import zipfile
 from pathlib import Path
 
 from support.deployment.files import CONFIGS, ROOT, instructions, manifests, unit_settings
-from timeball.cluster.node import EXIT_HALTED, EXIT_REMOVED
+from timeball.cluster.exit_codes import EXIT_HALTED, EXIT_REMOVED
 
 BIN = Path(sys.executable).parent
 

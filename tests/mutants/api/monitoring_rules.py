@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-ACTIVITY = "cluster/monitoring/queue_activity.py"
+ACTIVITY = "cluster/monitoring/activity.py"
 
 RULES = (
     Mutant(

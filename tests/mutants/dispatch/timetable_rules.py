@@ -5,8 +5,8 @@ from mutants.mutant import Mutant
 BUDGET = "cluster/state/apply/catchup_budget.py"
 CHANGES = "cluster/state/apply/job_updates.py"
 LEASES = "cluster/state/apply/leases.py"
-HISTORY = "cluster/state/model/timetable_history.py"
-OVERLAP = "cluster/state/model/overlap.py"
+HISTORY = "cluster/state/model/timetables.py"
+OVERLAP = "cluster/state/model/timetables.py"
 STORE = "cluster/state/store.py"
 TIMETABLES = "cluster/state/apply/timetables.py"
 

@@ -5,7 +5,7 @@ from mutants.mutant import Mutant
 SYNCING = "cluster/raft/core/journal_sync.py::LeaderSyncPolicy"
 LEADING = "cluster/raft/core/leader.py::Leadership"
 SNAPSHOT = "cluster/raft/core/snapshotter.py::Snapshotter._sync_journal_to"
-TIMERS = "cluster/runtime/aligned_timers.py::AlignedTimers"
+TIMERS = "cluster/runtime/timers.py::AlignedTimers"
 KEEP_UP = "test_entries_commit_without_a_leader_sync_while_followers_keep_up"
 STANDS_IN = "test_leader_syncs_every_entry_until_a_lagging_follower_catches_up"
 REST = "test_idle_sleep_ends_before_the_election_deadline_and_keeps_the_extension"

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-APPLY = "cluster/state/apply/api_keys.py"
+APPLY = "cluster/state/apply/admin.py"
 ENDPOINTS = "cluster/api/endpoints/api_keys.py"
 EVENTS = ["test_every_node_reports_admin_actions_with_the_api_key_name"]
 
@@ -74,7 +74,7 @@ RULES = (
     Mutant(
         "admin-event-without-effect",
         "An admin action that changed nothing emits no event.",
-        "cluster/state/apply/audit.py::apply_audited",
+        "cluster/state/apply/admin.py::apply_audited",
         "wrapped is None or changed or count",
         "True",
         ["test_an_admin_action_emits_an_event_only_if_it_changed_something"],

@@ -8,7 +8,7 @@ RULES = (
     Mutant(
         "stale-annotation",
         "Only the latest lease stores progress and warnings.",
-        f"{APPLY}/annotations.py::annotate",
+        f"{APPLY}/durable/tables.py::annotate",
         "not item.token or item.token != execution.token",
         "False",
         ["test_a_stale_report_stores_no_warning"],
@@ -16,7 +16,7 @@ RULES = (
     Mutant(
         "last-progress-is-dropped",
         "A report stores its attempt's last progress.",
-        f"{APPLY}/annotations.py::annotate",
+        f"{APPLY}/durable/tables.py::annotate",
         "if item.progress:",
         "if False:",
         ["test_the_last_progress_is_stored_with_the_outcome"],

@@ -3,7 +3,7 @@
 from mutants.mutant import Mutant
 
 LEASES = "cluster/state/apply/leases.py"
-SKIPS = "cluster/state/apply/unclaimed_expiry.py"
+SKIPS = "cluster/state/apply/executions.py"
 DEAD = "cluster/state/apply/dead_letters.py"
 EXPIRY = "cluster/state/model/expiry.py"
 TIMETABLES = "cluster/state/apply/timetables.py"
@@ -52,7 +52,7 @@ RULES = (
     Mutant(
         "skips-too-early",
         "Log time decides whether an execution has expired.",
-        f"{SKIPS}::_skip",
+        f"{SKIPS}::_skip_if_expired",
         "        execution, store.log_time_ms\n",
         "        execution, store.log_time_ms + 1\n",
         ["test_expired_execution_is_skipped_once_and_not_before_its_expiry"],

@@ -34,7 +34,7 @@ from timeball.cluster.raft.transport.messages import AppendReply
 from timeball.cluster.search import pending
 from timeball.cluster.state import store
 from timeball.cluster.state.apply import leases
-from timeball.cluster.state.model import overlap
+from timeball.cluster.state.model import timetables
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.results import ItemResult
@@ -165,7 +165,7 @@ def _followers_differ() -> list[Patch]:
 
 def _none_waits() -> list[Patch]:
     """Neither the leader nor the state enforces the overlap rule."""
-    return [(overlap.waits, "__code__", (lambda _execution: False).__code__)]
+    return [(timetables.waits, "__code__", (lambda _execution: False).__code__)]
 
 
 def _limits_forgotten() -> list[Patch]:

@@ -12,7 +12,7 @@ from timeball.client.testing import SyncVirtualCluster, VirtualCluster
 from timeball.cluster.api.declarations import reconcile
 from timeball.cluster.api.endpoints import schedules
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.indexes import recurring_jobs
+from timeball.cluster.state.indexes import listings
 
 HOURLY = {"type": "every", "interval_ms": 3_600_000}
 
@@ -43,7 +43,7 @@ def test_recurring_jobs_are_listed_by_name_with_their_last_outcome():
 
 
 def test_schedule_list_stays_sorted_while_jobs_are_added_and_removed(monkeypatch):
-    monkeypatch.setattr(recurring_jobs, "_CHUNK", 2)
+    monkeypatch.setattr(listings, "_CHUNK", 2)
     rng, ids = random.Random(1), {}
     with SyncVirtualCluster() as cluster:
         client = cluster.client()

@@ -9,7 +9,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from timeball.cluster.state.apply import leases
-from timeball.cluster.state.apply.annotations import warn
 from timeball.cluster.state.apply.budget import may_grow, shed_details
 from timeball.cluster.state.apply.durable import (
     checkpoints,
@@ -19,6 +18,7 @@ from timeball.cluster.state.apply.durable import (
     room,
     tables,
 )
+from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES

@@ -17,8 +17,8 @@ from timeball.cluster.state.apply.workflows import lifecycle
 from timeball.cluster.state.apply.workflows.graphs import refusal_of_graph, take_graph
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.expiry import expires_by
-from timeball.cluster.state.model.overlap import waits
 from timeball.cluster.state.model.records import Attempt, Execution, ExecutionState
+from timeball.cluster.state.model.timetables import waits
 from timeball.cluster.state.model.workflows import (
     CANCEL_REQUESTED,
     ID_PREFIX,
@@ -29,12 +29,7 @@ from timeball.cluster.state.model.workflows import (
 from timeball.cluster.state.schema import limits, operations
 from timeball.cluster.state.schema.definitions import ALLOW
 from timeball.cluster.state.schema.results import NO_ROOM, ChangeStatus, ItemResult
-from timeball.cluster.state.schema.workflows import (
-    OVERLAP,
-    GraphPart,
-    WorkflowResult,
-    decode_steps,
-)
+from timeball.cluster.state.schema.workflows import OVERLAP, GraphPart, WorkflowResult, decode_steps
 from timeball.cluster.state.store import Store
 
 FAILED, CANCELLED, REFUSED = "WorkflowFailed", "WorkflowCancelled", "WorkflowRefused"

@@ -8,21 +8,12 @@ from datetime import timedelta
 
 import pytest
 
-from timeball.client import (
-    After,
-    Retry,
-    Snooze,
-    Success,
-    Worker,
-    Workflow,
-    current_execution,
-    task,
-)
+from timeball.client import After, Retry, Snooze, Success, Worker, Workflow, current_execution, task
 from timeball.client.cli import health
 from timeball.client.messages import CheckpointWrite, Suspension
 from timeball.client.testing import VirtualCluster
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.operations import SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 KIB, MIB = 1 << 10, 1 << 20
 HOUR = timedelta(hours=1)

@@ -19,8 +19,8 @@ from timeball.client.tasks.queues import queue_declarations
 from timeball.client.testing import ImmediateCluster, RecordingCluster, VirtualCluster
 from timeball.cluster.api import routes
 from timeball.cluster.state.apply import declarations
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.operations import SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 
 @pytest.fixture(autouse=True)

@@ -8,8 +8,9 @@ from support.raft_harness import virtual
 from timeball.client import After, Cron, Success
 from timeball.cluster import derived
 from timeball.cluster.event_log import EventLog
-from timeball.cluster.monitoring.metrics import DispatchInstruments, _NodeCollector
-from timeball.cluster.monitoring.queue_activity import QueueActivity
+from timeball.cluster.monitoring import node_metrics
+from timeball.cluster.monitoring.activity import QueueActivity
+from timeball.cluster.monitoring.metrics import DispatchInstruments
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
 from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.schedule_health import ScheduleJudge
@@ -135,7 +136,7 @@ async def test_dispatch_that_keeps_failing_is_rebuilt_once_a_second(history_node
     ("view", "owner", "method"),
     [
         (derived.METRICS, QueueMetrics, "collect"),
-        (derived.METRICS, _NodeCollector, "collect"),
+        (derived.METRICS, node_metrics, "data_version"),
         (derived.HEALTH, ScheduleJudge, "health_of"),
     ],
 )

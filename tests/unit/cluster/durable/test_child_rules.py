@@ -12,12 +12,11 @@ from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import bulk, durable
 from timeball.cluster.state.schema import operations as op
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Debounce, Every, Options, Timetable
 from timeball.cluster.state.schema.durable import CheckpointStatus, WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
-from timeball.cluster.state.schema.settings import QueueChange
+from timeball.cluster.state.schema.settings import Budget, QueueChange
 
 PENDING, DONE, TIMED_OUT, FAILED = CheckpointStatus
 CANCELLED = ExecutionState.CANCELLED

@@ -12,11 +12,10 @@ from timeball.client import Cron
 from timeball.client.messages import NewStep
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.durable import CheckpointStatus
 from timeball.cluster.state.schema.results import CancelStatus
-from timeball.cluster.state.schema.settings import QueueChange
+from timeball.cluster.state.schema.settings import Budget, QueueChange
 
 CLEANS = Options(cleanup_timeout_ms=60_000)
 HOLDS = Options("k", hold_key=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.monitoring.clock_steps import PERIOD_S, STEP_MS, ClockStepMonitor
+from timeball.cluster.monitoring.monitors import CLOCK_PERIOD_S, STEP_MS, ClockStepMonitor
 
 
 class FakeTimer:
@@ -33,14 +33,14 @@ class FakeClocks:
         return self.wall_ms
 
     def call_later(self, delay: float, callback: Callable[[], object], /) -> FakeTimer:
-        assert delay == PERIOD_S
+        assert delay == CLOCK_PERIOD_S
         self.callback, self.timer = callback, FakeTimer()
         return self.timer
 
     def pass_s(self, seconds: float, *, step_ms: int = 0, asleep: bool = False) -> None:
         """Advance to the next check, with a step or with the monotonic clock stopped."""
         self.wall_ms += round(seconds * 1000) + step_ms
-        self.now_s += PERIOD_S if asleep else seconds
+        self.now_s += CLOCK_PERIOD_S if asleep else seconds
         assert self.callback is not None
         self.callback()
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from timeball.cluster.monitoring.histogram import BatchHistogram
+from timeball.cluster.monitoring.families import BatchHistogram
 
 BOUNDS_S = (0.001, 0.005, 0.25, 2.0)
 

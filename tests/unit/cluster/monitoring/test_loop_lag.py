@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from timeball.cluster.monitoring.loop_lag import (
+from timeball.cluster.monitoring.monitors import (
     CALM_AFTER_S,
     CALM_PERIOD_S,
     PERIOD_S,

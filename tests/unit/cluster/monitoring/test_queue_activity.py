@@ -2,7 +2,7 @@
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from timeball.cluster.monitoring.queue_activity import QueueActivity
+from timeball.cluster.monitoring.activity import QueueActivity
 from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionState

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from timeball.cluster.runtime.aligned_timers import AlignedTimers
+from timeball.cluster.runtime.timers import AlignedTimers
 
 MS = 1_000_000
 CLOSE_NS = 20_000

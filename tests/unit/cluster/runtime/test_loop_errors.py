@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import uvloop
 
+from timeball.cluster.cli import log_loop_error
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.runtime.loop_errors import log_loop_error
 
 
 async def cancel_a_connection_at_each_step(files):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, definition_of
 from timeball.cluster.state.model.sizes import kept_bytes
 from timeball.cluster.state.schema.create_result import CreateStatus

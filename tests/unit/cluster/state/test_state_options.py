@@ -6,7 +6,7 @@ import pytest
 
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import ExecutionState, JobState, OutcomeKind
-from timeball.cluster.state.model.timetable_history import outcome_of
+from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import (
     Cron,

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.model.records import ExecutionState, JobState, Origin, OutcomeKind
 from timeball.cluster.state.schema.definitions import Cron, Every, Timetable
 from timeball.cluster.state.schema.limits import HISTORY_KEPT

@@ -9,12 +9,11 @@ from support.workflows.state_driver import Driver, steps
 from timeball.cluster.state.apply.budget import DETAILS_DROPPED
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import operations as op
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.create_result import CreateStatus
 from timeball.cluster.state.schema.definitions import Every, Options, RetryPolicy, Timetable
 from timeball.cluster.state.schema.operations import SetBudget
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, TriggerStatus
-from timeball.cluster.state.schema.settings import QueueChange
+from timeball.cluster.state.schema.settings import Budget, QueueChange
 from timeball.cluster.state.schema.workflows import GraphPart
 
 BUDGET = 400_000

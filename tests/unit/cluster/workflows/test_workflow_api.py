@@ -11,8 +11,8 @@ from support.auth_nodes import ADMIN, AuthNodes, read_stream
 from support.raft_harness import virtual
 from timeball.cluster.api.views import parents
 from timeball.cluster.state.schema import workflows
-from timeball.cluster.state.schema.budget import Budget
 from timeball.cluster.state.schema.operations import SetBudget
+from timeball.cluster.state.schema.settings import Budget
 
 CHAIN = {"b": {"after": ["a"], "queue": "other"}, "a": {"payload": {"x": 1, "y": 2}}}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
-from timeball.cluster.monitoring.task_activity import LABELLED_TASKS
+from timeball.cluster.monitoring.activity import LABELLED_TASKS
 
 
 @virtual

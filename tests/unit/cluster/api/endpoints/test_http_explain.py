@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.state.model.jitter import jitter_offset
+from timeball.cluster.state.model.backoff import jitter_offset
 from timeball.cluster.state.schema.operations import ParkTimetables
 
 MINUTE_MS = 60_000

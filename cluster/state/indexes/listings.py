@@ -1,12 +1,44 @@
-"""The recurring jobs that have not ended, in the order in which they are listed."""
+"""Names and recurring jobs in the order of their lists, so that a page does not sort them all."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator
 
 from timeball.cluster.state.model.records import Job
 
 _CHUNK = 1_024
+
+
+class SortedNames:
+    """A sorted list of distinct names. A change moves memory: some microseconds at 100,000."""
+
+    __slots__ = ("_names",)
+
+    def __init__(self) -> None:
+        self._names: list[str] = []
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def add(self, name: str) -> None:
+        """Add a name that is not there."""
+        insort(self._names, name)
+
+    def remove(self, name: str) -> None:
+        """Remove a name that is there."""
+        removed = self._names.pop(bisect_left(self._names, name))
+        assert removed == name, "the name must be present"
+
+    def after(self, name: str, limit: int) -> list[str]:
+        """The first `limit` names that sort after `name`."""
+        start = bisect_right(self._names, name)
+        return self._names[start : start + limit]
+
+    def starting_at(self, name: str, limit: int) -> list[str]:
+        """The first `limit` names that do not sort before `name`."""
+        start = bisect_left(self._names, name)
+        return self._names[start : start + limit]
 
 
 def listing_key(job: Job) -> str:
@@ -16,7 +48,7 @@ def listing_key(job: Job) -> str:
 
 
 class RecurringJobs:
-    """Jobs sorted by `listing_key`. They are kept in chunks, so a change moves little memory."""
+    """The recurring jobs that have not ended, in chunks, so that a change moves little memory."""
 
     __slots__ = ("_bounds", "_chunks")
 

@@ -1,7 +1,10 @@
-"""Measures event loop lag: how late a periodic timer fires.
+"""Monitors of the event loop's lag, and of steps of the wall clock.
 
 A node runs everything in one loop, so a slow iteration delays heartbeats, deliveries and responses
 alike.
+
+Due times follow the wall clock, so a step matters on the leader, and on a follower once it leads.
+Its monitor corrects nothing: it only reports the step so that an alert can fire.
 """
 
 from __future__ import annotations
@@ -19,6 +22,10 @@ CALM_AFTER_S = 1.0
 """The loop is calm once the timer has not been `STALL_S` late for this long."""
 WINDOW_S = 60
 
+CLOCK_PERIOD_S = 1.0
+STEP_MS = 500
+"""A smaller change between two checks is treated as slewing."""
+
 
 class Loop(Protocol):
     """The part of an event loop that the monitors use."""
@@ -29,7 +36,7 @@ class Loop(Protocol):
 
 
 class LoopLagMonitor:
-    """Reports the lag of each timer tick, and keeps the maximum of each recent second."""
+    """Reports how late a periodic timer fires, and keeps the maximum of each recent second."""
 
     def __init__(self) -> None:
         self._loop: Loop | None = None
@@ -83,3 +90,42 @@ class LoopLagMonitor:
     def _forget(self, second: int) -> None:
         while self._worst and self._worst[0][0] <= second - WINDOW_S:
             self._worst.popleft()
+
+
+class ClockStepMonitor:
+    """Calls `stepped(step_ms)` for each step of the wall clock (negative: backwards).
+
+    It compares that clock with the monotonic one once a second.
+    """
+
+    def __init__(self, wall_clock_ms: Callable[[], int], stepped: Callable[[int], None]) -> None:
+        self._wall_clock_ms = wall_clock_ms
+        self._stepped = stepped
+        self._loop: Loop | None = None
+        self._ahead_ms = 0
+        """The wall clock minus the monotonic clock."""
+        self._timer: Any = None
+
+    def start(self, loop: Loop) -> None:
+        """Start monitoring, using a running loop's clock."""
+        self._loop = loop
+        self._ahead_ms = self._measure(loop)
+        self._timer = loop.call_later(CLOCK_PERIOD_S, self._check)
+
+    def stop(self) -> None:
+        """Stop monitoring."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _check(self) -> None:
+        loop = self._loop
+        assert loop is not None
+        ahead_ms = self._measure(loop)
+        step_ms, self._ahead_ms = ahead_ms - self._ahead_ms, ahead_ms
+        if abs(step_ms) >= STEP_MS:
+            self._stepped(step_ms)
+        self._timer = loop.call_later(CLOCK_PERIOD_S, self._check)
+
+    def _measure(self, loop: Loop) -> int:
+        return self._wall_clock_ms() - int(loop.time() * 1000)

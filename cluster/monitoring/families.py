@@ -1,23 +1,65 @@
-"""A cheap histogram for the hot path, which can record many equal values in one call.
-
-An observation in prometheus_client takes several microseconds, a large share of an execution's
-total cost. Here it takes one binary search. The exported format is the same.
-"""
+"""Metric families: gauges and counters from values, and a cheap histogram for the hot path."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
+from typing import Any, cast
 
-from prometheus_client.core import HistogramMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.registry import Collector
 
 _BUFFERED = 512
 
+Samples = float | Mapping[Any, float]
+"""One value, or values by their label. With several labels, each key is a tuple."""
+Labels = str | tuple[str, ...]
+
+
+def gauge(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
+    """Return the gauge `timeball_{name}`."""
+    return _family(GaugeMetricFamily, name, text, samples, labels)
+
+
+def counter(name: str, text: str, samples: Samples, labels: Labels = ()) -> Metric:
+    """Return the counter `timeball_{name}_total`."""
+    return _family(CounterMetricFamily, name, text, samples, labels)
+
+
+def _family(kind: Any, name: str, text: str, samples: Samples, labels: Labels) -> Metric:
+    family = kind(f"timeball_{name}", text, labels=_as_strings(labels))
+    for key, value in samples.items() if isinstance(samples, Mapping) else [((), samples)]:
+        family.add_metric(_as_strings(key), value)
+    return cast(Metric, family)
+
+
+def _as_strings(key: object) -> list[str]:
+    return [str(part) for part in (key if isinstance(key, tuple) else (key,))]
+
+
+class Families(Collector):
+    """Collects the families that `read` yields."""
+
+    def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
+        self._read = read
+
+    def collect(self) -> Iterable[Metric]:
+        return self._read()
+
 
 class BatchHistogram(Collector):
-    """Records milliseconds, and exports buckets in seconds. Upper bounds are inclusive."""
+    """Records milliseconds, and exports buckets in seconds. Upper bounds are inclusive.
+
+    It can record many equal values in one call. An observation in prometheus_client takes several
+    microseconds, a large share of an execution's total cost. Here it takes one binary search. The
+    exported format is the same.
+    """
 
     def __init__(self, name: str, text: str, bounds_s: Sequence[float]) -> None:
         """`bounds_s` must be ascending. The +Inf bucket is added."""

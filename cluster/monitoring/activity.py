@@ -1,22 +1,25 @@
-"""Per-queue outcomes, attempt durations and fire lag, counted by the node while it is the leader.
+"""Outcomes, attempt durations and fire lag by queue and by task, counted by the leader.
 
 They are not replicated, and a node that replays its log counts nothing. Each event is counted by
 one node, so the cluster's figure is the sum over nodes.
 
 At most `LABELLED_QUEUES` queues have their own label, and the rest share `OTHER_QUEUES`. A queue
 keeps its label for as long as it exists, so a counter never jumps because labels were reassigned.
+
+At most `LABELLED_TASKS` pairs of queue and task have their own labels, and the rest share one.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice
 
-from timeball.cluster.monitoring.histogram import BatchHistogram
+from timeball.cluster.monitoring.families import BatchHistogram
 from timeball.cluster.monitoring.queue_metrics import LABELLED_QUEUES, OTHER_QUEUES
-from timeball.cluster.state.model.events import EventKind, Transitions
+from timeball.cluster.state.model.counts import QueueCounts
+from timeball.cluster.state.model.events import EventKind, TaskTransitions, Transitions
 from timeball.cluster.state.model.records import ExecutionState
 
 DURATION_BUCKETS_S = (0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
@@ -29,7 +32,7 @@ _FINAL_STATES = (
     ExecutionState.CANCELLED,
     ExecutionState.SKIPPED,
 )
-REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
+_REPORTED = frozenset({EventKind.SUCCEEDED, EventKind.FAILED})
 """Only these have a duration: that of an expired or released attempt is not the handler's."""
 
 _PREFIX = "timeball_queue"
@@ -42,6 +45,17 @@ _FAMILIES = {
     _EXECUTIONS: ("counter", "Executions that reached a final state, by outcome"),
     _DURATION: ("histogram", "Duration of attempts that succeeded or failed, in seconds"),
     _LAG: ("histogram", "Time from an execution's due time until its delivery, in seconds"),
+}
+
+LABELLED_TASKS = 200
+_TASK_PREFIX = "timeball_task"
+_TASK_FAMILIES = {
+    "attempts_total": ("counter", "Attempts that ended, by task and outcome"),
+    "executions_total": ("counter", "Executions that reached a final state, by task and outcome"),
+    "attempt_duration_seconds": (
+        "histogram",
+        "Duration of attempts that succeeded or failed, by task, in seconds",
+    ),
 }
 
 
@@ -57,18 +71,24 @@ class Series:
     def __init__(self, prefix: str, labels: str) -> None:
         self._prefix = prefix
         self._label = labels
-        self.transitions: Counter[tuple[int, int]] = Counter()
+        self._transitions: Counter[tuple[int, int]] = Counter()
         """By event kind and resulting state."""
-        self.duration = BatchHistogram(f"{prefix}_{_DURATION}", "", DURATION_BUCKETS_S)
+        self._duration = BatchHistogram(f"{prefix}_{_DURATION}", "", DURATION_BUCKETS_S)
         self.lag = BatchHistogram(f"{prefix}_{_LAG}", "", LAG_BUCKETS_S)
+
+    def observe(self, kind: int, state: int, durations_ms: list[int]) -> None:
+        """Record events of one kind that led to one state."""
+        self._transitions[kind, state] += len(durations_ms)
+        if kind in _REPORTED:
+            self._duration.observe_all_ms(durations_ms)
 
     def lines(self, family: str) -> Iterator[str]:
         """Render the samples of a family, which is given without its prefix."""
         if family in (_DURATION, _LAG):
-            yield from (self.duration if family == _DURATION else self.lag).lines(self._label)
+            yield from (self._duration if family == _DURATION else self.lag).lines(self._label)
             return
         counts: Counter[int] = Counter()
-        for (kind, state), count in self.transitions.items():
+        for (kind, state), count in self._transitions.items():
             if kind != EventKind.WITHDRAWN:  # planned, and then replaced by a pause or an update
                 counts[kind if family == _ATTEMPTS else state] += count
         name = f"{self._prefix}_{family}"
@@ -88,9 +108,7 @@ class QueueActivity:
         """Record the transitions of one log entry."""
         for (queue, kind, state), durations_ms in transitions.items():
             series = self._labelled.get(queue) or self._admit(queue)
-            series.transitions[kind, state] += len(durations_ms)
-            if kind in REPORTED:
-                series.duration.observe_all_ms(durations_ms)
+            series.observe(kind, state, durations_ms)
 
     def observe_lag(self, queue: str, lag_ms: int, count: int) -> None:
         """Record that `count` executions were delivered `lag_ms` after their due time."""
@@ -107,19 +125,9 @@ class QueueActivity:
                 self._admit(name)
 
     async def render(self) -> bytes:
-        """Return the Prometheus text format.
-
-        The client library would block the event loop for tens of milliseconds on this many samples.
-        """
+        """Return the Prometheus text format."""
         series = [*self._labelled.values(), *([self._other] if self._overflowed else [])]
-        lines: list[str] = []
-        for family, (kind, text) in _FAMILIES.items():
-            name = f"{_PREFIX}_{family}"
-            lines.append(f"# HELP {name} {text} (counted by the leader; sum over nodes)\n")
-            lines.append(f"# TYPE {name} {kind}\n")
-            lines += [line for each in series for line in each.lines(family)]
-            await asyncio.sleep(0)
-        return "".join(lines).encode()
+        return await _render(_PREFIX, _FAMILIES, series)
 
     def _admit(self, queue: str) -> Series:
         if len(self._labelled) >= LABELLED_QUEUES:
@@ -127,3 +135,54 @@ class QueueActivity:
             return self._other
         series = self._labelled[queue] = Series(_PREFIX, label("queue", queue))
         return series
+
+
+class TaskActivity:
+    """Records what happens to each task's executions. Its cost is per log entry and task."""
+
+    def __init__(self) -> None:
+        self._labelled: dict[tuple[str, str], Series] = {}
+        self._other: Series | None = None
+
+    def observe(self, transitions: TaskTransitions) -> None:
+        """Record the transitions of one log entry."""
+        for (queue, task, kind, state), durations_ms in transitions.items():
+            series = self._labelled.get((queue, task)) or self._admit(queue, task)
+            series.observe(kind, state, durations_ms)
+
+    async def render(self, queues: Mapping[str, QueueCounts]) -> bytes:
+        """Return the Prometheus text format.
+
+        If all labels are in use, those of tasks without a stored job are then freed.
+        """
+        series = [*self._labelled.values(), *([self._other] if self._other else [])]
+        text = await _render(_TASK_PREFIX, _TASK_FAMILIES, series)
+        if len(self._labelled) >= LABELLED_TASKS:
+            self._labelled = {
+                (queue, task): each
+                for (queue, task), each in self._labelled.items()
+                if queue in queues and task in queues[queue].tasks
+            }
+        return text
+
+    def _admit(self, queue: str, task: str) -> Series:
+        if len(self._labelled) < LABELLED_TASKS:
+            series = self._labelled[queue, task] = _series(queue, task)
+            return series
+        self._other = self._other or _series(OTHER_QUEUES, OTHER_QUEUES)
+        return self._other
+
+
+def _series(queue: str, task: str) -> Series:
+    return Series(_TASK_PREFIX, f"{label('queue', queue)},{label('task', task)}")
+
+
+async def _render(prefix: str, families: dict[str, tuple[str, str]], series: list[Series]) -> bytes:
+    """The client library would block the event loop for tens of milliseconds on these samples."""
+    lines: list[str] = []
+    for family, (kind, text) in families.items():
+        lines.append(f"# HELP {prefix}_{family} {text} (counted by the leader; sum over nodes)\n")
+        lines.append(f"# TYPE {prefix}_{family} {kind}\n")
+        lines += [line for each in series for line in each.lines(family)]
+        await asyncio.sleep(0)
+    return "".join(lines).encode()

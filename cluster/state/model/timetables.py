@@ -1,0 +1,89 @@
+"""A recurring job's occurrences: their order when they overlap, and their history.
+
+An occurrence is active from its due time until it ends, including retries. A job's occurrences form
+a line: leased ones first, then suspended ones, then those waiting for a retry, then the rest by due
+time. Unless the overlap rule is `allow`, only the first in line may be leased.
+
+The history is bounded, and has the nominal times that have no execution record. Consecutive times
+with the same outcome are merged into one entry. All-time totals are counted in `Recurrence`.
+"""
+
+# Compiled with mypyc.
+
+from __future__ import annotations
+
+from typing import Final
+
+from timeball.cluster.state.model.expiry import EXPIRED
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    OutcomeKind,
+    Recurrence,
+)
+from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.limits import HISTORY_KEPT
+from timeball.cluster.state.schema.operations import OccurrenceOutcome
+
+_SCHEDULED: Final = ExecutionState.SCHEDULED
+
+
+def waits(execution: Execution) -> bool:
+    """Return whether a scheduled occurrence is blocked by another occurrence of its job."""
+    recurrence = execution.job.recurrence
+    if recurrence is None or len(recurrence.live) < 2 or recurrence.timetable.overlap == ALLOW:
+        return False
+    place = place_in_line(execution)
+    return any(place_in_line(other) < place for other in recurrence.live.values())
+
+
+def first_in_line(job: Job) -> Execution | None:
+    """Return the occurrence that runs first; None if there is none or overlap is allowed."""
+    recurrence = job.recurrence
+    if recurrence is None or not recurrence.live or recurrence.timetable.overlap == ALLOW:
+        return None
+    return min(recurrence.live.values(), key=place_in_line)
+
+
+def place_in_line(execution: Execution) -> tuple[int, int, int, int]:
+    """Return an execution's sort key in the line. It is unique within a job."""
+    began = 1 if execution.resumes else 2 if execution.token else 3
+    rank = began if execution.state is _SCHEDULED else 0
+    return rank, execution.due_ms, execution.sequence, execution.nominal_ms
+
+
+def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bool = True) -> None:
+    """Append an outcome or merge it into the last one; keep at most `limits.HISTORY_KEPT`."""
+    history = recurrence.history
+    if history:
+        latest = history[-1]
+        if (
+            merge
+            and (latest.kind, latest.reason)
+            == (
+                outcome.kind,
+                outcome.reason,
+            )
+            and latest.last_ms < outcome.first_ms
+        ):
+            count = latest.count + outcome.count
+            history[-1] = OccurrenceOutcome(
+                latest.first_ms, outcome.last_ms, count, outcome.kind, outcome.reason
+            )
+            return
+        if len(history) >= HISTORY_KEPT:
+            del history[0]
+    history.append(outcome)
+
+
+def outcome_of(execution: Execution) -> OccurrenceOutcome:
+    """Return the history entry for an execution that has ended."""
+    kind, reason = OutcomeKind.FIRED, execution.state.name.lower()
+    if execution.state is ExecutionState.SKIPPED:
+        if execution.reason == EXPIRED:
+            kind, reason = OutcomeKind.SKIPPED, EXPIRED
+        else:
+            name, _, reason = execution.reason.partition(":")
+            kind = OutcomeKind[name.upper()]
+    return OccurrenceOutcome(execution.nominal_ms, execution.nominal_ms, 1, kind, reason)
