@@ -16,7 +16,7 @@ from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
 from timeball.client.cli.options import Decorator, combined, flag, option
 from timeball.client.cli.options.connection import connection_options
-from timeball.client.cli.options.duration import Milliseconds
+from timeball.client.cli.options.types import Milliseconds
 from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
@@ -46,8 +46,11 @@ class CliContext(NamedTuple):
             return asyncio.run(run())
 
     def run(self, request: Callable[[Client], Awaitable[T]], render: Callable[[T], str]) -> T:
-        """Call `request`, and print its response as `show` does."""
+        """Call `request`, and print its response as `show` does. Warn if its history has gaps."""
         response = self.call(request)
+        history: HistoryStatus | None = getattr(response, "history", None)
+        if history is not None and history.state != "complete":
+            output.warn(history.detail)
         self.show(response, lambda: render(response))
         return response
 
@@ -57,11 +60,6 @@ class CliContext(NamedTuple):
         """Return the first `limit` items of `listing`, a method of `Client` such as `jobs`."""
         filters["page_size"] = min(limit, MAX_BATCH)
         return self.call(lambda client: take(listing(client, **filters), limit))
-
-    def warn_about(self, history: HistoryStatus | None) -> None:
-        """Say on standard error what a response's history lacks, if anything."""
-        if history is not None and history.state != "complete":
-            output.warn(history.detail)
 
     def show(self, response: object, text: Callable[[], str]) -> None:
         """Print `response` as JSON if --json was given, and the result of `text` otherwise."""

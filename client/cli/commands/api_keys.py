@@ -13,7 +13,7 @@ from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, with_client
 from timeball.client.cli.options import option, repeatable
-from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.types import DURATION
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, ApiKeyRole, ApiKeyView
 from timeball.client.messages.key_secrets import generate_key, key_digest
 

@@ -8,6 +8,7 @@ import click
 
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
+from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import (
     combined,
     execution_filters,
@@ -16,8 +17,7 @@ from timeball.client.cli.options import (
     option_group,
     yes_option,
 )
-from timeball.client.cli.options.execution_filters import warn_of_short_tasks
-from timeball.client.cli.options.timestamps import FORMS, PAST_TIME
+from timeball.client.cli.options.types import FORMS, PAST_TIME
 from timeball.client.logs import printable
 from timeball.client.messages import BulkAction, BulkCounts, BulkFilterState, BulkKind
 

@@ -12,7 +12,7 @@ from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.execution_views import last_error
 from timeball.client.cli.options import combined, flag, option, option_group, yes_option
-from timeball.client.cli.options.timestamps import FORMS, PAST_TIME
+from timeball.client.cli.options.types import FORMS, PAST_TIME
 from timeball.client.errors import TimeballError
 from timeball.client.messages import (
     MAX_BATCH,
@@ -92,9 +92,7 @@ def _dead_table(view: ExecutionView) -> output.Row:
 @with_client
 def groups(cli: CliContext, /, filters: dict[str, Any], **options: Any) -> None:
     """Count dead letters by queue, task and error type."""
-    response = cli.call(lambda client: client.dead_groups(**filters, **options))
-    cli.warn_about(response.history)
-    cli.show(response, lambda: _groups_table(response))
+    cli.run(lambda client: client.dead_groups(**filters, **options), _groups_table)
 
 
 def _groups_table(response: DeadGroups) -> str:

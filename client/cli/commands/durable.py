@@ -17,8 +17,8 @@ import msgspec
 
 from timeball.client.cli.options import duration_option, flag, option, repeatable
 from timeball.client.cli.options.documents import read_assignment, read_json
-from timeball.client.cli.options.duration import DURATION
 from timeball.client.cli.options.retry import apply_retry_options, retry_options
+from timeball.client.cli.options.types import DURATION
 from timeball.client.durable import script_channel as channel
 from timeball.client.durable.script_channel import Finished
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NewJob, Retry

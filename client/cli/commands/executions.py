@@ -21,7 +21,7 @@ from timeball.client.cli.execution_views import (
     running_progress,
 )
 from timeball.client.cli.options import option
-from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.logs import printable
 from timeball.client.messages import AttemptView, ExecutionView
 from timeball.client.sensitive import masked_payload

@@ -7,6 +7,7 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import click
@@ -17,10 +18,9 @@ from timeball.client.cli import output
 from timeball.client.cli.arguments import masked
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.execution_views import attempts_begun, describe_waits, last_error
+from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import combined, duration_option, execution_filters, option
-from timeball.client.cli.options.duration import format_duration
-from timeball.client.cli.options.execution_filters import warn_of_short_tasks
-from timeball.client.cli.options.timestamps import FORMS, PAST_TIME, require_order
+from timeball.client.cli.options.types import FORMS, PAST_TIME, format_duration, require_order
 from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_BATCH,
@@ -183,9 +183,8 @@ def stats(
     """Show counts by outcome, fire lag and duration over a range of time."""
     require_order(options["after"], options["before"])
     by: StatisticsGroup | None = group_by or ("queue" if step_ms is None else None)
-    response = cli.call(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options))
-    cli.warn_about(response.history)
-    cli.show(response, lambda: _statistics_table(response, by, by_step=step_ms is not None))
+    render = partial(_statistics_table, by=by, by_step=step_ms is not None)
+    cli.run(lambda client: client.statistics(step_ms=step_ms, group_by=by, **options), render)
 
 
 def _statistics_table(response: Statistics, by: str | None, *, by_step: bool) -> str:

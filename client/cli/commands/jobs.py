@@ -22,6 +22,7 @@ from timeball.client.cli.commands.timetables import (
     trigger,
 )
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.lookups import job_selector, select_job, with_job_id
 from timeball.client.cli.options import (
     duration_option,
     flag,
@@ -37,14 +38,11 @@ from timeball.client.cli.options.job import (
     describe_job_options,
     describe_key,
     job_options,
-    job_selector,
     key_options,
-    select_job,
-    with_job_id,
 )
 from timeball.client.cli.options.retry import apply_retry_options, describe_retry, retry_options
 from timeball.client.cli.options.schedule import describe, details, schedule_options
-from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.messages import (
     CancelStatusName,
     Debounce,

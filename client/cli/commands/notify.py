@@ -11,10 +11,10 @@ from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, exit_on_error, with_client
+from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_json
-from timeball.client.cli.options.execution_filters import warn_of_short_tasks
 from timeball.client.logs import LogFormat, log_format_option, printable
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
 

@@ -14,8 +14,7 @@ from timeball.client.cli.commands import bulk
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.health import queue_state
 from timeball.client.cli.options import only_given, option
-from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.task_worker import Size
+from timeball.client.cli.options.types import DURATION, SIZE, Parsed, format_duration
 from timeball.client.messages import QueueDetails, RateLimit
 
 NONE = "none"
@@ -27,53 +26,36 @@ def queue() -> None:
     """Inspect, pause, drain and limit queues."""
 
 
-class OrNone(click.ParamType[int]):
-    """A positive value of another type, or "none", which converts to 0."""
+def _or_none(kind: click.ParamType[int], name: str = "") -> Parsed[int]:
+    """Return the type of a positive value of another type, or "none", which converts to 0."""
 
-    def __init__(self, kind: click.ParamType[int], name: str = "") -> None:
-        self._kind = kind
-        self.name = f"{name or kind.name}|{NONE}"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int:
-        """Parse the text; anything else is a usage error."""
-        if value == NONE:
+    def parse(text: str) -> int:
+        if text == NONE:
             return 0
         try:
-            if converted := self._kind.convert(value, param, ctx):
+            if converted := kind(text):
                 return converted
             problem = "must be more than 0"
         except click.BadParameter as error:
             problem = error.message.removesuffix(".")
-        raise click.BadParameter(f"{problem}; to remove the limit, give {NONE!r}", ctx, param)
+        raise ValueError(f"{problem}; to remove the limit, give {NONE!r}")
+
+    return Parsed(f"{name or kind.name}|{NONE}", parse)
 
 
-class RateType(click.ParamType[RateLimit]):
-    """A rate such as 100/1s, or "none", which converts to a rate of 0 executions."""
-
-    name = "count/duration|none"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> RateLimit:
-        """Parse the text; anything else is a usage error."""
-        if isinstance(value, RateLimit):
-            return value
-        text = str(value)
-        if text == NONE:
-            return _NO_RATE
-        number, slash, length = text.partition("/")
-        if not slash or re.fullmatch(r"[1-9][0-9]{0,6}", number) is None:
-            self.fail(
-                f"expected a rate such as 100/1s or 5/1m, or {NONE!r}, got {text!r}", param, ctx
-            )
-        length = f"1{length}" if length.isalpha() else length  # 100/s
-        return RateLimit(executions=int(number), per_ms=DURATION.convert(length, param, ctx))
+def _parse_rate(text: str) -> RateLimit:
+    """Parse a rate such as 100/1s, or "none", which converts to a rate of 0 executions."""
+    if text == NONE:
+        return _NO_RATE
+    number, slash, length = text.partition("/")
+    if not slash or re.fullmatch(r"[1-9][0-9]{0,6}", number) is None:
+        raise ValueError(f"expected a rate such as 100/1s or 5/1m, or {NONE!r}, got {text!r}")
+    length = f"1{length}" if length.isalpha() else length  # 100/s
+    return RateLimit(executions=int(number), per_ms=DURATION.parse(length))
 
 
 _NO_RATE = RateLimit(executions=0)
-_CONCURRENCY = OrNone(click.IntRange(1, 1_000_000), "number")
+_CONCURRENCY = _or_none(click.IntRange(1, 1_000_000), "number")
 
 
 @queue.command("list")
@@ -141,7 +123,11 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
     "Maximum number of executions running at once for each concurrency key.",
     _CONCURRENCY,
 )
-@option("--rate", "Maximum delivery rate, such as 100/1s or 5/1m.", RateType())
+@option(
+    "--rate",
+    "Maximum delivery rate, such as 100/1s or 5/1m.",
+    Parsed("count/duration|none", _parse_rate),
+)
 @option(
     "--burst",
     "With --rate: executions that may be delivered at once after an idle period. Default: "
@@ -151,24 +137,24 @@ def resume(cli: CliContext, name: str, if_version: int | None) -> None:
 @option(
     "--max-pending",
     "Quota of waiting executions. Default: a share of the cluster's limit.",
-    OrNone(click.IntRange(1, 10**12)),
+    _or_none(click.IntRange(1, 10**12)),
 )
 @option(
     "--max-size",
     "Quota of memory for unfinished jobs, such as 200MB. Default: a share of the budget.",
-    OrNone(Size()),
+    _or_none(SIZE),
     to="max_bytes",
 )
 @option(
     "--archive-keep",
     "How long finished executions are archived, such as 30d. Default: the nodes' setting.",
-    OrNone(DURATION),
+    _or_none(DURATION),
     to="archive_keep_ms",
 )
 @option(
     "--archive-max-size",
     "Maximum space for finished executions in each node's archive, such as 500MB.",
-    OrNone(Size()),
+    _or_none(SIZE),
     to="archive_max_bytes",
 )
 @_if_version

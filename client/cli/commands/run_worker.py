@@ -26,7 +26,8 @@ from timeball.client.cli.options import (
 )
 from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_text
-from timeball.client.cli.options.task_worker import ALL_QUEUES, TASK_OPTIONS, Concurrency
+from timeball.client.cli.options.task_worker import ALL_QUEUES, TASK_OPTIONS, parse_concurrency
+from timeball.client.cli.options.types import Parsed
 from timeball.client.handlers import Handler
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
@@ -69,7 +70,7 @@ RUNNER_CONCURRENCY = 4
     "--concurrency",
     "Maximum number of executions running at once, per queue and process. Repeat as QUEUE=N "
     "for single queues. [default: 10; 4 with --exec and --http]",
-    Concurrency(),
+    Parsed("[queue=]n", parse_concurrency),
 )
 @combined(*TASK_OPTIONS)
 @duration_option(

@@ -15,7 +15,7 @@ from timeball.client.cli.commands.timetables import fires_table
 from timeball.client.cli.context import CliContext, exit_on_error, limit_option, with_client
 from timeball.client.cli.options import flag, option, repeatable
 from timeball.client.cli.options.schedule import describe, details, schedule_options
-from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.cli.options.types import TIMESTAMP
 from timeball.client.messages import (
     OWNER_TAG,
     DeclarationResult,

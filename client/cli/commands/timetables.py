@@ -10,10 +10,10 @@ import click
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
 from timeball.client.cli.execution_views import describe_waits
+from timeball.client.cli.lookups import with_job_id
 from timeball.client.cli.options import option
-from timeball.client.cli.options.job import with_job_id
 from timeball.client.cli.options.schedule import describe
-from timeball.client.cli.options.timestamps import FORMS, PAST_TIME, TIMESTAMP
+from timeball.client.cli.options.types import FORMS, PAST_TIME, TIMESTAMP
 from timeball.client.messages import (
     MAX_BATCH,
     FateView,
@@ -87,9 +87,7 @@ def backfill(cli: CliContext, job_id: str, start: Time, until: Time) -> None:
 @with_job_id
 def explain(cli: CliContext, job_id: str, /, **options: Any) -> None:
     """Show the outcome of a recurring job's past scheduled times, and its next fire times."""
-    response = cli.call(lambda client: client.explain_job(job_id, **options))
-    cli.warn_about(response.history)
-    cli.show(response, lambda: _explained(response))
+    cli.run(lambda client: client.explain_job(job_id, **options), _explained)
 
 
 def format_change(response: JobChanged) -> str:

@@ -11,7 +11,7 @@ from typing import Any, get_args
 
 import click
 
-from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.types import DURATION
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 

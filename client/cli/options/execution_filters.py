@@ -1,19 +1,13 @@
-"""The options that select executions in searches and bulk actions, and a hint about task names."""
+"""The options that select executions, in searches and in bulk actions."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 import click
 
-from timeball.client.api.client import Client
-from timeball.client.cli import output
-from timeball.client.cli.context import CliContext
 from timeball.client.cli.options import Decorator, option, repeatable
-from timeball.client.cli.options.timestamps import FORMS, PAST_TIME
-from timeball.client.errors import TimeballError
-from timeball.client.logs import printable
+from timeball.client.cli.options.types import FORMS, PAST_TIME
 
 
 def _parse_arguments(
@@ -63,19 +57,3 @@ def finished(verb: str) -> tuple[Decorator, Decorator]:
         option("--since", since, PAST_TIME, to="finished_after"),
         option("--until", until, PAST_TIME, to="finished_before"),
     )
-
-
-def warn_of_short_tasks(cli: CliContext, tasks: Sequence[str | None]) -> None:
-    """Warn of each name that is only the last part of a task's, such as an `App` gives it."""
-
-    async def warn(client: Client) -> None:
-        for task in filter(None, tasks):
-            with suppress(TimeballError):  # an older cluster, or a key that may not read
-                known = (await client.names(task, limit=50)).tasks
-                full = [name for name in known if name.endswith(f".{task}")]
-                if full and task not in known:
-                    meant = printable(" or ".join(full[:3]))
-                    output.warn(f"no task is named {task!r}. Use {meant}")
-
-    if any(tasks):
-        cli.call(warn)

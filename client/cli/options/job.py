@@ -1,64 +1,14 @@
-"""The options that select a job, and those for its tags, expiry, idempotency key and debouncing."""
+"""The options for a job's requirements, tags, expiry, idempotency key and debouncing."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Mapping
-from typing import Any, Concatenate, ParamSpec, cast
+from typing import Any
 
 import click
 
-from timeball.client.cli.context import CliContext
-from timeball.client.cli.options import combined, duration_option, option, option_group, repeatable
-from timeball.client.cli.options.duration import format_duration
-from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.cli.options import duration_option, option, option_group, repeatable
+from timeball.client.cli.options.types import TIMESTAMP, format_duration
 from timeball.client.messages import Debounce, Idempotency, JobView, KeyScope, KeyUntil, OnDuplicate
-
-P = ParamSpec("P")
-
-
-job_selector = combined(
-    click.argument("job_id", required=False),
-    option("--name", "Select the job by name instead of JOB_ID.", to="job_name"),
-)
-"""Adds the parameters of `select_job`."""
-
-
-def with_job_id(
-    command: Callable[Concatenate[CliContext, str, P], None],
-) -> Callable[Concatenate[CliContext, P], None]:
-    """Add JOB_ID and --name to a command, and pass it the selected job's id."""
-
-    @job_selector
-    @functools.wraps(command)
-    def wrapped(cli: CliContext, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        job_id = cast("str | None", kwargs.pop("job_id"))
-        name = cast("str | None", kwargs.pop("job_name"))
-        command(cli, select_job(cli, job_id, name, kwargs), *args, **kwargs)
-
-    return wrapped
-
-
-def select_job(
-    cli: CliContext,
-    job_id: str | None,
-    job_name: str | None,
-    parameters: Mapping[str, object] | None = None,
-) -> str:
-    """Return the id of the job that JOB_ID or --name selects. `parameters` are the command's."""
-    if job_name is not None and job_id is None:
-        read_options = _lookup_consistency(parameters or {})
-        return cli.call(lambda client: client.job_by_name(job_name, **read_options)).job_id
-    if job_name is not None or job_id is None:
-        raise click.UsageError("specify exactly one of JOB_ID and --name")
-    return job_id
-
-
-def _lookup_consistency(parameters: Mapping[str, object]) -> dict[str, Any]:
-    """Choose how to resolve a name: as the read options specify, or strongly for a write."""
-    given = {name: parameters[name] for name in ("consistency", "min_index") if name in parameters}
-    return given or {"consistency": "strong"}
-
 
 _OPTIONS = (
     repeatable("--requires TAG", "Deliver only to workers that have this tag."),

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from timeball.client.cli.options import duration_option, option, option_group, repeatable
-from timeball.client.cli.options.duration import DURATION, format_duration
+from timeball.client.cli.options.types import DURATION, format_duration
 from timeball.client.messages import BackoffName, Retry
 
 _OPTIONS = (

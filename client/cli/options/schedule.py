@@ -16,8 +16,7 @@ from timeball.client.cli.options import (
     repeatable,
 )
 from timeball.client.cli.options.documents import read_json
-from timeball.client.cli.options.duration import DURATION, format_duration
-from timeball.client.cli.options.timestamps import TIMESTAMP
+from timeball.client.cli.options.types import DURATION, TIMESTAMP, format_duration
 from timeball.client.messages import (
     After,
     At,

@@ -2,48 +2,23 @@
 
 from __future__ import annotations
 
-import re
-from typing import Any, get_args
+from typing import get_args
 
 import click
 
 from timeball.client.cli.options import duration_option, flag, option, repeatable
+from timeball.client.cli.options.types import SIZE
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.logs import LogLevel
 
 MAX_CONCURRENCY = 10_000
 ALL_QUEUES = "*"
 
-_SIZE = re.compile(r"(\d{1,9}(?:\.\d{1,3})?) ?([kmg])(?:i?b?)", re.IGNORECASE | re.ASCII)
 
-
-class Size(click.ParamType[int]):
-    """A number of bytes with a binary unit, such as 512MB or 1.5G."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Return the size in bytes."""
-        if isinstance(value, int):
-            return value
-        found = _SIZE.fullmatch(str(value).strip())
-        if found is None or not float(found[1]):
-            self.fail(f"expected a size with a unit, such as 512MB or 2GB: {value!r}", param, ctx)
-        return int(float(found[1]) * 1024 ** ("kmg".index(found[2].lower()) + 1))
-
-
-class Concurrency(click.ParamType[tuple[str, int]]):
-    """`N` for all queues, or `QUEUE=N`."""
-
-    name = "[queue=]n"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[str, int]:
-        """Return the queue, or `ALL_QUEUES`, and the number."""
-        number: Any
-        queue, _, number = str(value).rpartition("=")
-        return queue or ALL_QUEUES, click.IntRange(1, MAX_CONCURRENCY).convert(number, param, ctx)
+def parse_concurrency(text: str) -> tuple[str, int]:
+    """Split `QUEUE=N`. For `N` alone the queue is `ALL_QUEUES`."""
+    queue, _, number = text.rpartition("=")
+    return queue or ALL_QUEUES, click.IntRange(1, MAX_CONCURRENCY)(number)
 
 
 TASK_OPTIONS = (
@@ -57,7 +32,7 @@ TASK_OPTIONS = (
         "--max-memory",
         "With modules: replace a process that uses more memory than this after a job, such "
         "as 512MB.",
-        Size(),
+        SIZE,
         to="max_memory_bytes",
     ),
     duration_option(

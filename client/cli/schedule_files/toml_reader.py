@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from timeball.client import messages
-from timeball.client.cli.options.duration import parse_duration
+from timeball.client.cli.options.types import parse_duration
 from timeball.client.cli.schedule_files import keys
 from timeball.client.cli.schedule_files.keys import KeyLines
 from timeball.client.cli.schedule_files.upload import Declaration, InvalidFile

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from timeball.client import messages
-from timeball.client.cli.options.duration import format_duration
+from timeball.client.cli.options.types import format_duration
 from timeball.client.cli.schedule_files import keys
 from timeball.client.runners.job_command import Command
 

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from timeball.client import FoundExecution
 from timeball.client.cli import export
 from timeball.client.cli.commands import history
-from timeball.client.cli.options.timestamps import PAST_TIME, require_order
+from timeball.client.cli.options.types import PAST_TIME, require_order
 
 EXECUTION = {
     "execution_id": "7-2", "job_id": "7", "queue": "mail", "state": "dead", "reason": "",

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from timeball.client.cli import main
 from timeball.client.cli.commands.run_worker import read_headers
-from timeball.client.cli.options.duration import DURATION
+from timeball.client.cli.options.types import DURATION
 
 CREATED = {"status": "created", "job_id": "7"}
 

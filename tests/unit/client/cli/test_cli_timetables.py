@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.client.cli import main
-from timeball.client.cli.options.duration import format_duration
 from timeball.client.cli.options.schedule import describe, details
+from timeball.client.cli.options.types import format_duration
 from timeball.client.messages import (
     After,
     At,
