@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+from functools import partial
 from pathlib import Path
 
 import click
@@ -16,11 +16,10 @@ from timeball.bench.durable.commands import durable
 from timeball.bench.growth.commands import capacity, growth
 from timeball.bench.hangups import hangups
 from timeball.bench.harness.console import (
-    EXIT_BROKEN,
     Show,
     json_option,
     keep_option,
-    report_console,
+    report_and_exit,
     run_in_directory,
 )
 from timeball.bench.history import history
@@ -28,7 +27,7 @@ from timeball.bench.load.commands import bench
 from timeball.bench.members.trial import members
 from timeball.bench.ratios import schedule_apply, workflow
 from timeball.bench.restore import restore
-from timeball.bench.timetables.commands import timetables
+from timeball.bench.timetables.trial import timetables
 from timeball.bench.ui.commands import ui
 from timeball.cluster.dev.time_limits import in_time
 
@@ -63,11 +62,9 @@ def demo(as_json: bool, keep: Path | None) -> None:
     and with 1 otherwise.
     """
     outcome = run_in_directory("demo", _in_time, keep)
-    if as_json:
-        click.echo(outcome.as_json())
-    else:
-        render(outcome, report_console(120))
-    sys.exit(EXIT_BROKEN if outcome.failures else 0)
+    report_and_exit(
+        outcome.report(), outcome.failures, None if as_json else partial(render, outcome)
+    )
 
 
 async def _in_time(directory: Path, show: Show) -> Outcome:

@@ -145,28 +145,28 @@ class Memory(msgspec.Struct, frozen=True):
         return self.last <= self.first * GROWTH + GROWTH_MB
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class Report(msgspec.Struct):
     """The results of a trial."""
 
     pollers: int
     waves: int
-    hung_up: dict[HangupMode, int]
-    refused: int
+    hung_up: dict[HangupMode, int] = {}
+    refused: int = 0
     """Pollers whose connection was not accepted."""
-    overslept: int
+    overslept: int = 0
     """Pollers that woke too late to be conclusive. Their leases are released."""
-    created: int
-    completed: int
-    given_back: int
+    created: int = 0
+    completed: int = 0
+    given_back: int = 0
     """Executions that were granted to pollers and released."""
-    left_by_wave: dict[str, int]
+    left_by_wave: dict[str, int] = {}
     """Leases without a living holder a second after each wave; waves without any are left out."""
-    attempts_burnt: int
-    expired: int
-    waiting_claims: int
+    attempts_burnt: int = 0
+    expired: int = 0
+    waiting_claims: int = 0
     """At the end, over all nodes."""
-    leased: int
-    rss_mb: dict[str, Memory]
+    leased: int = 0
+    rss_mb: dict[str, Memory] = {}
 
     @property
     def violations(self) -> list[str]:
@@ -194,15 +194,11 @@ class Trial:
     """One run against three nodes of its own."""
 
     def __init__(self, pollers: int, waves: int, jobs_per_s: int, runner: Runner) -> None:
-        self._pollers = pollers
-        self._waves = waves
+        self._report = Report(pollers, waves)
         self._jobs_per_s = jobs_per_s
         self._runner = runner
-        self._left: dict[str, int] = {}
         self._rss: dict[str, list[float]] = {}
-        self._created = 0
         self._done: set[str] = set()
-        self._attempts_used = 0
 
     async def run(self) -> Report:
         """Cluster and client errors propagate."""
@@ -216,22 +212,15 @@ class Trial:
         await cluster.caught_up()  # a node that is behind would still show leases
         after = await scrape(session, leader)
         at_end = [await scrape(session, url) for url in cluster.urls]
-        return Report(
-            pollers=self._pollers,
-            waves=self._waves,
-            hung_up=dict(pollers.hung_up),
-            refused=pollers.refused,
-            overslept=len(pollers.overslept),
-            created=self._created,
-            completed=len(self._done),
-            given_back=_grown("timeball_released_total", before, after),
-            left_by_wave={wave: left for wave, left in self._left.items() if left},
-            attempts_burnt=self._attempts_used,
-            expired=_grown("timeball_expired_total", before, after),
-            waiting_claims=sum(round(one.get("timeball_waiting_claims", 0)) for one in at_end),
-            leased=max(round(one["timeball_leased_executions"]) for one in at_end),
-            rss_mb={name: self._memory(samples) for name, samples in self._rss.items()},
-        )
+        report = self._report
+        report.hung_up, report.refused = dict(pollers.hung_up), pollers.refused
+        report.overslept, report.completed = len(pollers.overslept), len(self._done)
+        report.given_back = _grown("timeball_released_total", before, after)
+        report.expired = _grown("timeball_expired_total", before, after)
+        report.waiting_claims = sum(round(one.get("timeball_waiting_claims", 0)) for one in at_end)
+        report.leased = max(round(one["timeball_leased_executions"]) for one in at_end)
+        report.rss_mb = {name: self._memory(samples) for name, samples in self._rss.items()}
+        return report
 
     async def _run_waves(
         self, cluster: LocalCluster, client: Client, pollers: HangupPollers
@@ -243,11 +232,11 @@ class Trial:
             for number in range(WORKERS):
                 group.create_task(self._work(client, f"living-{number}", stop, creating))
             async with asyncio.TaskGroup() as waves:
-                for wave in range(self._waves):
+                for wave in range(self._report.waves):
                     waves.create_task(self._wave(client, pollers, f"ghost-{wave}"))
                     await asyncio.sleep(WAVE_S)
                     self._sample_memory(cluster)
-                    done = f"{len(self._done)} of {self._created} jobs done"
+                    done = f"{len(self._done)} of {self._report.created} jobs done"
                     self._runner.show(f"Wave {wave + 1}: {done}")
             stop.set()
             await asyncio.sleep(AFTER_S)
@@ -255,11 +244,12 @@ class Trial:
             await client.release([hold for worker, hold in held if worker in pollers.overslept])
 
     async def _wave(self, client: Client, pollers: HangupPollers, name: str) -> None:
-        await pollers.wave(name, self._pollers)
+        await pollers.wave(name, self._report.pollers)
         await asyncio.sleep(AFTER_S)
         held = await _held_by(client, f"{name}-")
         slow = [hold for worker, hold in held if worker in pollers.overslept]
-        self._left[name] = len(held) - len(slow)
+        if left := len(held) - len(slow):
+            self._report.left_by_wave[name] = left
         await client.release(slow)
 
     async def _create(self, client: Client, stop: asyncio.Event) -> None:
@@ -268,10 +258,10 @@ class Trial:
         begin_s = loop.time()
         while not stop.is_set():
             await asyncio.sleep(CREATES_S)
-            missing = round((loop.time() - begin_s) * self._jobs_per_s) - self._created
+            missing = round((loop.time() - begin_s) * self._jobs_per_s) - self._report.created
             if missing > 0:
                 jobs = [NewJob(queue=QUEUE) for _ in range(missing)]
-                self._created += len(await client.create_many(jobs))
+                self._report.created += len(await client.create_many(jobs))
 
     async def _work(
         self, client: Client, name: str, stop: asyncio.Event, creating: asyncio.Task[None]
@@ -279,7 +269,7 @@ class Trial:
         """Complete jobs until all are done, or until a timeout after the last wave."""
         loop = asyncio.get_running_loop()
         until_s: float | None = None
-        while not (creating.done() and len(self._done) >= self._created):
+        while not (creating.done() and len(self._done) >= self._report.created):
             if stop.is_set():
                 until_s = until_s or loop.time() + DRAIN_S
                 if loop.time() > until_s:
@@ -287,12 +277,11 @@ class Trial:
             claimed = await client.claim(
                 worker=name, queue=QUEUE, max_executions=WORKERS_TAKE, wait_ms=500
             )
-            self._attempts_used += sum(one.attempt - 1 for one in claimed.executions)
-            if claimed.executions:
-                await client.complete(
-                    [Success(one.execution_id, one.token) for one in claimed.executions]
-                )
-                self._done.update(one.execution_id for one in claimed.executions)
+            self._report.attempts_burnt += sum(one.attempt - 1 for one in claimed.executions)
+            await client.complete(
+                [Success(one.execution_id, one.token) for one in claimed.executions]
+            )
+            self._done.update(one.execution_id for one in claimed.executions)
 
     def _sample_memory(self, cluster: LocalCluster) -> None:
         for name in cluster.names:

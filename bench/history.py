@@ -6,7 +6,6 @@ import asyncio
 import random
 import shutil
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -22,19 +21,17 @@ from timeball.bench.harness.numbered_jobs import (
     job_of,
     result_of,
 )
-from timeball.bench.harness.probes import scrape
+from timeball.bench.harness.probes import take_snapshot
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
-from timeball.client import Client, Conflict
+from timeball.client import Client
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time, waiting_for
-from timeball.cluster.state.schema import feature_levels
 
 MAX_BACKLOG = 20_000
 COMPLETE_WITHIN_S = 300.0
 _IN_MEMORY = 10_000
 """The default retention of memory. A small trial lowers it to a tenth of its jobs."""
-_SNAPSHOT_INDEX = "timeball_raft_snapshot_index"
 _WORKERS = 2
 _POLL_S = 0.05
 
@@ -99,9 +96,6 @@ class Trial:
     async def _load(self, client: Client) -> None:
         """Submit the jobs in quarters. A fault happens during each quarter after the first."""
         jobs = self._report.jobs
-        needed = feature_levels.ARCHIVED_DEAD_LETTERS
-        while (await client.cluster(consistency="strong")).feature_level < needed:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)
         self._progress(f"Running {jobs:,} jobs")
         await in_time(
             "the first quarter of the jobs", self._submit(client, jobs // 4), STEP_LIMIT_S
@@ -140,11 +134,8 @@ class Trial:
             succeeded: list[Success] = []
             failed: list[Failure] = []
             for one in claimed.executions:
-                hold, result = (
-                    (one.execution_id, one.token),
-                    result_of(one.payload["number"]),
-                )
-                if result is None:
+                hold = (one.execution_id, one.token)
+                if (result := result_of(one.payload["number"])) is None:
                     failed.append(Failure(*hold, error_type=ERROR_TYPE, non_retryable=True))
                 else:
                     succeeded.append(Success(*hold, result))
@@ -156,7 +147,7 @@ class Trial:
         await cluster.kill(name)
         self._note(f"killed the leader, {name}")
         await cluster.leader()
-        await self._restart(name)
+        await cluster.restart(name, timeout_s=STEP_LIMIT_S)
 
     async def _wipe_disk(self) -> None:
         """The others compact their logs first, so the node's history must come from theirs."""
@@ -166,23 +157,13 @@ class Trial:
         await cluster.kill(name)
         shutil.rmtree(cluster.settings.data_dir(name))
         self._note(f"wiped the disk of {name}")
-        await asyncio.gather(*(self._snapshot(one) for one in cluster.names if one != name))
-        await self._restart(name)
+        async with cluster.session() as session:
+            others = (url for url in cluster.urls if url != cluster.url(name))
+            await asyncio.gather(*(take_snapshot(session, url) for url in others))
+        await cluster.restart(name, timeout_s=STEP_LIMIT_S)
         async with _client(cluster.urls) as client:
             while (await client.replacement(name)).standing != "voter":  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
-
-    async def _snapshot(self, name: str) -> None:
-        url = self._cluster.url(name)
-        async with _client([url]) as client, self._cluster.session() as session:
-            with suppress(Conflict):  # it is writing one already
-                index = (await client.take_snapshot()).index
-                while (await scrape(session, url)).get(_SNAPSHOT_INDEX, 0) < index:  # noqa: ASYNC110
-                    await asyncio.sleep(4 * _POLL_S)
-
-    async def _restart(self, name: str) -> None:
-        await self._cluster.start_node(name)
-        await self._cluster.wait_ready([name], STEP_LIMIT_S)
 
     def _note(self, fault: str) -> None:
         self._report.faults.append(f"{fault}, after {self._submitted:,} jobs")

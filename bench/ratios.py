@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import sys
-import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -18,18 +16,17 @@ from statistics import median
 from typing import NamedTuple, NoReturn
 
 import click
-import msgspec
 
 from timeball.bench.harness.console import (
-    EXIT_BROKEN,
     Show,
     WorkloadFailed,
     json_option,
     progress_printer,
+    report_and_exit,
     run_or_exit,
 )
 from timeball.bench.harness.machine import machine, versions
-from timeball.bench.harness.runner import run_timeball
+from timeball.bench.harness.runner import run_timeball, temporary_cluster
 from timeball.client.api.client import Client
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import MAX_STEPS, NewJob, NewStep
@@ -70,13 +67,10 @@ class Ratio(NamedTuple):
         return median(self.ratios) <= self.limit
 
 
-def report_and_exit(results: Sequence[Ratio], as_json: bool) -> NoReturn:
+def report_ratios(results: Sequence[Ratio], as_json: bool) -> NoReturn:
     """Print the results, and exit with 1 if a ratio exceeds its limit."""
-    if as_json:
-        rows = [one._asdict() | {"ratio": median(one.ratios), "ok": one.holds} for one in results]
-        document = {"ratios": rows, "versions": versions(), "machine": machine()}
-        click.echo(msgspec.json.encode(document))
-    else:
+
+    def render(_console: object) -> None:
         for one in results:
             rounds = ", ".join(f"{ratio:.2f}" for ratio in one.ratios)
             click.echo(
@@ -84,7 +78,10 @@ def report_and_exit(results: Sequence[Ratio], as_json: bool) -> NoReturn:
                 f" {median(one.baseline_ms):,.2f} ms; ratio {median(one.ratios):.2f} ({rounds}),"
                 f" limit {one.limit:g}{'' if one.holds else ': FAILED'}"
             )
-    sys.exit(0 if all(one.holds for one in results) else EXIT_BROKEN)
+
+    rows = [one._asdict() | {"ratio": median(one.ratios), "ok": one.holds} for one in results]
+    report = {"ratios": rows, "versions": versions(), "machine": machine()}
+    report_and_exit(report, not all(one.holds for one in results), None if as_json else render)
 
 
 async def measure_workflows(chain: int, fan: int, rounds: int, show: Show) -> list[Ratio]:
@@ -93,21 +90,20 @@ async def measure_workflows(chain: int, fan: int, rounds: int, show: Show) -> li
     delay = Ratio(f"parent to child in a chain of {chain:,}, against submit to start", [], [], 1.5)
     plain = Ratio(f"fan-out and fan-in of {fan:,}, against plain jobs", [], [], 1.5)
     growth = Ratio(f"fan-out and fan-in of {fan:,}, against {small:,}", plain.measured_ms, [], 15)
-    with tempfile.TemporaryDirectory(prefix="timeball-workflow-") as directory:
-        async with (
-            LocalCluster.in_directory(Path(directory)) as cluster,
-            Client([cluster.url(await cluster.leader()), *cluster.urls]) as client,
-        ):
-            trial = _Trial(client)
-            async with Worker(client, "default", trial.handle, concurrency=_CONCURRENCY):
-                await trial.fan(small)
-                for number in range(1, rounds + 1):
-                    show(f"Round {number} of {rounds}")
-                    delay.baseline_ms.append(await trial.single_submits(chain))
-                    delay.measured_ms.append(await trial.chain(chain))
-                    plain.baseline_ms.append(await trial.plain_jobs(fan))
-                    plain.measured_ms.append(await trial.fan(fan))
-                    growth.baseline_ms.append(await trial.fan(small))
+    async with (
+        temporary_cluster() as cluster,
+        Client([cluster.url(await cluster.leader()), *cluster.urls]) as client,
+    ):
+        trial = _Trial(client)
+        async with Worker(client, "default", trial.handle, concurrency=_CONCURRENCY):
+            await trial.fan(small)
+            for number in range(1, rounds + 1):
+                show(f"Round {number} of {rounds}")
+                delay.baseline_ms.append(await trial.single_submits(chain))
+                delay.measured_ms.append(await trial.chain(chain))
+                plain.baseline_ms.append(await trial.plain_jobs(fan))
+                plain.measured_ms.append(await trial.fan(fan))
+                growth.baseline_ms.append(await trial.fan(small))
     return [delay, plain, growth]
 
 
@@ -192,14 +188,13 @@ async def measure_apply(count: int, rounds: int, show: Show) -> list[Ratio]:
 
 
 async def _apply_twice(count: int) -> tuple[float, float]:
-    with tempfile.TemporaryDirectory(prefix="timeball-apply-") as directory:
-        file = Path(directory, "schedules.toml")
+    async with temporary_cluster() as cluster:
+        file = cluster.config.with_name("schedules.toml")
         await asyncio.to_thread(file.write_text, _schedule_file(count))
-        async with LocalCluster.in_directory(Path(directory)) as cluster:
-            return (
-                await _apply(cluster, file, f"{count:,} created"),
-                await _apply(cluster, file, f"{count:,} unchanged"),
-            )
+        return (
+            await _apply(cluster, file, f"{count:,} created"),
+            await _apply(cluster, file, f"{count:,} unchanged"),
+        )
 
 
 def _schedule_file(count: int) -> str:
@@ -242,7 +237,7 @@ def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
     """
     with progress_printer() as show:
         results = run_or_exit(measure_workflows(chain, fan, rounds, show))
-    report_and_exit(results, as_json)
+    report_ratios(results, as_json)
 
 
 @click.command("schedule-apply")
@@ -261,4 +256,4 @@ def schedule_apply(schedules: int, rounds: int, as_json: bool) -> None:
     """
     with progress_printer() as show:
         results = run_or_exit(measure_apply(schedules, rounds, show))
-    report_and_exit(results, as_json)
+    report_ratios(results, as_json)

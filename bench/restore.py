@@ -79,9 +79,7 @@ class Trial:
             await asyncio.gather(*(run_timeball(*command, name) for name in NEW_NODES))
         try:
             with self._step("start", "Starting five nodes"):
-                for name in NEW_NODES:
-                    await new.start_node(name)
-                await new.wait_ready(timeout_s=STEP_LIMIT_S)
+                await new.restart(*NEW_NODES, timeout_s=STEP_LIMIT_S)
             with self._step("check", "Checking every job"):
                 await in_time("the check of every job", self._check(new), STEP_LIMIT_S)
         finally:

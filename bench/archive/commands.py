@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import sys
-import tempfile
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from timeball.bench.archive import content, searches, under_load
-from timeball.bench.harness.console import EXIT_BROKEN, run_or_exit
-from timeball.bench.load.driver import RunFailed, Show
-from timeball.bench.load.generator_process import GeneratorFailed
-from timeball.bench.load.progress import progress_display
+from timeball.bench.harness.console import Decorator, Show, report_and_exit, run_in_directory
 from timeball.bench.load.results import Figures
 from timeball.bench.load.scenarios import Options
 
@@ -27,7 +21,7 @@ _rate = click.option(
 )
 
 
-def _seconds(default: float) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def _seconds(default: float) -> Decorator:
     return click.option(
         "--seconds",
         type=click.FloatRange(1, 86_400),
@@ -96,8 +90,5 @@ def search_by_content(executions: int) -> None:
 
 
 def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:
-    expected = (RunFailed, GeneratorFailed)
-    with tempfile.TemporaryDirectory(prefix="timeball-bench-") as path, progress_display() as show:
-        figures = run_or_exit(measure(Path(path), show), expected)
-    click.echo(msgspec.json.encode(figures))
-    sys.exit(EXIT_BROKEN if figures["violations"] else 0)
+    figures = run_in_directory("archive", measure)
+    report_and_exit(figures, figures["violations"])

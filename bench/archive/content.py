@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 
 from timeball.bench.archive.searches import succeeded
-from timeball.bench.load.driver import RunFailed, Show
+from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.load.results import Figures
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.capture import Capture
@@ -83,7 +83,7 @@ def _archive(directory: Path, changes: Iterator[commands.Write]) -> int:
         engine.change(commands.Open(str(directory), _LIMITS))
         for write in changes:
             if isinstance(reply := engine.change(write), commands.Failure):
-                raise RunFailed(f"the archive failed: {reply.detail}")
+                raise WorkloadFailed(f"the archive failed: {reply.detail}")
     with closing(sqlite3.connect(directory / database.FILE_NAME)) as db:
         return database.used_bytes(db)
 
@@ -144,7 +144,7 @@ class _Sample:
             url = f"{self.cluster.url('a')}/v1/jobs/batch"
             async with session.post(url, json={"jobs": jobs}) as response:
                 if not response.ok:
-                    raise RunFailed(f"could not create jobs: {await response.text()}")
+                    raise WorkloadFailed(f"could not create jobs: {await response.text()}")
                 self._pending += [one["execution_id"] for one in (await response.json())["results"]]
 
     async def time_ms(self, session: aiohttp.ClientSession, read: str, share: float) -> float:
@@ -163,7 +163,7 @@ class _Sample:
         reply = msgspec.json.decode(body)
         found = [one.get("execution_id") for one in reply.get("executions", [reply])]
         if expected not in found or (read in _GOALS and len(found) > 1) or reply.get("cursor"):
-            raise RunFailed(f"{read}: unexpected response to {url}: {body[:500]!r}")
+            raise WorkloadFailed(f"{read}: unexpected response to {url}: {body[:500]!r}")
         return elapsed_ms
 
 
@@ -183,7 +183,7 @@ async def compare(directory: Path, size: int, show: Show) -> Figures:
     times: dict[tuple[str, _Sample], list[float]] = {}
     async with AsyncExitStack() as stack:
         for count in (size // 10, size):
-            show(f"Archiving {count:,} executions", 0.0)
+            show(f"Archiving {count:,} executions")
             samples.append(sample := _Sample(directory / str(count), count))
             await stack.enter_async_context(sample.cluster)
             session = await stack.enter_async_context(sample.cluster.session())
@@ -204,7 +204,7 @@ async def compare(directory: Path, size: int, show: Show) -> Figures:
             ratios[f"{read} to {name}"] = round(ratio, 2)
             if ratio > goal:
                 violations.append(f"{read} takes {ratio:.2f} times as long as {name}; goal: {goal}")
-    show("Measuring the cost of the index", 0.0)
+    show("Measuring the cost of the index")
     return {
         "archived": [sample.size for sample in samples],
         "first_search_ms": first_ms,

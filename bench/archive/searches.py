@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from timeball.bench.load.driver import RunFailed, Show
+from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.load.results import Figures
 from timeball.cluster.archive import commands, rows
 from timeball.cluster.archive.capture import Capture
@@ -62,7 +62,7 @@ class Sample:
 
     def _check(self, reply: commands.Reply) -> None:
         if not isinstance(reply, commands.Summary):
-            raise RunFailed(f"the archive failed: {reply}")
+            raise WorkloadFailed(f"the archive failed: {reply}")
         self.summary = reply
 
     async def time_ms(self, name: str, command: commands.Read) -> float:
@@ -72,7 +72,7 @@ class Sample:
         elapsed_ms = (time.perf_counter() - began) * 1_000
         empty = isinstance(reply, commands.Found) and not reply.rows
         if isinstance(reply, commands.Failure) or empty is not name.startswith("no "):
-            raise RunFailed(f"{name}: unexpected reply to {command}")
+            raise WorkloadFailed(f"{name}: unexpected reply to {command}")
         return elapsed_ms
 
 

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from timeball.bench.harness.console import Show
 from timeball.bench.harness.probes import children_of, read_usage
 from timeball.bench.load import scenarios
-from timeball.bench.load.driver import Driver, Show
+from timeball.bench.load.driver import Driver
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, fire_lag_figures
 from timeball.cluster.archive.interface import DIRECTORY
 from timeball.cluster.dev.local_cluster import LocalCluster

@@ -12,7 +12,7 @@ from typing import Any
 
 from timeball.bench.durable import faults, shop
 from timeball.bench.harness import numbered_jobs
-from timeball.bench.verify.checkers import Case, Finding
+from timeball.bench.verify.checkers import Finding
 from timeball.client import Client, NotFound
 from timeball.client.messages import FoundExecution
 from timeball.client.messages.notifications import NOTIFICATION_QUEUE
@@ -34,15 +34,11 @@ class Expected:
         """Like `orders`, execution ids by number."""
         self.hoarded: list[str] = []
         """Executions that are too large to scan, and are read by id."""
-        self._cases: dict[str, Case] = {}
+        self.findings: dict[str, Finding] = {}
 
-    def case(self, rule: str) -> Case:
-        """Return the case of a rule."""
-        return self._cases.setdefault(rule, Case(rule))
-
-    def findings(self) -> dict[str, Finding]:
-        """Return the findings by rule."""
-        return {rule: case.finding() for rule, case in sorted(self._cases.items())}
+    def finding(self, rule: str) -> Finding:
+        """Return what is known of a rule so far."""
+        return self.findings.setdefault(rule, Finding(rule))
 
 
 async def search(node: Client, **filters: Any) -> tuple[list[FoundExecution], str]:
@@ -63,33 +59,35 @@ async def scan_node(
     name: str, node: Client, queues: Sequence[str], expected: Expected, since_ms: int
 ) -> list[FoundExecution]:
     """Check that a node can read and search its history, and return that of `queues`."""
-    case = expected.case("readable")
+    finding = expected.finding("readable")
     report = await numbered_jobs.check_node(node, expected.history, since_ms, COMPLETE_S)
-    case.examined += len(expected.history)
+    finding.examined += len(expected.history)
     if report.history != "complete":
-        case.violated(name, f"its history is {report.history} after {COMPLETE_S:g} s")
+        finding.violated(name, f"its history is {report.history} after {COMPLETE_S:g} s")
     for wrong in report.wrong:
-        case.violated(name, wrong)
+        finding.violated(name, wrong)
     rest = iter(expected.hoarded)
-    await asyncio.gather(*(_read_each(name, node, rest, case) for _ in range(READERS)))
+    await asyncio.gather(*(_read_each(name, node, rest, finding) for _ in range(READERS)))
     scan = [one for queue in queues for one in (await search(node, queue=queue))[0]]
     for filters, matches in _searches(scan):
         found = {one.execution_id for one in (await search(node, **filters))[0]}
-        expected.case("search").examined += 1
+        expected.finding("search").examined += 1
         if differing := found ^ {one.execution_id for one in scan if matches(one)}:
             detail = f"{filters} and a scan differ in {len(differing)}, such as {min(differing)}"
-            expected.case("search").violated(name, detail)
+            expected.finding("search").violated(name, detail)
     return scan
 
 
-async def _read_each(name: str, node: Client, execution_ids: Iterator[str], case: Case) -> None:
+async def _read_each(
+    name: str, node: Client, execution_ids: Iterator[str], finding: Finding
+) -> None:
     for execution_id in execution_ids:
-        case.examined += 1
+        finding.examined += 1
         try:
             if (state := (await node.execution(execution_id)).state) != "succeeded":
-                case.violated(name, f"{execution_id} is {state}")
+                finding.violated(name, f"{execution_id} is {state}")
         except NotFound:
-            case.violated(name, f"{execution_id} is not found")
+            finding.violated(name, f"{execution_id} is not found")
 
 
 def _searches(
@@ -115,16 +113,16 @@ def _arguments(execution: FoundExecution) -> dict[str, Any]:
 
 def compare_scans(scans: dict[str, list[FoundExecution]], expected: Expected) -> None:
     """Each node has every execution that any node has, once and with the same outcome."""
-    case = expected.case("readable")
+    finding = expected.finding("readable")
     outcomes = {one.execution_id: (one.state, one.result) for s in scans.values() for one in s}
     for name, scan in scans.items():
         own = defaultdict(list)
         for one in scan:
             own[one.execution_id].append((one.state, one.result))
         for execution_id, outcome in outcomes.items():
-            case.examined += 1
+            finding.examined += 1
             if own[execution_id] != [outcome]:
-                case.violated(name, f"{execution_id} is {own[execution_id]}, not {outcome}")
+                finding.violated(name, f"{execution_id} is {own[execution_id]}, not {outcome}")
 
 
 def check_outcomes(
@@ -138,23 +136,23 @@ def check_outcomes(
     for one in scan:
         states[_arguments(one).get("item")].append(one.state)
     for item, (rule, state) in expected.items.items():
-        case, wanted = expected.case(rule), [state] if state else []
-        case.examined += 1
+        finding, wanted = expected.finding(rule), [state] if state else []
+        finding.examined += 1
         if states[item] != wanted:
-            case.violated(item, f"its executions are {states[item]}, not {wanted}")
+            finding.violated(item, f"its executions are {states[item]}, not {wanted}")
 
-    case, results = expected.case("durable"), {one.execution_id: one.result for one in scan}
+    finding, results = expected.finding("durable"), {one.execution_id: one.result for one in scan}
     for order, execution_id in expected.orders.items():
-        case.examined += 1
+        finding.examined += 1
         own = [event for event in events if event.order == order]
         for violation in faults.order_violations(order, str(results.get(execution_id)), own):
-            case.violated(execution_id, violation)
+            finding.violated(execution_id, violation)
 
-    case = expected.case("notifications")
-    case.examined = dead = sum(
+    finding = expected.finding("notifications")
+    finding.examined = dead = sum(
         one.queue == numbered_jobs.QUEUE and one.state == "dead" for one in scan
     )
     sent = [_arguments(one)["notification"] for one in scan if one.queue == NOTIFICATION_QUEUE]
     notified = sum(one.get("count", 0) for one in sent)
     if not notified <= dead <= notified + unreported:
-        case.violated("rule", f"{dead} jobs died: {notified} notified, {unreported} unreported")
+        finding.violated("rule", f"{dead} jobs died: {notified} notified, {unreported} unreported")

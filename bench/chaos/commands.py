@@ -2,34 +2,28 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
-import shutil
-import sys
-import tempfile
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import click
-import msgspec
 
-from timeball.bench.chaos.mixed_trial import Mix, MixedTrial
+from timeball.bench.chaos.mixed_round import Mix, MixedRound
 from timeball.bench.chaos.plan import KINDS, schedule
 from timeball.bench.chaos.report import render, summarise
-from timeball.bench.chaos.round import RoundResult, RoundRunner
+from timeball.bench.chaos.round import RoundResult
 from timeball.bench.harness.console import (
-    EXIT_BROKEN,
+    Show,
+    choose_seed,
     json_option,
     keep_option,
-    prepare_keep,
     progress_printer,
-    report_console,
+    report_and_exit,
     run_or_exit,
 )
 
 ROUND_S = 180.0
 """Maximum length of a round. Long runs use several, to bound the recorded history."""
-WIDTH = 140
 
 
 @click.command()
@@ -97,50 +91,24 @@ def chaos(
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
     kinds = [kind for kind in kinds if kind in KINDS]
     mix = Mix(rate, memory_mib, slow_readers, tls, has_faults=bool(kinds))
-    keep = prepare_keep(keep)
-    chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
-    click.echo(f"seed {chosen}", err=True)
+    seed = choose_seed(seed)
     with progress_printer() as show:
-        running = _rounds(minutes * 60, chosen, mix, kinds, keep, show)
-        rounds = run_or_exit(running)
-    report = summarise(chosen, rounds)
-    if as_json:
-        click.echo(msgspec.json.encode(report))
-    else:
-        render(report, rounds, report_console(WIDTH))
-    sys.exit(EXIT_BROKEN if report.violations else 0)
+        rounds = run_or_exit(_rounds(minutes * 60, seed, mix, kinds, keep, show))
+    report = summarise(seed, rounds)
+    report_and_exit(report, report.violations, None if as_json else partial(render, report, rounds))
 
 
 async def _rounds(
-    seconds: float,
-    seed: int,
-    mix: Mix,
-    kinds: list[str],
-    keep: Path | None,
-    show: Callable[[str], None],
+    left_s: float, seed: int, mix: Mix, kinds: list[str], keep: Path | None, show: Show
 ) -> list[RoundResult]:
     """Run rounds until the time is up or an invariant is violated."""
-    faults = schedule(seed, kinds)
-    rng = random.Random(seed)
-    base = Path(tempfile.mkdtemp(prefix="timeball-chaos-")) if keep is None else keep
+    faults, seeds = schedule(seed, kinds), random.Random(seed)
     rounds: list[RoundResult] = []
-    left = seconds
-    try:
-        while left > 0 and not any(done.violations for done in rounds):
-            number = len(rounds) + 1
-            directory = base / f"round-{number}"
-            directory.mkdir()
-            length = left if mix.presses else min(left, ROUND_S)  # a leak needs time to show
-            show(f"round {number}: {length:g} s of faults")
-            trial = MixedTrial(random.Random(rng.random()), mix, faults, length)
-            runner = RoundRunner(directory, trial, show)
-            result = await runner.execute(number)
-            assert runner.run is not None
-            rounds.append(trial.with_memory(result, runner.run) if mix.presses else result)
-            if keep is None and not rounds[-1].violations:
-                await asyncio.to_thread(shutil.rmtree, directory)
-            left -= length
-    finally:
-        if keep is None and not any(base.iterdir()):
-            base.rmdir()
+    while left_s > 0 and not any(done.violations for done in rounds):
+        number, rng = len(rounds) + 1, random.Random(seeds.random())
+        length = left_s if mix.presses else min(left_s, ROUND_S)  # a leak needs time to show
+        show(f"round {number}: {length:g} s of faults")
+        directory = keep and keep / f"round-{number}"
+        rounds.append(await MixedRound(directory, show, rng, mix, faults, length).execute(number))
+        left_s -= length
     return rounds

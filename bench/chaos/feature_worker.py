@@ -1,18 +1,13 @@
-"""The worker process that serves the queues of `features` and `pressure`, and relays the outbox.
-
-Run as ``python -m timeball.bench.chaos.feature_worker NAME HISTORY LEASE_MS URL…``.
-"""
+"""The worker that serves the queues of `features` and `pressure`, and relays the outbox."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import sys
 from pathlib import Path
 from typing import Any
 
 from timeball.bench.durable import shop
 from timeball.bench.harness import numbered_jobs
+from timeball.bench.harness.worker_process import WorkerSetup
 from timeball.client import App, ExecutionContext, NewJob, NonRetryable, Outbox, Retry, Task, Worker
 from timeball.client.messages.notifications import NOTIFICATION_QUEUE
 
@@ -62,18 +57,13 @@ def relayed_task(outbox: Outbox) -> Task[[str], Any]:
     return App("chaos", outbox=outbox).task(name="relayed", queue=RELAYED, retry=RETRY)(_relayed)
 
 
-def main(name: str, history: Path, lease_ms: int, urls: list[str]) -> None:
+async def work(setup: WorkerSetup) -> None:
     """Work until SIGTERM, with the default number of slots for each queue."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    relayed = relayed_task(Outbox(history.with_name(OUTBOX_FILE)))
-    worker = Worker(urls=urls, name=name, lease_ms=lease_ms)
+    relayed = relayed_task(Outbox(Path(setup.directory, OUTBOX_FILE)))
+    worker = Worker(urls=setup.urls, name=setup.name, lease_ms=setup.lease_ms)
     worker.serve_tasks([shop.fulfil, shop.ship, relayed])
     worker.serve(numbered_jobs.QUEUE, _history_job).serve(HOARD, _hoard)
     for queue in (ITEMS, LIMITED, NOTIFICATION_QUEUE):
         worker.serve(queue, _item)
-    with shop.recording(name, history):
-        asyncio.run(worker.run(grace_ms=100))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4:])
+    with shop.recording(setup):
+        await worker.run(grace_ms=100)

@@ -52,10 +52,15 @@ class Features:
     """Uses each feature in a loop of its own, and notes what must become of the work."""
 
     def __init__(
-        self, client: Client, urls: list[str], nodes: Mapping[str, Client], directory: Path
+        self,
+        client: Client,
+        urls: list[str],
+        nodes: Mapping[str, Client],
+        directory: Path,
+        expected: Expected,
     ) -> None:
         """`client` uses all `urls`, and each of `nodes` only one."""
-        self.expected = Expected()
+        self.expected = expected
         self._client = client
         self._urls = urls
         self._nodes = nodes
@@ -107,7 +112,7 @@ class Features:
             try:
                 await step(number)
             except TimeballError as error:
-                self.expected.case(rule).violated(f"step {number}", f"a call failed: {error!r}")
+                self.expected.finding(rule).violated(f"step {number}", f"a call failed: {error!r}")
             await asyncio.sleep(PAUSE_S)
 
     async def _order(self, number: int) -> None:
@@ -165,7 +170,9 @@ class Features:
         items = [f"limited-{number}-{place}" for place in range(BATCH)]
         accepted = await self._submit("quotas", LIMITED, items, "succeeded", schedule=After(200))
         if accepted > QUOTA:
-            self.expected.case("quotas").violated(LIMITED, f"it accepted {accepted} jobs at once")
+            self.expected.finding("quotas").violated(
+                LIMITED, f"it accepted {accepted} jobs at once"
+            )
 
     async def _submit(
         self, rule: str, queue: str, items: list[str], state: str, **options: Any
@@ -191,7 +198,7 @@ class Features:
         """Every node must find a job by its argument, while it runs and moves to the archive."""
         numbers = range(number * BATCH, (number + 1) * BATCH)
         results = await self._client.create_many([numbered_jobs.job_of(one) for one in numbers])
-        known, case = self.expected.history, self.expected.case("search")
+        known, finding = self.expected.history, self.expected.finding("search")
         known |= {
             n: one.execution_id for n, one in zip(numbers, results, strict=True) if one.job_id
         }
@@ -205,8 +212,8 @@ class Features:
                     node, queue=numbered_jobs.QUEUE, args={"number": wanted}
                 )
                 ids = {one.execution_id for one in found}
-                case.examined += 1
+                finding.examined += 1
                 if history == "complete" and ids != {known[wanted]}:
-                    case.violated(name, f"number={wanted} found {ids}, not {known[wanted]}")
+                    finding.violated(name, f"number={wanted} found {ids}, not {known[wanted]}")
 
         await asyncio.gather(*itertools.starmap(find, self._nodes.items()))

@@ -10,21 +10,17 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 from typing import Any
 
 import aiohttp
 import msgspec
 
-from timeball.bench.chaos import feature_worker
 from timeball.bench.chaos.feature_worker import RETRY
 from timeball.bench.harness import workload
-from timeball.bench.harness.polling import Watch
 from timeball.bench.harness.recording_client import JobRefused, RecordingClient
-from timeball.bench.harness.worker_process import WorkerProcess
-from timeball.bench.verify.history import Recorder, StatusRead, WorkerReady
+from timeball.bench.harness.worker_process import WorkerPool
+from timeball.bench.verify.history import Recorder, StatusRead
 from timeball.client.errors import (
     InvalidRequest,
     NotFound,
@@ -64,7 +60,7 @@ TIMEOUT_MS = 2_500
 """Timeout of a submitter's call, including retries. Short, to produce unknown outcomes."""
 WORKER_FAULT_PAUSE_S = (3.0, 8.0)
 WORKER_FROZEN_S = (2.5, 4.0)
-SIDECAR_REST_S = 0.1
+REST_S = 0.1
 SIDECAR_TIMEOUT_MS = 1_000
 START_S = 30.0
 """How long workers may take to start."""
@@ -72,6 +68,7 @@ REMEMBERED = 1_000
 """Number of one-shot jobs kept for status reads."""
 READ_SPACING_S = 0.1
 
+_UNANSWERED = (OutcomeUnknown, Unavailable, Overloaded)
 _executions = msgspec.json.Decoder(ExecutionList)
 
 
@@ -149,13 +146,11 @@ class Submitter:
         async with waiting_for(f"a response to the create {request_id}", LAST_CREATES_S):
             again = True
             while again:
-                try:
+                with suppress(*_UNANSWERED):
                     created = await self._client.submit(
                         label, jobs, single=single, request_id=request_id
                     )
-                except (OutcomeUnknown, Unavailable, Overloaded):
-                    continue
-                again = self._rng.random() < REPEATED
+                    again = self._rng.random() < REPEATED
         ids = [each.job_id for each in created]
         if not isinstance(jobs[0].schedule, Every | Cron):
             self._remembered.extend(ids)
@@ -164,11 +159,9 @@ class Submitter:
     async def _cancelled(self, job_id: str) -> None:
         async with waiting_for(f"a response to the cancel of {job_id}", LAST_CREATES_S):
             while True:
-                try:
+                with suppress(*_UNANSWERED):
                     await self._client.cancel(job_id)
                     return
-                except (OutcomeUnknown, Unavailable, Overloaded):
-                    continue
 
     def _now_ms(self) -> int:
         return self._client.recorder.clock_us() // 1000
@@ -181,17 +174,9 @@ async def zombie(
     client: RecordingClient, name: str, rng: random.Random, stop: asyncio.Event
 ) -> None:
     """Claim, stay silent until the lease expires, then complete as if it were still held."""
+    claim = {"worker": name, "max_executions": 2, "wait_ms": 500, "lease_ms": ZOMBIE_LEASE_MS}
     while not stop.is_set():
-        try:
-            claimed = await client.claim(
-                worker=name, max_executions=2, wait_ms=500, lease_ms=ZOMBIE_LEASE_MS
-            )
-            await asyncio.sleep(rng.uniform(*ZOMBIE_HOLDS_S))
-            late = [Success(execution_id=e.execution_id, token=e.token) for e in claimed.executions]
-            if late:
-                await client.complete(late)
-        except TimeballError:  # timed out; the request is already recorded as sent
-            await asyncio.sleep(0.2)
+        await _claim_and_complete(client, claim, rng.uniform(*ZOMBIE_HOLDS_S))
 
 
 async def sidecar(client: RecordingClient, name: str, stop: asyncio.Event) -> None:
@@ -201,114 +186,35 @@ async def sidecar(client: RecordingClient, name: str, stop: asyncio.Event) -> No
     sidecar at every node, the first delivery after a fault measures the cluster, not the workers'
     choice of node.
     """
+    claim = {"worker": name, "max_executions": 10, "wait_ms": 1_000, "lease_ms": LEASE_MS}
     while not stop.is_set():
-        try:
-            claimed = await client.claim(
-                worker=name, max_executions=10, wait_ms=1_000, lease_ms=LEASE_MS
-            )
-            done = [Success(execution_id=e.execution_id, token=e.token) for e in claimed.executions]
-            if done:
-                await client.complete(done)
-        except TimeballError:  # its node is gone, or knows no leader
-            await asyncio.sleep(SIDECAR_REST_S)
+        await _claim_and_complete(client, claim, 0)
 
 
-async def sidecars(
-    urls: Mapping[str, str], recorder: Recorder, stop: asyncio.Event, stack: AsyncExitStack
-) -> list[Coroutine[Any, Any, None]]:
-    """Return one sidecar per node, by name, to run as tasks. `stack` closes their clients."""
-    parts = []
-    for name, url in urls.items():
-        client = RecordingClient([url], recorder, timeout_ms=SIDECAR_TIMEOUT_MS)
-        await stack.enter_async_context(client)
-        parts.append(sidecar(client, f"sidecar-{name}", stop))
-    return parts
+async def _claim_and_complete(
+    client: RecordingClient, claim: dict[str, Any], hold_s: float
+) -> None:
+    try:
+        claimed = await client.claim(**claim)
+        await asyncio.sleep(hold_s)
+        await client.complete([Success(one.execution_id, one.token) for one in claimed.executions])
+    except TimeballError:  # the node is gone or knows no leader; the request is recorded as sent
+        await asyncio.sleep(REST_S)
 
 
-class WorkerPool:
-    """Worker processes that are killed, or frozen past their leases, one at a time."""
-
-    _NAME = "worker"
-
-    def __init__(
-        self,
-        urls: Sequence[str],
-        directory: Path,
-        recorder: Recorder,
-        rng: random.Random,
-        lease_ms: int = LEASE_MS,
-    ) -> None:
-        self._urls = list(urls)
-        self._lease_ms = lease_ms
-        self._directory = directory
-        self._recorder = recorder
-        self._rng = rng
-        self._workers: list[WorkerProcess] = []
-        self._started = 0
-        self.histories: list[Path] = []
-
-    async def start(self) -> None:
-        """Start the workers, each preferring a different node. Raises `WaitTimedOut`."""
-        watch = Watch()
-        for _ in range(WORKERS):
-            await self._add_worker()
-        for worker in self._workers:
-            watch.follow(worker.history)
-            await watch.event(
-                f"{worker.name} to start working", WorkerReady, _ready(worker.name), START_S
-            )
-
-    async def _add_worker(self) -> None:
-        self._started += 1
-        first = self._started % len(self._urls)
-        worker = WorkerProcess(f"{self._NAME}-{self._started}", self._directory, self._recorder)
-        self._workers.append(worker)
-        self.histories.append(worker.history)
-        await self._launch(worker, self._urls[first:] + self._urls[:first])
-
-    async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
-        await worker.start(urls, self._directory / "cured", self._lease_ms)
-
-    async def inject_faults(self, stop: asyncio.Event) -> None:
-        """Kill or freeze one worker after another until `stop`."""
-        rng = self._rng
-        while True:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(stop.wait(), rng.uniform(*WORKER_FAULT_PAUSE_S))
-                return
-            worker = self._workers[rng.randrange(len(self._workers))]
-            if rng.random() < 0.5:
-                worker.send("kill")
-                await worker.wait()
-                self._workers.remove(worker)
-                await self._add_worker()
-            else:
-                worker.send("stop")
-                await asyncio.sleep(rng.uniform(*WORKER_FROZEN_S))
-                worker.send("continue")
-
-    async def end(self) -> None:
-        """Stop every worker. Safe to call again."""
-        await asyncio.gather(*(worker.end() for worker in self._workers))
-
-
-class FeatureWorkerPool(WorkerPool):
-    """The same for `feature_worker`. Its histories hold the events of `durable.shop`."""
-
-    _NAME = "feature-worker"
-
-    async def start(self) -> None:
-        """Start two workers, so that one can take over the outbox."""
-        for _ in range(2):
-            await self._add_worker()
-
-    async def _launch(self, worker: WorkerProcess, urls: list[str]) -> None:
-        arguments = (worker.name, str(worker.history), str(self._lease_ms), *urls)
-        await worker.start_module(feature_worker.__name__, *arguments)
-
-
-def _ready(name: str) -> Callable[[WorkerReady], bool]:
-    return lambda event: event.source == name
+async def disrupt_workers(workers: WorkerPool, rng: random.Random, stop: asyncio.Event) -> None:
+    """Kill one worker after another, or freeze it past its leases, until `stop`."""
+    while True:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), rng.uniform(*WORKER_FAULT_PAUSE_S))
+            return
+        worker = rng.choice(workers.started)
+        if rng.random() < 0.5:
+            await workers.replace(worker)
+        else:
+            worker.send("stop")
+            await asyncio.sleep(rng.uniform(*WORKER_FROZEN_S))
+            worker.send("continue")
 
 
 async def read_statuses(

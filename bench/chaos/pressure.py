@@ -16,7 +16,7 @@ import msgspec
 from timeball.bench.chaos.feature_worker import HOARD, LARGE, LARGE_CHECKPOINTS, RETRY
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.harness.probes import read_peak_mib
-from timeball.bench.verify.checkers import Case, Finding
+from timeball.bench.verify.checkers import Finding
 from timeball.bench.verify.history import CreateSent, JobAcknowledged
 from timeball.bench.verify.metrics import rank
 from timeball.bench.verify.run import Run
@@ -171,10 +171,10 @@ class Pressure:
 
     def judge(self, run: Run) -> Finding:
         """Add how the other queue fared. It must keep working, and the pressure must be real."""
-        report, case = self.report, Case("pressure")
+        report, finding = self.report, Finding("pressure")
         sent = {one.request_id: one.jobs for one in run.of(CreateSent)}
         acknowledged = {(one.request_id, one.position) for one in run.of(JobAcknowledged)}
-        case.examined = report.other_accepted = len(acknowledged)
+        finding.examined = report.other_accepted = len(acknowledged)
         report.other_refused = sum(sent.values()) - len(acknowledged)
         creates_us = [one.acked_us - one.sent_us for one in run.creations.values()]
         report.other_create_max_ms = max(creates_us, default=0) // 1000
@@ -183,12 +183,12 @@ class Pressure:
         report.other_lag_p50_ms, report.other_lag_p99_ms = rank(lags_ms, 50), rank(lags_ms, 99)
         report.other_lag_max_ms = lags_ms[-1]
         if (waited_ms := max(report.other_create_max_ms, lags_ms[-1])) > STALL_MS:
-            case.violated("default", f"a create or a due job waited for {waited_ms} ms")
+            finding.violated("default", f"a create or a due job waited for {waited_ms} ms")
         if report.other_refused:
-            case.violated("default", f"{report.other_refused} of its jobs were not accepted")
+            finding.violated("default", f"{report.other_refused} of its jobs were not accepted")
         full = report.refused and report.peak_state_mib * 100 >= report.budget_mib * REACHED_PCT
         if self._fills and not full:
-            case.violated(HOARD, "the budget was never reached; run for longer")
+            finding.violated(HOARD, "the budget was never reached; run for longer")
         if self._readers and not report.pages_begun:
-            case.violated(PAGES, "no slow reader was sent a page")
-        return case.finding()
+            finding.violated(PAGES, "no slow reader was sent a page")
+        return finding

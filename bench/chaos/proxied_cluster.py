@@ -46,6 +46,11 @@ class ProxiedCluster(LocalCluster):
             with os.fdopen(descriptor, "w", encoding="utf-8") as file:
                 file.write(own)
 
+    @property
+    def client_urls_by_name(self) -> dict[str, str]:
+        """Where clients reach each node."""
+        return dict(zip(self.names, self.client_urls, strict=True))
+
     def bypass_proxies(self) -> None:
         """Connect everything directly. Call it before `start`, if no link will be broken."""
         self.client_urls = self.urls

@@ -6,14 +6,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
-from rich import box
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from timeball.bench.chaos.gaps import Gap
 from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.pressure import MemoryReport
 from timeball.bench.chaos.round import RoundResult
+from timeball.bench.harness.console import figures_table
 from timeball.bench.verify.metrics import rank
 
 GOAL_MS = 1_500
@@ -148,20 +149,14 @@ def print_violations(rounds: Sequence[RoundResult], console: Console) -> None:
     """Print each round's first violations and where its files are kept, then the total."""
     for each in rounds:
         for violation in each.violations[:SHOWN]:
-            text = f"{violation.rule}: {violation.subject}: {violation.detail}"
-            console.print(text, markup=False, soft_wrap=True)
+            console.print(str(violation), markup=False, soft_wrap=True)
         if each.violations:
             console.print(f"kept: {each.directory}", markup=False, soft_wrap=True)
     console.print(f"violations: {sum(len(each.violations) for each in rounds)}")
 
 
 def _faults_table(found: Sequence[Gap]) -> Table:
-    table = Table(title="First fire and longest silence, ms", box=box.SIMPLE, title_justify="left")
-    table.add_column("fault")
-    table.add_column("n", justify="right")
-    for name in ("p50", "p99", "max", "silence p50", "max"):
-        table.add_column(name, justify="right")
-    table.add_column("fault", style="dim")
+    rows = []
     for kind, of_kind in _by_kind(found).items():
         fires = spread(_first_fires(of_kind))
         silences = spread([gap.silence_ms for gap in of_kind if gap.silence_ms is not None])
@@ -172,17 +167,15 @@ def _faults_table(found: Sequence[Gap]) -> Table:
             figures[3:] = [f"{ms:.0f}" for ms in (silences.p50_ms, silences.max_ms)]
         healing = KINDS[kind].gap_from == "healing"
         what = KINDS[kind].what + (" (first fire counted from the repair)" if healing else "")
-        table.add_row(kind, str(len(of_kind)), *figures, what)
-    return table
+        rows.append((kind, str(len(of_kind)), *figures, what))
+    columns = ("fault", "n", "p50", "p99", "max", "silence p50", "max")
+    return figures_table("First fire and longest silence, ms", columns, rows, note="fault")
 
 
 def rules_table(examined: Mapping[str, int], broken: Mapping[str, int]) -> Table:
     """Tabulate the items examined and the violations found by each checker."""
-    table = Table(title="Rules checked", box=box.SIMPLE, title_justify="left")
-    table.add_column("rule")
-    table.add_column("examined", justify="right")
-    table.add_column("violations", justify="right")
-    for rule, seen in examined.items():
-        style = "bold red" if broken[rule] else None
-        table.add_row(rule, str(seen), str(broken[rule]), style=style)
-    return table
+    rows = [
+        (Text(rule, "bold red" if broken[rule] else ""), str(seen), str(broken[rule]))
+        for rule, seen in examined.items()
+    ]
+    return figures_table("Rules checked", ("rule", "examined", "violations"), rows)

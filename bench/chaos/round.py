@@ -1,43 +1,36 @@
 """Runs one chaos round: start a cluster, apply load and faults, let it settle, and check it.
 
-The round's `Trial` defines the load, the faults and the rules to check.
+A subclass of `Round` defines the load, the faults and the rules to check.
 """
 
 from __future__ import annotations
 
 import asyncio
+import shutil
+import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Coroutine
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
+from timeball.bench.chaos import load
 from timeball.bench.chaos.audit import READERS
-from timeball.bench.chaos.checkers import check_nodes
+from timeball.bench.chaos.checkers import RULES
 from timeball.bench.chaos.gaps import Gap, gaps
-from timeball.bench.chaos.load import WorkerPool
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
-from timeball.bench.chaos.pressure import MemoryReport
+from timeball.bench.chaos.pressure import MemoryReport, Pressure
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.harness.polling import (
-    PAGE_SIZE,
-    Nodes,
-    client_credentials,
-    node_observer,
-    read_final_state,
-)
-from timeball.bench.harness.recording_client import RecordingClient
-from timeball.bench.verify.checkers import Case, Finding, Violation
-from timeball.bench.verify.history import (
-    FinalState,
-    NodeLoggedError,
-    Recorder,
-    read_history,
-    wall_clock_us,
-)
+from timeball.bench.harness import worker_main
+from timeball.bench.harness.console import Show
+from timeball.bench.harness.polling import PAGE_SIZE, Nodes, Watch, client_credentials
+from timeball.bench.harness.runner import Runner
+from timeball.bench.verify.checkers import Finding, Violation
+from timeball.bench.verify.history import FinalState, NodeLoggedError, history_files, read_history
 from timeball.bench.verify.run import Run
 from timeball.client import Client, NotFound, TimeballError
 from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
@@ -49,9 +42,10 @@ HEALED_ANSWER_MS = 10_000
 """Without faults no node is silent, but it may be busy, and the digest of a full one takes time."""
 END_S = 90.0
 """How long the load may take to end after the last fault."""
-CLIENT = "client"
 RECORDED_QUEUE = "default"
-LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
+
+Part = Coroutine[Any, Any, None]
+"""One activity of the load, to run as a task."""
 
 
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,154 +68,139 @@ class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
         return [v for finding in self.findings.values() for v in finding.violations]
 
 
-class Load(Protocol):
-    """The clients of a round. Everything they observe is recorded."""
+class Round(ABC):
+    """Runs once. Its files are kept in `keep`, or else only if a guarantee was violated."""
 
-    workers: WorkerPool
+    run: Run
+    """The recorded run, available after the round for further measurements."""
+    pressure: Pressure | None = None
+    lease_ms = load.LEASE_MS
 
-    async def start(self, stack: AsyncExitStack) -> None:
-        """Start all clients, and leave their end to `stack`. Raises `WaitTimedOut`."""
+    def __init__(self, keep: Path | None, show: Show, **options: Any) -> None:
+        """See `write_config` for the options."""
+        self._keep = keep
+        self._runner = Runner(keep or Path(tempfile.mkdtemp(prefix="timeball-chaos-")), show)
+        self._cluster = ProxiedCluster.in_directory(
+            self._runner.directory, cluster="chaos", **options
+        )
+        self._drained = Finding("drained")
+        self._drain_s: float | None = None
 
-    async def parts(
-        self, stop: asyncio.Event, stack: AsyncExitStack
-    ) -> list[Coroutine[Any, Any, None]]:
-        """Return the coroutines to run until `stop`. `stack` closes their resources."""
+    @abstractmethod
+    async def start_load(self, stop: asyncio.Event) -> list[Part]:
+        """Start the clients, and return what runs until `stop`. Raises `WaitTimedOut`."""
 
-    async def settle(self, nodes: Nodes) -> None:
-        """Wait until all work has ended. Raises `WaitTimedOut`."""
-
-    async def audit(self, nodes: Nodes) -> None:
-        """Make the checks that need the running cluster."""
-
-
-class Trial(Protocol):
-    """Defines a round: its load, its faults and its rules."""
-
-    def cluster(self, directory: Path) -> ProxiedCluster:
-        """Configure the round's cluster."""
-
-    def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Load:
-        """Create the round's clients."""
-
+    @abstractmethod
     async def inject_faults(self, nemesis: Nemesis) -> None:
         """Inject faults for the duration of the round. Raises `NotRecovered`."""
 
+    async def settle(self, nodes: Nodes) -> None:
+        """Wait until all work has ended. Raises `WaitTimedOut`."""
+        await nodes.idle(IDLE_S)
+
+    async def audit(self, nodes: Nodes) -> None:  # noqa: B027 — a round need not have any
+        """Make the checks that need the running cluster."""
+
+    @abstractmethod
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the history and the final state, and return the findings by rule."""
 
-
-class RoundRunner:
-    """Runs one round."""
-
-    def __init__(self, directory: Path, trial: Trial, show: Callable[[str], None]) -> None:
-        self._directory = directory
-        self._trial = trial
-        self._show = show
-        self._history = directory / f"{CLIENT}.history.jsonl"
-        self._drained = Case("drained")
-        self._drain_s: float | None = None
-        self.run: Run | None = None
-        """The recorded run, available after the round for further measurements."""
-
-    async def execute(self, number: int) -> RoundResult:
+    async def execute(self, number: int = 1) -> RoundResult:
         """Run the round. No process outlives it; start-up errors propagate."""
-        began = wall_clock_us()
+        runner, cluster, began = self._runner, self._cluster, time.monotonic()
         stuck: str | None = None
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
-        async with AsyncExitStack() as stack:
-            recorder = stack.enter_context(Recorder(self._history, CLIENT))
-            cluster = await stack.enter_async_context(self._trial.cluster(self._directory))
-            stack.enter_context(client_credentials(cluster))
-            urls = {name: cluster.url(name) for name in cluster.names}
-            quick = await stack.enter_async_context(node_observer(urls, recorder))
-            nodes = await stack.enter_async_context(node_observer(urls, recorder, HEALED_ANSWER_MS))
-            client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
-            load = self._trial.load(cluster, self._directory, recorder)
-            stack.push_async_callback(load.workers.end)
-            nemesis = Nemesis(cluster, quick, recorder, self._show)
+        async with runner:
+            await runner.enter_async_context(cluster)
+            runner.enter_context(client_credentials(cluster))
+            nemesis = Nemesis(cluster, await runner.nodes(cluster), runner.recorder, runner.show)
+            nodes = await runner.nodes(cluster, HEALED_ANSWER_MS)
+            client = await runner.recording_client(cluster.urls)
+            self._workers = runner.workers(worker_main.work, cluster.client_urls, self.lease_ms)
             try:
-                await load.start(stack)
-                await self._inject_faults(nemesis, load)
-                await self._settle(load, nodes)
+                started = [await self._workers.add() for _ in range(load.WORKERS)]
+                await Watch(runner.directory, load.START_S).ready(*started)
+                await self._run_load(nemesis)
+                await self._drain(nodes)
                 await nemesis.check_nodes()
-                await load.audit(nodes)
-                await load.workers.end()
-                final = await read_final_state(
-                    client, nodes, len(urls), recorder.clock_us(), AGREE_S
-                )
-                final = await _recorded_part(final, client)
+                await self.audit(nodes)
+                await self._workers.end()
+                final = await _recorded_part(await nodes.final_state(client, AGREE_S), client)
                 await nemesis.check_nodes()
             except (NotRecovered, WaitTimedOut, TimeballError) as error:
                 stuck = str(error)
-        return self._judge(number, load.workers.histories, final, stuck, wall_clock_us() - began)
+        result = self._result(number, final, stuck, time.monotonic() - began)
+        if self._keep is None and not result.violations:
+            await asyncio.to_thread(shutil.rmtree, runner.directory)
+        return result
 
-    async def _inject_faults(self, nemesis: Nemesis, load: Load) -> None:
+    async def _sidecars(self, stop: asyncio.Event) -> list[Part]:
+        """Return one sidecar per node."""
+        parts = []
+        for name, url in self._cluster.client_urls_by_name.items():
+            client = await self._runner.recording_client([url], timeout_ms=load.SIDECAR_TIMEOUT_MS)
+            parts.append(load.sidecar(client, f"sidecar-{name}", stop))
+        return parts
+
+    async def _run_load(self, nemesis: Nemesis) -> None:
         """Inject faults while the load runs, then stop the load gracefully."""
         stop = asyncio.Event()
-        async with AsyncExitStack() as stack:
-            tasks = [asyncio.create_task(part) for part in await load.parts(stop, stack)]
-            try:
-                injecting = asyncio.create_task(self._trial.inject_faults(nemesis))
-                tasks.append(injecting)
-                # A load that ends before it is stopped has failed, so end the round.
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                stop.set()
-                if injecting.done():
-                    injecting.result()
-                await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
-            finally:
-                for task in tasks:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
+        tasks = [asyncio.create_task(part) for part in await self.start_load(stop)]
+        tasks.append(injecting := asyncio.create_task(self.inject_faults(nemesis)))
+        try:
+            # A load that ends before it is stopped has failed, so end the round.
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            stop.set()
+            if injecting.done():
+                injecting.result()
+            await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _settle(self, load: Load, nodes: Nodes) -> None:
-        self._show("waiting for the last executions")
+    async def _drain(self, nodes: Nodes) -> None:
+        self._runner.show("waiting for the last executions")
         began = time.monotonic()
         self._drained.examined += 1
         try:
-            await load.settle(nodes)
+            await self.settle(nodes)
             self._drain_s = round(time.monotonic() - began, 1)
         except WaitTimedOut as error:
             queues = (await nodes.leader()).queues
             left = {one.name: count for one in queues if (count := one.scheduled + one.leased)}
             self._drained.violated("run", f"{error}; unfinished by queue: {left}")
 
-    def _judge(
-        self,
-        number: int,
-        workers: list[Path],
-        final: FinalState,
-        stuck: str | None,
-        took_us: int,
+    def _result(
+        self, number: int, final: FinalState, stuck: str | None, took_s: float
     ) -> RoundResult:
-        self._show("checking the recorded history")
-        events = read_history([self._history, *workers])
+        self._runner.show("checking the recorded history")
+        events = read_history(history_files(self._runner.directory))
         events += [
-            NodeLoggedError(at_us=0, source=CLIENT, node=path.stem, line=line)
-            for path in sorted(self._directory.glob("[abc].log"))
-            for line in path.read_text("utf-8", "replace").splitlines()
-            if any(mark in line for mark in LOGGED_ERRORS)
+            NodeLoggedError(at_us=0, source="client", node=name, line=line)
+            for name in self._cluster.names
+            for line in self._runner.logged_errors(name)
         ]
         run = self.run = Run(events, final)
         if stuck is None:
-            findings = self._trial.judge(run)
+            findings = self.judge(run)
         else:  # the final state is unknown, so check only the recorded history
-            findings = check_nodes(run)
-            not_recovered = Violation("overcome", "run", stuck)
-            known = findings["overcome"]
-            findings["overcome"] = Finding(
-                known.rule, known.examined, [not_recovered, *known.violations]
-            )
+            findings = RULES.check(run)
+            findings["overcome"].violations.insert(0, Violation("overcome", "run", stuck))
+        findings["drained"] = self._drained
+        if self.pressure is not None:
+            findings["pressure"] = self.pressure.judge(run)
         counts = Counter(type(event).__name__ for event in events)
         counts["executions"] = len(final.executions)
         return RoundResult(
             number=number,
-            directory=self._directory,
-            seconds=round(took_us / 1e6, 1),
-            findings=findings | {"drained": self._drained.finding()},
+            directory=self._runner.directory,
+            seconds=round(took_s, 1),
+            findings=findings,
             gaps=gaps(run),
             counts=counts,
             drain_s=self._drain_s,
+            memory=self.pressure.report if self.pressure else None,
         )
 
 

@@ -6,6 +6,7 @@ Each expectation reports what was observed.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 import msgspec
@@ -191,11 +192,9 @@ def _durable(run: Run) -> tuple[bool, str]:
 
 def _all_kinds(run: Run) -> tuple[bool, str]:
     kinds = (workload.IMMEDIATE, workload.DELAYED, workload.INTERVAL, workload.CRON)
-    labels: dict[str, int] = {}
-    for started in run.of(HandlerStarted):
-        labels[started.label] = labels.get(started.label, 0) + 1
-    seen = ", ".join(f"{labels.get(kind, 0)} {kind}" for kind in kinds)
-    return all(labels.get(kind) for kind in kinds), seen
+    labels = Counter(started.label for started in run.of(HandlerStarted))
+    seen = ", ".join(f"{labels[kind]} {kind}" for kind in kinds)
+    return all(labels[kind] for kind in kinds), seen
 
 
 _PLAN: dict[str, tuple[str, Callable[[Run], tuple[bool, str]]]] = {

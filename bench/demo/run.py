@@ -7,27 +7,23 @@ the processes, and checks the recorded history.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
 
 from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.scenario import Scenario
+from timeball.bench.harness.console import Show
 from timeball.bench.harness.machine import machine, versions
-from timeball.bench.harness.polling import node_observer, read_final_state
-from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.runner import Runner
 from timeball.bench.verify.checkers import Finding, check
-from timeball.bench.verify.history import Recorder, read_history
+from timeball.bench.verify.history import history_files, read_history
 from timeball.bench.verify.metrics import Figures, measure
 from timeball.bench.verify.run import Run
-from timeball.cluster.dev.local_cluster import LocalCluster
 
 MIN_EXECUTIONS = 500
 FAILOVER_LIMIT_MS = 1_500
 AGREE_S = 5.0
-CLIENT = "client"
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,11 +38,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def failures(self) -> list[str]:
         """Why the demo failed, one sentence each; empty when it succeeded."""
-        reasons = [
-            f"{violation.rule}: {violation.subject}: {violation.detail}"
-            for finding in self.findings.values()
-            for violation in finding.violations
-        ]
+        reasons = [str(one) for finding in self.findings.values() for one in finding.violations]
         reasons += [
             f"{rule}: the checker examined nothing"
             for rule, finding in self.findings.items()
@@ -64,11 +56,11 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             )
         return reasons
 
-    def as_json(self) -> bytes:
-        """Render as one JSON object."""
+    def report(self) -> dict[str, object]:
+        """Return the report that `--json` prints."""
         counts = {rule: len(finding.violations) for rule, finding in self.findings.items()}
         figures = msgspec.structs.asdict(self.figures)
-        report = {
+        return {
             "ok": not self.failures,
             "executions": figures.pop("executions"),
             **counts,
@@ -81,33 +73,24 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
             "versions": versions(),
             "machine": machine(),
         }
-        return msgspec.json.encode(report)
 
 
-async def run_demo(directory: Path, show: Callable[[str], None]) -> Outcome:
+async def run_demo(directory: Path, show: Show) -> Outcome:
     """Run the demo with all its files in `directory`. No process outlives the call.
 
     Raises `WaitTimedOut` if a step does not have its expected effect. Start-up errors propagate.
     """
     began = time.monotonic()
-    async with AsyncExitStack() as stack:
-        history = directory / f"{CLIENT}.history.jsonl"
-        recorder = stack.enter_context(Recorder(history, CLIENT))
-        show("Starting three nodes")
-        cluster = await stack.enter_async_context(
-            LocalCluster.in_directory(directory, cluster="demo")
-        )
-        urls = {name: cluster.url(name) for name in cluster.names}
-        nodes = await stack.enter_async_context(node_observer(urls, recorder))
-        client = await stack.enter_async_context(RecordingClient(cluster.urls, recorder))
-        scenario = Scenario(cluster, nodes, client, directory, show)
-        stack.push_async_callback(scenario.end)
+    async with Runner(directory, show) as runner:
+        cluster = await runner.cluster(cluster="demo")
+        nodes, client = await runner.nodes(cluster), await runner.recording_client(cluster.urls)
+        scenario = Scenario(runner, cluster, nodes, client)
         await scenario.run()
         show("Stopping the workers, comparing the nodes")
-        await scenario.end()
-        final = await read_final_state(client, nodes, len(urls), recorder.clock_us(), AGREE_S)
+        await scenario.workers.end()
+        final = await nodes.final_state(client, AGREE_S)
     show("Checking the recorded history")
-    run = Run(read_history([history, *scenario.histories()]), final)
+    run = Run(read_history(history_files(directory)), final)
     return Outcome(
         findings=check(run),
         planned=judge(run),

@@ -7,23 +7,16 @@ next begins. Only the load follows the clock.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from pathlib import Path
 
-from timeball.bench.harness import workload
+from timeball.bench.harness import worker_main, workload
 from timeball.bench.harness.polling import POLL_S, Nodes, Watch
 from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
-from timeball.bench.verify.history import (
-    Delivered,
-    HandlerStarted,
-    Recorder,
-    ReportAnswered,
-    WorkerReady,
-)
+from timeball.bench.verify.history import Delivered, HandlerStarted, ReportAnswered
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import WaitTimedOut, in_time
+from timeball.cluster.dev.time_limits import WaitTimedOut, waiting_for
 
 WORKERS = 3
 LEASE_MS = 2_000
@@ -36,31 +29,25 @@ STREAM_AFTER_RETURN_S = 1.0
 
 
 class Scenario:
-    """Runs the scenario once, and reports progress through `show`."""
+    """Runs the scenario once."""
 
     def __init__(
-        self,
-        cluster: LocalCluster,
-        nodes: Nodes,
-        client: RecordingClient,
-        directory: Path,
-        show: Callable[[str], None],
+        self, runner: Runner, cluster: LocalCluster, nodes: Nodes, client: RecordingClient
     ) -> None:
-        self.watch = Watch()
-        self.workers: dict[str, WorkerProcess] = {}
+        self.watch = Watch(runner.directory, STEP_S)
+        self.workers = runner.workers(worker_main.work, cluster.urls, LEASE_MS)
         self._cluster = cluster
         self._nodes = nodes
         self._client = client
-        self._recorder: Recorder = client.recorder
-        self._directory = directory
-        self._show = show
-        self._cure = directory / "poison-cured"
+        self._recorder = runner.recorder
+        self._show = runner.show
+        self._cure = runner.directory / worker_main.CURE_FILE
 
     async def run(self) -> None:
         """Run the whole scenario. Raises `WaitTimedOut` if a step fails."""
         self._show("Waiting for a first leader")
         await self._nodes.leader()
-        await asyncio.gather(*(self._add_worker() for _ in range(WORKERS)))
+        await self.watch.ready(*[await self.workers.add() for _ in range(WORKERS)])
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             begin_ms = self._now_ms()
@@ -80,14 +67,6 @@ class Scenario:
         self._show("Waiting for the last executions")
         await asyncio.sleep(max(0, begin_ms + LOAD_MS - self._now_ms()) / 1000)
         await self._nodes.idle(STEP_S)
-
-    async def end(self) -> None:
-        """Stop every worker process. Safe to call again."""
-        await asyncio.gather(*(worker.end() for worker in self.workers.values()))
-
-    def histories(self) -> list[Path]:
-        """The history files of all workers."""
-        return [worker.history for worker in self.workers.values()]
 
     # --- steps -------------------------------------------------------------------------------
 
@@ -109,9 +88,7 @@ class Scenario:
     async def _kill_worker(self) -> None:
         execution, victim = await self._started(workload.CRASH)
         self._show(f"SIGKILL to {victim.name} during a job")
-        victim.send("kill")
-        await victim.wait()
-        await self._add_worker()
+        await self.watch.ready(await self.workers.replace(victim))
         await self._succeeded(execution)
 
     async def _stop_worker(self) -> None:
@@ -122,7 +99,6 @@ class Scenario:
             "another worker with the execution",
             HandlerStarted,
             lambda e: e.execution_id == execution and e.source != victim.name,
-            STEP_S,
         )
         self._show(f"{again.source} works on it; SIGCONT to {victim.name}, which completes it late")
         victim.send("continue")
@@ -130,7 +106,6 @@ class Scenario:
             "the response to the late report",
             ReportAnswered,
             lambda e: e.execution_id == execution and e.source == victim.name,
-            STEP_S,
         )
         await self._succeeded(execution)
 
@@ -148,16 +123,9 @@ class Scenario:
         leader = await self._nodes.leader()
         self._show("Starting a workflow")
         workflow_id = await workload.submit_workflow(self._client)
-        await self.watch.event(
-            "the workflow's first step", HandlerStarted, lambda e: e.label == workload.STEP, STEP_S
-        )
+        await self._start_of(workload.STEP)
         await workload.submit_wave(self._client, self._now_ms())
-        await self.watch.event(
-            "deliveries of the wave",
-            HandlerStarted,
-            lambda e: e.label == workload.WAVE,
-            STEP_S,
-        )
+        await self._start_of(workload.WAVE)
         self._show(f"SIGKILL to the leader, {leader.node}, under load")
         self._recorder.record_signal(leader.node, "kill", led=True)
         await self._cluster.kill(leader.node)
@@ -167,12 +135,11 @@ class Scenario:
             "a delivery by the next leader",
             Delivered,
             lambda e: e.claim_sent_us > killed_us,
-            STEP_S,
         )
         self._show(f"{following.node} leads; restarting {leader.node}")
         self._recorder.record_signal(leader.node, "start")
         await self._cluster.restart(leader.node)
-        await self._nodes.caught_up(leader.node, STEP_S)
+        await self._cluster.caught_up([leader.node], STEP_S)
         await self._client.wait_for_workflow(workflow_id, wait_ms=int(STEP_S * 1_000))
 
     async def _approve(self, execution_id: str) -> None:
@@ -182,16 +149,6 @@ class Scenario:
 
     # --- helpers -----------------------------------------------------------------------------
 
-    async def _add_worker(self) -> None:
-        name = f"worker-{len(self.workers) + 1}"
-        worker = WorkerProcess(name, self._directory, self._recorder)
-        self.workers[name] = worker
-        self.watch.follow(worker.history)
-        await worker.start(self._cluster.urls, self._cure, LEASE_MS)
-        await self.watch.event(
-            f"{name} to start working", WorkerReady, lambda e: e.source == name, STEP_S
-        )
-
     async def _one(self, label: str, job: NewJob | None = None) -> str:
         (created,) = await self._client.submit(label, [job or workload.job(label)], single=True)
         return created.job_id
@@ -199,10 +156,12 @@ class Scenario:
     async def _started(self, label: str) -> tuple[str, WorkerProcess]:
         """Submit a job with this label. Return its execution and the worker that runs it."""
         await self._one(label)
-        started = await self.watch.event(
-            f"the start of the {label} job", HandlerStarted, lambda e: e.label == label, STEP_S
-        )
-        return started.execution_id, self.workers[started.source]
+        started = await self._start_of(label)
+        return started.execution_id, self.workers.by_name[started.source]
+
+    async def _start_of(self, label: str) -> HandlerStarted:
+        what = f"the start of a {label} job"
+        return await self.watch.event(what, HandlerStarted, lambda e: e.label == label)
 
     async def _succeeded(self, execution_id: str) -> None:
         await self.watch.event(
@@ -213,17 +172,14 @@ class Scenario:
                 and e.kind == "complete"
                 and e.verdict in ("accepted", "duplicate")
             ),
-            STEP_S,
         )
 
     async def _first_dead(self) -> ExecutionView:
-        async def look() -> ExecutionView:
+        async with waiting_for("a dead letter", STEP_S):
             while True:
                 async for execution in self._client.dead():
                     return execution
                 await asyncio.sleep(POLL_S)
-
-        return await in_time("a dead letter", look(), STEP_S)
 
     def _now_ms(self) -> int:
         return self._recorder.clock_us() // 1000

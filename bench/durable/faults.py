@@ -14,7 +14,15 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.bench.durable.shop import LEASE_MS, SLEEP_MS, Approval, Event, fulfil, read_events
+from timeball.bench.durable.shop import (
+    LEASE_MS,
+    SLEEP_MS,
+    Approval,
+    Event,
+    fulfil,
+    read_events,
+    work,
+)
 from timeball.bench.harness.polling import POLL_S
 from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
@@ -111,15 +119,14 @@ class _Trial:
         self._cluster = cluster
         self._client = client
         self._runner = runner
-        self._workers: dict[str, WorkerProcess] = {}
-        self._release = 1
+        self._workers = runner.workers(work, cluster.urls, LEASE_MS)
         self._redeployed = asyncio.Event()
 
     async def run(self, runs: int) -> None:
         kinds = ["kill_worker", "kill_leader"] * max(runs // ORDERS_PER_FAULT // 2, 1)
         kinds.insert(len(kinds) // 2, "redeploy")
         for _ in range(WORKERS):
-            await self._add_worker()
+            await self._workers.add()
         async with asyncio.TaskGroup() as group:
             orders = []
             for number, kind in enumerate(kinds):
@@ -135,7 +142,7 @@ class _Trial:
             await in_time("the last runs", asyncio.wait(orders), LIMIT_S)
 
     def events(self) -> list[Event]:
-        return read_events(worker.history for worker in self._workers.values())
+        return read_events(self._runner.directory)
 
     async def _order(self, order: int, delay_s: float, gate: str = "") -> None:
         """Some approvals arrive before their `receive`. Order 0 waits for the new code."""
@@ -153,7 +160,7 @@ class _Trial:
             self.results[order] = str(error)
 
     async def _holder(self, order: int) -> WorkerProcess:
-        return self._workers[(await self._event("ran", order)).worker]
+        return self._workers.by_name[(await self._event("ran", order)).worker]
 
     async def _event(self, action: str, order: int) -> Event:
         while True:
@@ -175,19 +182,11 @@ class _Trial:
             await self._cluster.restart(leader)
             return
         if kind == "kill_worker":
-            holder.send("kill")
-            await holder.wait()
-            await self._add_worker()
+            await self._workers.replace(holder)
         else:
-            self._release = 2
-            for old in [worker for worker in self._workers.values() if worker.running]:
-                await self._add_worker()
+            self._workers.setup = msgspec.structs.replace(self._workers.setup, release=2)
+            for old in list(self._workers.started):
+                await self._workers.add()
                 await old.end()
             self._redeployed.set()
         await asyncio.to_thread(gate.touch)
-
-    async def _add_worker(self) -> None:
-        worker = self._runner.worker(f"worker-{len(self._workers) + 1}")
-        self._workers[worker.name] = worker
-        arguments = (",".join(self._cluster.urls), worker.name, worker.history, self._release)
-        await worker.start_module("timeball.bench.durable", *map(str, arguments), str(LEASE_MS))

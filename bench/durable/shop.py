@@ -6,25 +6,25 @@ It appends what its tasks do to a file, unbuffered, so that the record survives 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO, Literal, TypeAlias
 
-import click
 import msgspec
 
+from timeball.bench.harness.worker_process import WorkerSetup
 from timeball.client import Retry, Worker, current_execution, task
 
 QUEUE = "orders"
 SLEEP_MS = 500
 LEASE_MS = 2_000
 RETRY = Retry(max_attempts=20, initial_ms=100, max_ms=500)
+_SUFFIX = ".events.jsonl"
 
 Action: TypeAlias = Literal["ran", "stored", "woke", "shipped"]
 
@@ -56,35 +56,29 @@ class Approval:
     by: str
 
 
-@dataclass
-class _Process:
-    name: str
-    release: int
-    history: BinaryIO
-
-
-_process: _Process
+_setup: WorkerSetup
+_events: BinaryIO
 
 
 @contextmanager
-def recording(name: str, history: Path, release: int = 1) -> Iterator[None]:
-    """Make this process's tasks append their events to `history`."""
-    global _process
-    with history.open("ab", buffering=0) as file:
-        _process = _Process(name, release, file)
+def recording(setup: WorkerSetup) -> Iterator[None]:
+    """Make this process's tasks append their events to a file."""
+    global _setup, _events
+    _setup = setup
+    with Path(setup.directory, setup.name + _SUFFIX).open("ab", buffering=0) as _events:
         yield
 
 
-def read_events(histories: Iterable[Path]) -> list[Event]:
-    """Read the events so far. A line that is not complete is left out."""
-    lines = (one.read_bytes().split(b"\n")[:-1] for one in histories if one.exists())
+def read_events(directory: Path) -> list[Event]:
+    """Read the events of all workers so far. A line that is not complete is left out."""
+    lines = (one.read_bytes().split(b"\n")[:-1] for one in directory.glob(f"*{_SUFFIX}"))
     return [msgspec.json.decode(line, type=Event) for own in lines for line in own]
 
 
 def _record(action: Action, order: int, name: str = "", value: str = "") -> None:
     token, now_ms = current_execution().token, time.time_ns() // 1_000_000
-    event = Event(action, order, name, value, token, now_ms, _process.name, _process.release)
-    _process.history.write(msgspec.json.encode(event) + b"\n")
+    event = Event(action, order, name, value, token, now_ms, _setup.name, _setup.release)
+    _events.write(msgspec.json.encode(event) + b"\n")
 
 
 async def _charge(order: int, name: str, gate: str) -> Charge:
@@ -109,7 +103,7 @@ async def fulfil(order: int, gate: str) -> str:
     run = current_execution()
     charge = await run.checkpoint("charge", _charge, order, "charge", gate)
     _record("stored", order, "charge", charge.id)
-    if _process.release > 1:
+    if _setup.release > 1:
         fee = await run.checkpoint("fee", _charge, order, "fee", "")
         _record("stored", order, "fee", fee.id)
     await run.sleep("cooling off", SLEEP_MS)
@@ -125,17 +119,14 @@ async def hibernate(duration_ms: int) -> None:
     await current_execution().sleep("winter", duration_ms)
 
 
-@click.command()
-@click.argument("urls")
-@click.argument("name")
-@click.argument("history", type=click.Path(path_type=Path))
-@click.argument("release", type=int)
-@click.argument("lease_ms", type=int)
-def main(urls: str, name: str, history: Path, release: int, lease_ms: int) -> None:
+async def work(setup: WorkerSetup) -> None:
     """Work until SIGTERM. Release 2 has one more checkpoint than release 1."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     worker = Worker(
-        urls=urls, name=name, tasks=[fulfil, ship, hibernate], concurrency=200, lease_ms=lease_ms
+        urls=setup.urls,
+        name=setup.name,
+        tasks=[fulfil, ship, hibernate],
+        concurrency=200,
+        lease_ms=setup.lease_ms,
     )
-    with recording(name, history, release):
-        asyncio.run(worker.run(grace_ms=100))
+    with recording(setup):
+        await worker.run(grace_ms=100)

@@ -7,7 +7,7 @@ import time
 
 import msgspec
 
-from timeball.bench.durable.shop import hibernate
+from timeball.bench.durable.shop import hibernate, work
 from timeball.bench.harness.probes import Usage, read_family_usage
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner
 from timeball.client import Client
@@ -45,9 +45,8 @@ class Sleepers(msgspec.Struct):
 async def measure_sleepers(count: int, seconds: float, runner: Runner) -> Sleepers:
     """Measure for `seconds` without executions, and again while `count` of them sleep."""
     cluster = await runner.cluster()
-    client, worker = await runner.client(cluster.urls), runner.worker("worker")
-    arguments = (",".join(cluster.urls), worker.name, str(worker.history), "1", "10000")
-    await worker.start_module("timeball.bench.durable", *arguments)
+    client = await runner.client(cluster.urls)
+    worker = await runner.workers(work, cluster.urls, lease_ms=10_000).add()
     await (await hibernate.submit(client, 0)).result(wait_ms=60_000)
     pids = [*map(cluster.pid, cluster.names), worker.pid]
     runner.show("Measuring the empty cluster")

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
-from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -14,13 +12,13 @@ from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS, ITEMS, ByteLoad
 from timeball.bench.growth.session import Refused
 from timeball.bench.growth.trial import session_with
 from timeball.bench.harness.console import WorkloadFailed
-from timeball.bench.harness.probes import memory_cap, read_peak_mib, scrape
+from timeball.bench.harness.probes import memory_cap, read_peak_mib, take_snapshot
+from timeball.bench.harness.runner import temporary_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 from timeball.cluster.dev.time_limits import waiting_for
 
 _LIMIT_S: Final = 300.0
 _RESTART_S: Final = 60.0
-_POLL_S: Final = 0.25
 _MIB: Final = 2**20
 
 
@@ -55,16 +53,16 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
 
     Raises WorkloadFailed or NodeFailed.
     """
-    with tempfile.TemporaryDirectory(prefix="timeball-capacity-") as directory:
-        cluster = LocalCluster.in_directory(Path(directory))
-        cluster.launcher = memory_cap(memory_mib)
-        async with cluster, aiohttp.ClientSession() as http:
-            try:
-                async with waiting_for("the nodes to fill, restart and drain", _LIMIT_S):
-                    return await _fill(cluster, http, dimension, memory_mib * _MIB)
-            except (TimeoutError, WorkloadFailed) as error:
-                _peak_mib(cluster)  # report a dead node rather than its symptom
-                raise WorkloadFailed(f"{dimension}: {error}") from error
+    async with (
+        temporary_cluster(memory_cap(memory_mib)) as cluster,
+        aiohttp.ClientSession() as http,
+    ):
+        try:
+            async with waiting_for("the nodes to fill, restart and drain", _LIMIT_S):
+                return await _fill(cluster, http, dimension, memory_mib * _MIB)
+        except (TimeoutError, WorkloadFailed) as error:
+            _peak_mib(cluster)  # report a dead node rather than its symptom
+            raise WorkloadFailed(f"{dimension}: {error}") from error
 
 
 async def _fill(
@@ -85,14 +83,12 @@ async def _fill(
     except Refused as error:
         refusal = str(error)
     await cluster.caught_up()
-    await asyncio.gather(*(_snapshot(http, url) for url in cluster.urls))
+    await asyncio.gather(*(take_snapshot(http, url) for url in cluster.urls))
     full = await load.session.request("GET", "/v1/cluster")
     peak_mib = _peak_mib(cluster)
     for name in cluster.names:
         await cluster.kill(name)
-    for name in cluster.names:
-        await cluster.start_node(name)
-    await cluster.wait_ready(timeout_s=_RESTART_S)
+    await cluster.restart(*cluster.names, timeout_s=_RESTART_S)
     load.session = session_with(http, cluster.url(await cluster.leader()))
     lost = await load.drain()
     await load.payloads()  # creates are accepted again
@@ -107,14 +103,6 @@ async def _fill(
         peak_mib=max(peak_mib, _peak_mib(cluster)),
         elections=full["term"] - before["term"],
     )
-
-
-async def _snapshot(http: aiohttp.ClientSession, url: str) -> None:
-    """Wait until a node has a snapshot of everything that it has applied."""
-    applied = (await scrape(http, url))["timeball_raft_applied_index"]
-    while (await scrape(http, url)).get("timeball_raft_snapshot_index", 0) < applied:
-        async with http.post(f"{url}/v1/cluster/snapshot"):  # 409 while one is in progress
-            await asyncio.sleep(_POLL_S)
 
 
 def _peak_mib(cluster: LocalCluster) -> float:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
+from typing import NoReturn
 
 import click
 import msgspec
-from rich import box
+from rich.console import Console
 from rich.table import Table
 
 from timeball.bench.growth.byte_loads import BYTE_DIMENSIONS
@@ -16,9 +16,10 @@ from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.trial import FACTOR, Growth, measure
 from timeball.bench.harness.console import (
     Show,
+    figures_table,
     json_option,
     progress_printer,
-    report_console,
+    report_and_exit,
     run_or_exit,
 )
 from timeball.cluster.runtime.resources import raise_open_files_limit
@@ -50,19 +51,27 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     with progress_printer() as show:
         measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, show)
         results = run_or_exit(measuring)
+    rows = [
+        msgspec.structs.asdict(one) | {"cpu_ratio": one.cpu_ratio, "memory_ratio": one.memory_ratio}
+        for one in results
+    ]
+    columns = ("count", "CPU s", "x", "memory MB", "x", "stall ms", "elections", "creates ok")
+    table = figures_table("Growth", ("dimension", *columns), map(_growth_row, results))
+    _report(results, rows, None if as_json else table)
+
+
+def _report(results: Sequence[Growth | Filled], rows: object, table: Table | None) -> NoReturn:
+    """Print the table, or without one the rows as JSON, with the violations."""
     violations = [line for result in results for line in result.violations]
-    if as_json:
-        rows = [
-            msgspec.structs.asdict(one)
-            | {"cpu_ratio": one.cpu_ratio, "memory_ratio": one.memory_ratio}
-            for one in results
-        ]
-        click.echo(msgspec.json.encode({"dimensions": rows, "violations": violations}))
-    else:
-        _render(results)
+
+    def render(console: Console) -> None:
+        console.print(table)
         for line in violations:
             click.echo(f"FAILED: {line}", err=True)
-    sys.exit(1 if violations else 0)
+
+    report_and_exit(
+        {"dimensions": rows, "violations": violations}, violations, render if table else None
+    )
 
 
 async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show) -> list[Growth]:
@@ -79,25 +88,20 @@ async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show)
     return results
 
 
-def _render(results: Sequence[Growth]) -> None:
-    table = Table("dimension", box=box.ROUNDED)
-    for title in ("count", "CPU s", "x", "memory MB", "x", "stall ms", "elections", "creates ok"):
-        table.add_column(title, justify="right")
-    for result in results:
-        small, large = result.small, result.large
-        creates = small.creates + large.creates
-        table.add_row(
-            result.dimension,
-            f"{small.count:,} → {large.count:,}",
-            f"{small.cpu_s:.2f} → {large.cpu_s:.2f}",
-            str(result.cpu_ratio),
-            f"{small.memory_mb:.1f} → {large.memory_mb:.1f}",
-            str(result.memory_ratio),
-            f"{small.longest_stall_ms:.0f} → {large.longest_stall_ms:.0f}",
-            str(small.elections + large.elections),
-            f"{creates - small.failed_creates - large.failed_creates}/{creates}",
-        )
-    report_console(130).print(table)
+def _growth_row(result: Growth) -> Sequence[str]:
+    small, large = result.small, result.large
+    creates = small.creates + large.creates
+    return (
+        result.dimension,
+        f"{small.count:,} → {large.count:,}",
+        f"{small.cpu_s:.2f} → {large.cpu_s:.2f}",
+        str(result.cpu_ratio),
+        f"{small.memory_mb:.1f} → {large.memory_mb:.1f}",
+        str(result.memory_ratio),
+        f"{small.longest_stall_ms:.0f} → {large.longest_stall_ms:.0f}",
+        str(small.elections + large.elections),
+        f"{creates - small.failed_creates - large.failed_creates}/{creates}",
+    )
 
 
 @click.command()
@@ -132,21 +136,11 @@ def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
 
     with progress_printer() as show:
         results = run_or_exit(fill_each(show))
-    violations = [line for result in results for line in result.violations]
-    if as_json:
-        click.echo(msgspec.json.encode({"dimensions": results, "violations": violations}))
-    else:
-        _render_filled(results)
-        for line in violations:
-            click.echo(f"FAILED: {line}", err=True)
-    sys.exit(1 if violations else 0)
+    columns = ("budget MiB", "refused at MiB", "peak MiB", "elections", "acknowledged", "lost")
+    table = figures_table("Capacity", ("dimension", *columns), map(_filled_row, results))
+    _report(results, results, None if as_json else table)
 
 
-def _render_filled(results: Sequence[Filled]) -> None:
-    table = Table("dimension", box=box.ROUNDED)
-    for title in ("budget MiB", "refused at MiB", "peak MiB", "elections", "acknowledged", "lost"):
-        table.add_column(title, justify="right")
-    for one in results:
-        figures = (one.budget_mib, one.state_mib, one.peak_mib, one.elections, one.acknowledged)
-        table.add_row(one.dimension, *[f"{figure:,}" for figure in (*figures, one.lost)])
-    report_console(130).print(table)
+def _filled_row(one: Filled) -> Sequence[str]:
+    figures = (one.budget_mib, one.state_mib, one.peak_mib, one.elections, one.acknowledged)
+    return (one.dimension, *[f"{figure:,}" for figure in (*figures, one.lost)])

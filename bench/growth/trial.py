@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-import tempfile
 import time
-from pathlib import Path
 from typing import Final
 
 import aiohttp
@@ -17,8 +15,9 @@ from timeball.bench.growth.dimensions import DIMENSIONS
 from timeball.bench.growth.session import Send, Session
 from timeball.bench.harness.console import WorkloadFailed
 from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
+from timeball.bench.harness.runner import temporary_cluster
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
-from timeball.cluster.dev.time_limits import in_time
+from timeball.cluster.dev.time_limits import waiting_for
 
 FACTOR: Final = 10
 MAX_RATIO: Final = 15.0
@@ -131,13 +130,12 @@ async def _fill_free_memory(session: Session) -> None:
 
 async def measure(dimension: str, count: int) -> Run:
     """Raises WorkloadFailed, NodeFailed or TimeoutError, possibly in an ExceptionGroup."""
-    with tempfile.TemporaryDirectory(prefix="timeball-growth-") as directory:
-        cluster = LocalCluster.in_directory(
-            Path(directory), process={"connections_per_peer": 10_000}
-        )
-        async with cluster, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
-            measuring = _measure(cluster, http, dimension, count)
-            return await in_time(f"the workload {dimension} to end", measuring, _LIMIT_S)
+    async with (
+        temporary_cluster(process={"connections_per_peer": 10_000}) as cluster,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http,
+        waiting_for(f"the workload {dimension} to end", _LIMIT_S),
+    ):
+        return await _measure(cluster, http, dimension, count)
 
 
 def session_with(http: aiohttp.ClientSession, leader: str) -> Session:

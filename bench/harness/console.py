@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import signal
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 import click
-from rich.console import Console
-from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+import msgspec
+from rich import box
+from rich.console import Console, RenderableType
+from rich.progress import Progress, SpinnerColumn, TimeElapsedColumn
+from rich.table import Table
 
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
 
 T = TypeVar("T")
-Show = Callable[[str], None]
-"""Reports progress."""
+Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
+WIDTH = 140
+"""Of a report that does not go to a terminal."""
 _BENCH = str(Path(__file__).parent.parent)
 
 json_option = click.option(
@@ -32,8 +37,14 @@ json_option = click.option(
 )
 
 
+class Show(Protocol):
+    """Reports the current step, and the completed share of one that is reported repeatedly."""
+
+    def __call__(self, step: str, share: float | None = None, /) -> None: ...
+
+
 class WorkloadFailed(Exception):
-    """The cluster or a command did not do what a benchmark requested."""
+    """The cluster, a command or a load generator did not do what a benchmark requested."""
 
 
 _EXPECTED_ERRORS = (
@@ -47,40 +58,52 @@ _EXPECTED_ERRORS = (
 """Errors that are reported in one line, because they are not bugs in a benchmark."""
 
 
-def keep_option(what: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return the option `--keep`. Its help says `what` is kept."""
+def keep_option(what: str) -> Decorator:
+    """Return the option `--keep`, an empty directory that exists. Its help says `what` is kept."""
+
+    def prepare(_context: click.Context, _option: click.Parameter, keep: Path | None) -> object:
+        if keep is None:
+            return None
+        keep.mkdir(parents=True, exist_ok=True)
+        if any(keep.iterdir()):
+            raise click.BadParameter(f"{keep} is not empty")
+        return keep.absolute()
+
     return click.option(
         "--keep",
         type=click.Path(file_okay=False, path_type=Path),
+        callback=prepare,
         help=f"Keep {what} in this new or empty directory.",
     )
 
 
-def prepare_keep(keep: Path | None) -> Path | None:
-    """Create the directory given as `--keep`, which must be empty, and return its absolute path."""
-    if keep is None:
-        return None
-    keep.mkdir(parents=True, exist_ok=True)
-    if any(keep.iterdir()):
-        raise click.BadParameter(f"{keep} is not empty", param_hint="--keep")
-    return keep.absolute()
+def choose_seed(seed: int | None) -> int:
+    """Return the given seed or a random one, and print it so that a run can be repeated."""
+    chosen = random.SystemRandom().randrange(10**6) if seed is None else seed
+    click.echo(f"seed {chosen}", err=True)
+    return chosen
 
 
 @contextmanager
 def progress_printer() -> Iterator[Show]:
-    """Yield a function that reports progress on stderr: live on a terminal, else line by line."""
-    console = Console(stderr=True)
-    if not console.is_terminal:
-        yield lambda text: click.echo(text, err=True)
-        return
-    columns = (SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn())
-    with Progress(*columns, console=console, transient=True) as progress:
-        task = progress.add_task("Starting")
+    """Yield a function that prints each step on stderr, with a progress bar on a terminal.
 
-        def show(text: str) -> None:
-            progress.update(task, description=text)
-            progress.console.print(f"[dim]{text}[/]")
+    Of a repeated step, only the bar shows what follows in parentheses.
+    """
+    console, last = Console(stderr=True), ""
+    columns = (SpinnerColumn(), *Progress.get_default_columns()[:3], TimeElapsedColumn())
+    progress = Progress(*columns, console=console, transient=True, refresh_per_second=4)
+    task = progress.add_task("Starting", total=None)
 
+    def show(step: str, share: float | None = None, /) -> None:
+        nonlocal last
+        progress.tasks[0].total = None if share is None else 1.0  # without one, the bar pulses
+        progress.update(task, description=step, completed=share)
+        line = step if share is None else step.partition(" (")[0]
+        if share is None or line != last:
+            console.print(last := line, style="dim", markup=False, highlight=False, soft_wrap=True)
+
+    with progress if console.is_terminal else nullcontext():
         yield show
 
 
@@ -93,8 +116,8 @@ async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     return await running
 
 
-def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception], ...] = ()) -> T:
-    """Run to the end. Report an interrupt, or a usual or `expected` error, and exit."""
+def run_or_exit(running: Coroutine[Any, Any, T]) -> T:
+    """Run to the end. Report an interrupt, or an expected error, and exit."""
     try:
         return asyncio.run(_until_signalled(running))
     except (asyncio.CancelledError, KeyboardInterrupt):
@@ -102,7 +125,7 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
         sys.exit(EXIT_INTERRUPTED)
     except Exception as error:
         errors = list(_leaf_exceptions(error))
-        if not all(isinstance(leaf, _EXPECTED_ERRORS + expected) for leaf in errors):
+        if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in errors):
             raise
         for line in dict.fromkeys(f"FAILED: {_describe(leaf)}" for leaf in errors):
             click.echo(line, err=True)
@@ -110,23 +133,39 @@ def run_or_exit(running: Coroutine[Any, Any, T], expected: tuple[type[Exception]
 
 
 def run_in_directory(
-    name: str,
-    run: Callable[[Path, Show], Coroutine[Any, Any, T]],
-    keep: Path | None = None,
-    expected: tuple[type[Exception], ...] = (),
+    name: str, run: Callable[[Path, Show], Coroutine[Any, Any, T]], keep: Path | None = None
 ) -> T:
     """Like `run_or_exit`, passing `run` a progress printer and `keep` or a temporary directory."""
-    keep = prepare_keep(keep)
     with (
         tempfile.TemporaryDirectory(prefix=f"timeball-{name}-") as temporary,
         progress_printer() as show,
     ):
-        return run_or_exit(run(keep or Path(temporary), show), expected)
+        return run_or_exit(run(keep or Path(temporary), show))
 
 
-def report_console(width: int) -> Console:
-    """Return a console for stdout. `width` applies if that is not a terminal."""
-    return Console(width=None if sys.stdout.isatty() else width)
+def report_and_exit(
+    report: object, is_broken: object, render: Callable[[Console], None] | None = None
+) -> NoReturn:
+    """Print a report with `render`, or else as JSON. Exit with 1 if `is_broken` is true."""
+    if render is None:
+        click.echo(msgspec.json.encode(report))
+    else:
+        render(Console(width=None if sys.stdout.isatty() else WIDTH))
+    sys.exit(EXIT_BROKEN if is_broken else 0)
+
+
+def figures_table(
+    title: str, columns: Sequence[str], rows: Iterable[Sequence[RenderableType]], note: str = ""
+) -> Table:
+    """Tabulate rows of a name and figures. With the heading `note`, each ends with a text."""
+    table = Table(columns[0], title=title, box=box.SIMPLE, title_justify="left")
+    for column in columns[1:]:
+        table.add_column(column, justify="right")
+    if note:
+        table.add_column(note, style="dim")
+    for row in rows:
+        table.add_row(*row)
+    return table
 
 
 def _describe(error: BaseException) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
     AnyEvent,
     Event,
@@ -17,12 +17,14 @@ from timeball.bench.verify.history import (
     HistoryReader,
     LeaderObserved,
     Recorder,
+    WorkerReady,
+    history_files,
 )
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import in_time, waiting_for
+from timeball.cluster.dev.time_limits import waiting_for
 
 POLL_S = 0.02
 """How often a condition is checked."""
@@ -36,37 +38,35 @@ E = TypeVar("E", bound=Event)
 
 
 class Watch:
-    """Follows history files as they grow."""
+    """Follows the histories of a run as they grow."""
 
-    def __init__(self) -> None:
-        self._readers: list[HistoryReader] = []
-        self.events: list[AnyEvent] = []
+    def __init__(self, directory: Path, timeout_s: float) -> None:
+        self._directory = directory
+        self._timeout_s = timeout_s
+        self._readers: dict[Path, HistoryReader] = {}
+        self._events: list[AnyEvent] = []
 
-    def follow(self, path: Path) -> None:
-        """Follow one more file."""
-        self._readers.append(HistoryReader(path))
-
-    def refresh(self) -> None:
-        """Read new events."""
-        for reader in self._readers:
-            self.events.extend(reader.read())
-
-    async def event(
-        self, what: str, kind: type[E], matches: Callable[[E], bool], timeout_s: float
-    ) -> E:
+    async def event(self, what: str, kind: type[E], matches: Callable[[E], bool]) -> E:
         """Wait for an event (earlier ones count); raises WaitTimedOut."""
-
-        async def look() -> E:
-            checked = 0
+        checked = 0
+        async with waiting_for(what, self._timeout_s):
             while True:
-                self.refresh()
-                for event in self.events[checked:]:
+                for path in history_files(self._directory):
+                    self._events += self._readers.setdefault(path, HistoryReader(path)).read()
+                for event in self._events[checked:]:
                     if isinstance(event, kind) and matches(event):
                         return event
-                checked = len(self.events)
+                checked = len(self._events)
                 await asyncio.sleep(POLL_S)
 
-        return await in_time(what, look(), timeout_s)
+    async def ready(self, *workers: WorkerProcess) -> None:
+        """Wait until these workers are about to claim; raises WaitTimedOut."""
+        for name in (worker.name for worker in workers):
+            await self.event(f"{name} to start working", WorkerReady, _is_from(name))
+
+
+def _is_from(source: str) -> Callable[[Event], bool]:
+    return lambda event: event.source == source
 
 
 class Nodes:
@@ -118,41 +118,32 @@ class Nodes:
     async def agreed(self, timeout_s: float) -> list[ClusterView]:
         """Return views with digests once all nodes are at one index, or when time runs out."""
         views: list[ClusterView] = []
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
                     views = await self.views(digest=True)
                     indexes = {view.applied_index for view in views}
                     if len(views) == len(self._clients) and len(indexes) == 1:
-                        return views
+                        break
                     await asyncio.sleep(POLL_S)
-        except TimeoutError:
-            return views
-
-    async def caught_up(self, name: str, timeout_s: float) -> None:
-        """Wait until a node has applied every committed entry."""
-
-        async def look() -> None:
-            while True:
-                views = {view.node: view for view in await self.views()}
-                highest = max((view.commit_index for view in views.values()), default=0)
-                if name in views and len(views) > 1 and views[name].applied_index >= highest:
-                    return
-                await asyncio.sleep(POLL_S)
-
-        await in_time(f"{name} to apply all committed entries", look(), timeout_s)
+        return views
 
     async def idle(self, timeout_s: float) -> None:
         """Wait until no execution is scheduled, leased or running."""
-
-        async def look() -> None:
-            while True:
-                leader = await self.leader()
-                if not any(queue.scheduled + queue.leased for queue in leader.queues):
-                    return
+        async with waiting_for("all executions to finish", timeout_s):
+            while any(one.scheduled + one.leased for one in (await self.leader()).queues):  # noqa: ASYNC110
                 await asyncio.sleep(IDLE_POLL_S)
 
-        await in_time("all executions to finish", look(), timeout_s)
+    async def final_state(self, client: Client, agree_s: float) -> FinalState:
+        """Read the cluster's final state. Nodes get `agree_s` to reach the same index."""
+        return FinalState(
+            asked_us=self._recorder.clock_us(),
+            nodes=await self.agreed(agree_s),
+            expected_nodes=len(self._clients),
+            jobs=[job async for job in client.jobs(page_size=PAGE_SIZE)],
+            executions=[e async for e in client.executions(page_size=PAGE_SIZE)],
+            workflows=[await client.workflow(one.workflow_id) async for one in client.workflows()],
+        )
 
 
 @contextlib.contextmanager
@@ -166,33 +157,3 @@ def client_credentials(cluster: LocalCluster) -> Iterator[None]:
     finally:
         os.environ.clear()
         os.environ.update(before)
-
-
-@asynccontextmanager
-async def node_observer(
-    urls: Mapping[str, str], recorder: Recorder, answer_ms: int = ANSWER_MS
-) -> AsyncIterator[Nodes]:
-    """Open a client for each node, given by name."""
-    async with AsyncExitStack() as stack:
-        clients = {
-            name: await stack.enter_async_context(
-                Client([url], timeout_ms=answer_ms, read_your_writes=False)
-            )
-            for name, url in urls.items()
-        }
-        yield Nodes(clients, recorder)
-
-
-async def read_final_state(
-    client: Client, nodes: Nodes, expected: int, asked_us: int, agree_s: float
-) -> FinalState:
-    """Read the cluster's final state. Nodes get `agree_s` to reach the same index."""
-    views = await nodes.agreed(agree_s)
-    return FinalState(
-        asked_us=asked_us,
-        jobs=[job async for job in client.jobs(page_size=PAGE_SIZE)],
-        executions=[e async for e in client.executions(page_size=PAGE_SIZE)],
-        nodes=views,
-        expected_nodes=expected,
-        workflows=[await client.workflow(one.workflow_id) async for one in client.workflows()],
-    )

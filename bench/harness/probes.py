@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import os
@@ -20,7 +21,10 @@ LONGEST_STALL = "timeball_loop_stall_seconds_max"
 """The exact maximum of the last minute, even if it occurred outside the two scrapes."""
 SNAPSHOTS = "timeball_raft_snapshots_taken_total"
 SNAPSHOT_BYTES = "timeball_raft_snapshot_bytes"
+SNAPSHOT_INDEX = "timeball_raft_snapshot_index"
 SNAPSHOT_S = "timeball_raft_snapshot_seconds"
+SNAPSHOT_PAUSE_S = 0.25
+"""Delay before asking a node again that is writing a snapshot."""
 
 Samples = Mapping[str, float]
 """A node's metrics: by name, with the bucket's bound (`name_bucket{0.001}`) where there is one."""
@@ -92,6 +96,24 @@ async def scrape(session: aiohttp.ClientSession, url: str) -> Samples:
             bound = sample.labels.get("le")
             name = sample.name if bound is None else f"{sample.name}{{{bound}}}"
             samples[name] = samples.get(name, 0.0) + sample.value
+    return samples
+
+
+async def begin_snapshot(session: aiohttp.ClientSession, url: str) -> bool:
+    """Request a snapshot from a node. Return whether it started one."""
+    try:
+        async with session.post(f"{url}/v1/cluster/snapshot") as answer:
+            return answer.ok
+    except (aiohttp.ClientError, TimeoutError):
+        return False
+
+
+async def take_snapshot(session: aiohttp.ClientSession, url: str) -> Samples:
+    """Wait until a node has a snapshot of all that it has applied, and return its metrics."""
+    applied = (await scrape(session, url)).get("timeball_raft_applied_index", 1)
+    while (samples := await scrape(session, url)).get(SNAPSHOT_INDEX, 0) < applied:
+        await begin_snapshot(session, url)
+        await asyncio.sleep(SNAPSHOT_PAUSE_S)
     return samples
 
 

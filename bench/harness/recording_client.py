@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Self
+from collections.abc import Awaitable, Sequence
+from typing import Any
 
 from timeball.bench.verify.history import (
     CancelAcknowledged,
     CreateSent,
     Delivered,
+    HandlerStarted,
     JobAcknowledged,
     Recorder,
     ReplayAcknowledged,
@@ -16,7 +17,7 @@ from timeball.bench.verify.history import (
     ReportKind,
     ReportSent,
 )
-from timeball.client import messages
+from timeball.client import ExecutionContext, messages
 from timeball.client.api.client import Client
 from timeball.client.messages import Failure, Hold, NewJob, Success
 from timeball.client.transport.failover import Backoff
@@ -24,6 +25,8 @@ from timeball.client.transport.flow import Call, encode_request
 
 QUICK = Backoff(base_ms=20, cap_ms=150)
 """Short retry delays, so that the demo finds the next leader quickly."""
+APPLICATION_DEFAULTS: dict[str, Any] = {"attempt_timeout_ms": 5_000, "backoff": None}
+"""The options for the timeouts and retry delays that an application gets."""
 
 
 class JobRefused(RuntimeError):
@@ -55,11 +58,6 @@ class RecordingClient(Client):
         self._requests = 0
         self._first_sent_us: dict[str, int] = {}
         """First send time of each claim that has had no response, by request id."""
-
-    @classmethod
-    def with_defaults(cls, urls: Sequence[str], recorder: Recorder) -> Self:
-        """Return a client with the timeouts and retry delays that an application gets."""
-        return cls(urls, recorder, attempt_timeout_ms=5_000, backoff=None)
 
     def name_request(self) -> str:
         """A new request id, for a `submit` that may have to be repeated."""
@@ -148,51 +146,22 @@ class RecordingClient(Client):
             )
         return answers
 
-    async def claim(
-        self,
-        *,
-        worker: str,
-        queue: str = "default",
-        max_executions: int = 1,
-        wait_ms: messages.Duration = 0,
-        lease_ms: messages.Duration = 10_000,
-        request_id: str | None = None,
-        timeout_ms: messages.Duration | None = None,
-        tags: Sequence[str] = (),
-        prefetch: bool = False,
-        tasks: Sequence[str] = (),
-        share: int = 0,
-        ahead: bool = False,
-    ) -> messages.Claimed:
+    async def claim(self, **options: Any) -> messages.Claimed:
         """Claim, and record every delivery before the worker receives it.
 
         A worker retries a claim that got no response, so a lease may date from the first request.
         """
-        sent_us = self.recorder.clock_us()
+        sent_us, request_id = self.recorder.clock_us(), options.get("request_id")
         if request_id is not None:  # otherwise it cannot be retried
             sent_us = self._first_sent_us.setdefault(request_id, sent_us)
-        claimed = await super().claim(
-            worker=worker,
-            queue=queue,
-            max_executions=max_executions,
-            wait_ms=wait_ms,
-            lease_ms=lease_ms,
-            request_id=request_id,
-            timeout_ms=timeout_ms,
-            tags=tags,
-            prefetch=prefetch,
-            tasks=tasks,
-            share=share,
-            ahead=ahead,
-        )
+        claimed = await super().claim(**options)
         if request_id is not None:
             self._first_sent_us.pop(request_id, None)
-        received_us = self.recorder.clock_us()
+        received = self.recorder.stamp()
         for delivery in claimed.executions:
             self.recorder.record(
                 Delivered(
-                    at_us=received_us,
-                    source=self.recorder.source,
+                    **received,
                     execution_id=delivery.execution_id,
                     job_id=delivery.job_id,
                     token=delivery.token,
@@ -205,62 +174,49 @@ class RecordingClient(Client):
             )
         return claimed
 
-    async def complete(
-        self, items: Sequence[Success], *, timeout_ms: messages.Duration | None = None
-    ) -> list[messages.Report]:
-        """Report successes, recording both the request and the response."""
-        sent_us = self._sent("complete", items)
-        reports = await super().complete(items, timeout_ms=timeout_ms)
-        return self._answered("complete", items, reports, sent_us)
-
-    async def fail(
-        self, items: Sequence[Failure], *, timeout_ms: messages.Duration | None = None
-    ) -> list[messages.Report]:
-        """Report failures, recording both the request and the response."""
-        sent_us = self._sent("fail", items)
-        reports = await super().fail(items, timeout_ms=timeout_ms)
-        return self._answered("fail", items, reports, sent_us)
-
-    async def release(
-        self, items: Sequence[Hold], *, timeout_ms: messages.Duration | None = None
-    ) -> list[messages.Report]:
-        """Release executions, recording both the request and the response."""
-        sent_us = self._sent("release", items)
-        reports = await super().release(items, timeout_ms=timeout_ms)
-        return self._answered("release", items, reports, sent_us)
-
-    def _sent(self, kind: ReportKind, items: Sequence[Hold | Success | Failure]) -> int:
-        now_us = self.recorder.clock_us()
-        for item in items:
-            self.recorder.record(
-                ReportSent(
-                    at_us=now_us,
-                    source=self.recorder.source,
-                    kind=kind,
-                    execution_id=item.execution_id,
-                    token=item.token,
-                )
+    def record_start(self, context: ExecutionContext, label: str = "") -> None:
+        """Record that a handler has started."""
+        stamp = self.recorder.stamp()
+        self.recorder.record(
+            HandlerStarted(
+                **stamp, execution_id=context.execution_id, token=context.token, label=label
             )
-        return now_us
+        )
 
-    def _answered(
+    async def complete(self, items: Sequence[Success], **options: Any) -> list[messages.Report]:
+        """Report successes, recording both the request and the response."""
+        return await self._recorded("complete", items, super().complete(items, **options))
+
+    async def fail(self, items: Sequence[Failure], **options: Any) -> list[messages.Report]:
+        """Report failures, recording both the request and the response."""
+        return await self._recorded("fail", items, super().fail(items, **options))
+
+    async def release(self, items: Sequence[Hold], **options: Any) -> list[messages.Report]:
+        """Release executions, recording both the request and the response."""
+        return await self._recorded("release", items, super().release(items, **options))
+
+    async def _recorded(
         self,
         kind: ReportKind,
         items: Sequence[Hold | Success | Failure],
-        reports: list[messages.Report],
-        sent_us: int,
+        request: Awaitable[list[messages.Report]],
     ) -> list[messages.Report]:
-        now_us = self.recorder.clock_us()
+        sent = self.recorder.stamp()
+        for item in items:
+            self.recorder.record(
+                ReportSent(**sent, kind=kind, execution_id=item.execution_id, token=item.token)
+            )
+        reports = await request
+        answered = self.recorder.stamp()
         for item, report in zip(items, reports, strict=True):
             self.recorder.record(
                 ReportAnswered(
-                    at_us=now_us,
-                    source=self.recorder.source,
+                    **answered,
                     kind=kind,
                     execution_id=item.execution_id,
                     token=item.token,
                     verdict=report.verdict,
-                    sent_us=sent_us,
+                    sent_us=sent["at_us"],
                 )
             )
         return reports

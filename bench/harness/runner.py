@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
-import click
 import msgspec
 
-from timeball.bench.harness.console import EXIT_BROKEN, Show, WorkloadFailed, run_in_directory
-from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.bench.harness.console import Show, WorkloadFailed, report_and_exit, run_in_directory
+from timeball.bench.harness.polling import ANSWER_MS, Nodes
+from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.worker_process import Work, WorkerPool, WorkerSetup
+from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder
 from timeball.client import Client
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time
 
 STEP_LIMIT_S = 900.0
 """How long one step of a benchmark may take, such as filling a cluster."""
+_LOGGED_ERRORS = (" ERROR ", " CRITICAL ", "Traceback")
 
 
 class Report(Protocol):
@@ -52,11 +57,49 @@ class Runner(AsyncExitStack):
         """Open a client."""
         return await self.enter_async_context(Client(urls, **options))
 
-    def worker(self, name: str) -> WorkerProcess:
-        """Return a worker process for the caller to start."""
-        worker = WorkerProcess(name, self.directory)
-        self.push_async_callback(worker.end)
-        return worker
+    @cached_property
+    def recorder(self) -> Recorder:
+        """The history of this process."""
+        return self.enter_context(Recorder(self.directory / f"client{HISTORY_SUFFIX}", "client"))
+
+    async def recording_client(self, urls: Sequence[str], **options: Any) -> RecordingClient:
+        """Open a client that records its calls."""
+        return await self.enter_async_context(RecordingClient(urls, self.recorder, **options))
+
+    async def nodes(self, cluster: LocalCluster, answer_ms: int = ANSWER_MS) -> Nodes:
+        """Open a client for each of a cluster's current nodes."""
+        options = {"timeout_ms": answer_ms, "read_your_writes": False}
+        clients = {
+            name: await self.client([cluster.url(name)], **options) for name in cluster.names
+        }
+        return Nodes(clients, self.recorder)
+
+    def workers(
+        self, work: Work, urls: list[str], lease_ms: int, name: str = "worker"
+    ) -> WorkerPool:
+        """Return a pool for the caller to add processes to."""
+        pool = WorkerPool(
+            work, WorkerSetup(name, str(self.directory), urls, lease_ms), self.recorder
+        )
+        self.push_async_callback(pool.end)
+        return pool
+
+    def logged_errors(self, node: str) -> list[str]:
+        """Return the lines of a node's log that show a bug."""
+        lines = (self.directory / f"{node}.log").read_text("utf-8", "replace").splitlines()
+        return [line for line in lines if any(mark in line for mark in _LOGGED_ERRORS)]
+
+
+@asynccontextmanager
+async def temporary_cluster(
+    launcher: Sequence[str] = (), **options: Any
+) -> AsyncIterator[LocalCluster]:
+    """Run three nodes in a directory that is deleted afterwards."""
+    with tempfile.TemporaryDirectory(prefix="timeball-bench-") as directory:
+        cluster = LocalCluster.in_directory(Path(directory), **options)
+        cluster.launcher = launcher
+        async with cluster:
+            yield cluster
 
 
 def run_trial(
@@ -70,8 +113,8 @@ def run_trial(
         return report  # noqa: RET504 — mypy assumes that an exit stack may swallow errors
 
     report = run_in_directory(name, run, keep)
-    click.echo(msgspec.json.encode(msgspec.to_builtins(report) | {"violations": report.violations}))
-    sys.exit(EXIT_BROKEN if report.violations else 0)
+    violations = report.violations
+    report_and_exit(msgspec.to_builtins(report) | {"violations": violations}, violations)
 
 
 async def run_timeball(*arguments: str | Path, env: Mapping[str, str] | None = None) -> str:

@@ -1,28 +1,27 @@
 """The worker process of the demo and of chaos runs.
 
-Run as ``python -m timeball.bench.harness.worker_main``. It runs the client library's `Worker` and
-records everything it sees. The label in a job's payload selects the handler: most return at once,
-and a few misbehave on purpose to exercise the cluster's response.
+It runs the client library's `Worker` and records everything it sees. The label in a job's payload
+selects the handler: most return at once, and a few misbehave on purpose to exercise the cluster's
+response.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from pathlib import Path
 from typing import Any
 
-import click
-
 from timeball.bench.harness import workload
 from timeball.bench.harness.recording_client import RecordingClient
-from timeball.bench.verify.history import HandlerStarted, Recorder, WorkerReady
+from timeball.bench.harness.worker_process import WorkerSetup
+from timeball.bench.verify.history import WorkerReady
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import Success
 from timeball.client.worker import Worker
 
 CONCURRENCY = 64
 DRAIN_MS = 5_000
+CURE_FILE = "poison-cured"
 
 
 class Poisoned(Exception):
@@ -61,15 +60,7 @@ class Handlers:
         return {"by": self._client.recorder.source}
 
     async def _record_start(self, context: ExecutionContext, label: str) -> None:
-        recorder = self._client.recorder
-        recorder.record(
-            HandlerStarted(
-                **recorder.stamp(),
-                execution_id=context.execution_id,
-                token=context.token,
-                label=label,
-            )
-        )
+        self._client.record_start(context, label)
 
     def _complete_when_lost(self, context: ExecutionContext) -> None:
         """Report a success under a lost lease, like a program that ignores leases.
@@ -88,34 +79,18 @@ class Handlers:
         task.add_done_callback(self._late.discard)
 
 
-async def work(urls: list[str], name: str, history: Path, cure: Path, lease_ms: int) -> None:
+async def work(setup: WorkerSetup) -> None:
     """Work until SIGTERM."""
-    with Recorder(history, name) as recorder:
-        async with RecordingClient(urls, recorder) as client:
-            handlers = Handlers(client, cure)
+    with setup.recorder() as recorder:
+        async with RecordingClient(setup.urls, recorder) as client:
+            handlers = Handlers(client, Path(setup.directory, CURE_FILE))
             worker = Worker(
                 client,
                 "default",
                 handlers,
                 concurrency=CONCURRENCY,
-                lease_ms=lease_ms,
-                name=name,
+                lease_ms=setup.lease_ms,
+                name=setup.name,
             )
             recorder.record(WorkerReady(**recorder.stamp()))
             await worker.run(grace_ms=DRAIN_MS)
-
-
-@click.command()
-@click.option("--urls", required=True, help="Node URLs, separated by commas.")
-@click.option("--name", required=True)
-@click.option("--history", required=True, type=click.Path(path_type=Path))
-@click.option("--cure", required=True, type=click.Path(path_type=Path))
-@click.option("--lease-ms", required=True, type=int)
-def main(urls: str, name: str, history: Path, cure: Path, lease_ms: int) -> None:
-    """Run one worker of the demo."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    asyncio.run(work(urls.split(","), name, history, cure, lease_ms))
-
-
-if __name__ == "__main__":
-    main()

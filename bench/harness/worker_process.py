@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
-from timeball.bench.verify.history import Recorder, Signal
+import msgspec
+
+from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder, Signal
 
 TERMINATE_S = 8.0
 """How long a process may take to end by itself before it is killed."""
@@ -26,39 +30,53 @@ SIGNAL_NUMBERS = {
 }
 
 
+class WorkerSetup(msgspec.Struct, frozen=True):
+    """The arguments of a worker process."""
+
+    name: str
+    directory: str
+    urls: list[str]
+    lease_ms: int
+    release: int = 1
+    """The version of its code, where a trial redeploys it."""
+
+    def recorder(self) -> Recorder:
+        """Open the worker's history."""
+        return Recorder(Path(self.directory, self.name + HISTORY_SUFFIX), self.name)
+
+
+Work = Callable[[WorkerSetup], Coroutine[Any, Any, None]]
+"""A function of a module, which works until SIGTERM."""
+
+
+def serve(work: Work) -> None:
+    """Run as a process of a `WorkerPool`."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    asyncio.run(work(msgspec.json.decode(sys.argv[1], type=WorkerSetup)))
+
+
 class WorkerProcess:
-    """One worker; what it logs goes to `<name>.log` beside its history."""
+    """One Python process, which logs to `<name>.log`."""
 
     def __init__(self, name: str, directory: Path, recorder: Recorder | None = None) -> None:
         self.name = name
-        self.history = directory / f"{name}.history.jsonl"
-        self._log = directory / f"{name}.log"
+        self.log = directory / f"{name}.log"
         self._recorder = recorder
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(self, urls: Sequence[str], cure: Path, lease_ms: int) -> None:
-        """Start the worker of the demo and of chaos runs."""
-        arguments = [
-            *("--urls", ",".join(urls)),
-            *("--name", self.name),
-            *("--history", str(self.history)),
-            *("--cure", str(cure)),
-            *("--lease-ms", str(lease_ms)),
-        ]
-        await self.start_module("timeball.bench.harness.worker_main", *arguments)
-
-    async def start_module(self, module: str, *arguments: str) -> None:
-        """Start a module as the process."""
-        with self._log.open("ab") as log:
+    async def start(self, *arguments: str, piped: bool = False) -> asyncio.subprocess.Process:
+        """Start the interpreter. With `piped`, its standard input and output are pipes."""
+        with self.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", module, *arguments),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
+                *(sys.executable, "-P", *arguments),
+                stdin=asyncio.subprocess.PIPE if piped else asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE if piped else log,
                 stderr=log,
                 start_new_session=True,
             )
         if self._recorder is not None:
             self._recorder.record_signal(self.name, "start")
+        return self._process
 
     @property
     def pid(self) -> int:
@@ -98,7 +116,43 @@ class WorkerProcess:
                 self._kill(signal.SIGKILL)
 
     def _kill(self, *numbers: signal.Signals) -> None:
-        assert self._process is not None
         with contextlib.suppress(ProcessLookupError):  # it ended in the meantime
             for number in numbers:
-                os.kill(self._process.pid, number)
+                os.kill(self.pid, number)
+
+
+class WorkerPool:
+    """The processes that run one function, each preferring a different node."""
+
+    def __init__(self, work: Work, setup: WorkerSetup, recorder: Recorder) -> None:
+        """Each process gets `setup`, with a number after the name."""
+        self.setup = setup
+        self.by_name: dict[str, WorkerProcess] = {}
+        self.started: list[WorkerProcess] = []
+        """The processes that have not been replaced."""
+        self._recorder = recorder
+        self._program = (
+            f"import {__name__} as process, {work.__module__} as module;"
+            f"process.serve(module.{work.__name__})"
+        )
+
+    async def add(self) -> WorkerProcess:
+        """Start one more process."""
+        number, urls = len(self.by_name), self.setup.urls
+        name, first = f"{self.setup.name}-{number + 1}", number % len(urls)
+        own = msgspec.structs.replace(self.setup, name=name, urls=urls[first:] + urls[:first])
+        worker = self.by_name[name] = WorkerProcess(name, Path(own.directory), self._recorder)
+        self.started.append(worker)
+        await worker.start("-c", self._program, msgspec.json.encode(own).decode())
+        return worker
+
+    async def replace(self, worker: WorkerProcess) -> WorkerProcess:
+        """Kill a process, and start another."""
+        worker.send("kill")
+        await worker.wait()
+        self.started.remove(worker)
+        return await self.add()
+
+    async def end(self) -> None:
+        """Stop every process. Safe to call again."""
+        await asyncio.gather(*(worker.end() for worker in self.started))

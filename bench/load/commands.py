@@ -3,35 +3,39 @@
 from __future__ import annotations
 
 import sys
-import tempfile
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
+from rich import box
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
 
 from timeball.bench.harness.console import (
     EXIT_BROKEN,
-    run_or_exit,
+    Decorator,
+    Show,
+    progress_printer,
+    run_in_directory,
 )
+from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
-from timeball.bench.load.driver import Observed, RunFailed, Show
-from timeball.bench.load.generator_process import GeneratorFailed
-from timeball.bench.load.overload import overload as measure_overload
+from timeball.bench.load.driver import Observed
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
-from timeball.bench.load.progress import progress_display
-from timeball.bench.load.render import failures, render
-from timeball.bench.load.results import Figures
+from timeball.bench.load.results import MUST_BE_ZERO, Figures, violations
 from timeball.bench.load.scale import scale as measure_scale
 from timeball.bench.load.wheel_benchmark import compare_wheels
-from timeball.cluster.dev.local_cluster import NodeFailed
 
-T = TypeVar("T")
 Command = Callable[..., None]
+Measure = Callable[
+    [Path, scenarios.Options, Show], Coroutine[Any, Any, Figures | tuple[Figures, Observed]]
+]
 
-_EXPECTED_ERRORS = (RunFailed, GeneratorFailed, NodeFailed, PlotUnavailable, TimeoutError)
+_JSON_ONLY = ("settings", "versions", "machine", "account", "fire_lag_hdr")
 
 
 @click.group(context_settings={"show_default": True})
@@ -42,7 +46,7 @@ def bench() -> None:
     """
 
 
-def _options(*names: str) -> Callable[[Command], Command]:
+def _options(*names: str) -> Decorator:
     """Combine shared options into those of one benchmark."""
 
     def add(command: Command) -> Command:
@@ -53,7 +57,7 @@ def _options(*names: str) -> Callable[[Command], Command]:
     return add
 
 
-_SHARED: dict[str, Callable[[Command], Command]] = {
+_SHARED: dict[str, Decorator] = {
     "rate": click.option(
         "--rate",
         type=click.FloatRange(min=1, max=1_000_000),
@@ -191,19 +195,19 @@ _CLIENT = ("client", "concurrency")
 
 @bench.command("fire-lag")
 @_options(*_LOAD, *_CLIENT, "kill", "snapshot", "secure", "archive", "urls", "plot")
-def fire_lag(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
+def fire_lag(**given: Any) -> None:
     """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
     With --client library, the lag ends when the task's function starts.
     """
-    _run_and_plot("Fire lag", scenarios.fire_lag, given, json_path, plot_path)
+    _run("Fire lag", scenarios.fire_lag, **given)
 
 
 @bench.command()
 @_options(*_SEARCH, *_CLIENT, "urls", "plot")
-def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
+def peak(**given: Any) -> None:
     """Find the highest sustainable rate. Each rate is tried on a new cluster."""
-    _run_and_plot("Peak", scenarios.peak, given, json_path, plot_path)
+    _run("Peak", peaks.peak, **given)
 
 
 @bench.command()
@@ -213,34 +217,30 @@ def peak(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
     help="The highest held rate, if it is known.  [default: search for it, as `peak` does]",
 )
 @_options(*_SEARCH, *_CLIENT, "plot")
-def overload(
-    json_path: Path | None, plot_path: Path | None, held: float | None, **given: Any
-) -> None:
+def overload(held: float | None, **given: Any) -> None:
     """Measure the delivered rate at half, once, twice and four times the highest held rate."""
-    figures = _run(partial(measure_overload, held=held), given)
-    _plot(partial(plot_overload, figures), plot_path)
-    _finish("Overload", figures, json_path)
+    _run("Overload", partial(peaks.overload, held=held), **given)
 
 
 @bench.command()
 @_options("executions", "submitters", "batch", "urls")
-def submit(json_path: Path | None, **given: Any) -> None:
+def submit(**given: Any) -> None:
     """Measure how many jobs per second can be created."""
-    _finish("Submit", _run(scenarios.submit, given), json_path)
+    _run("Submit", scenarios.submit, **given)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
-def claim(json_path: Path | None, **given: Any) -> None:
+def claim(**given: Any) -> None:
     """Measure how many executions per second can be claimed from a backlog."""
-    _finish("Claim", _run(scenarios.claim, given), json_path)
+    _run("Claim", scenarios.claim, **given)
 
 
 @bench.command()
 @_options("executions", "workers", "batch", "claim", "urls")
-def burst(json_path: Path | None, **given: Any) -> None:
+def burst(**given: Any) -> None:
     """Make all executions due at the same time, and measure how long delivering them takes."""
-    _finish("Burst", _run(scenarios.burst, given), json_path)
+    _run("Burst", scenarios.burst, **given)
 
 
 @bench.command()
@@ -254,17 +254,17 @@ def burst(json_path: Path | None, **given: Any) -> None:
 )
 @click.option("--keyed", is_flag=True, help="Also measure jobs with idempotency keys.")
 @_options(*(name for name in _LOAD if name != "pending"), "plot")
-def scale(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
+def scale(**given: Any) -> None:
     """Measure memory, fire lag, snapshots and restarts with many pending executions."""
-    _run_and_plot("Scale", measure_scale, given, json_path, plot_path)
+    _run("Scale", measure_scale, **given)
 
 
 @bench.command()
 @_options(*_LOAD, *_CLIENT, "kill", "plot")
-def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> None:
+def failover(**given: Any) -> None:
     """Kill the leader repeatedly (by default every 10 s), and measure the gaps in delivery."""
     given["kill_leader_every_s"] = given["kill_leader_every_s"] or 10.0
-    _run_and_plot("Fail-over", scenarios.failover, given, json_path, plot_path)
+    _run("Fail-over", scenarios.failover, **given)
 
 
 @bench.command()
@@ -278,44 +278,26 @@ def failover(json_path: Path | None, plot_path: Path | None, **given: Any) -> No
 @_options()
 def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
     """Compare the timing wheel with a heap and a sorted list. Starts no cluster."""
-    with progress_display() as show:
+    with progress_printer() as show:
         figures = compare_wheels(entries, show)
     _finish("Wheel", figures, json_path)
 
 
-def _run_and_plot(
-    title: str,
-    measure: Callable[
-        [Path, scenarios.Options, Show], Coroutine[Any, Any, tuple[Figures, Observed]]
-    ],
-    given: dict[str, Any],
-    json_path: Path | None,
-    plot_path: Path | None,
-) -> None:
-    figures, observed = _run(measure, given)
-    _plot(partial(plot, figures, observed), plot_path)
-    _finish(title, figures, json_path)
-
-
-def _plot(draw: Callable[[Path], None], path: Path | None) -> None:
-    if path is not None:
-        try:
-            draw(path)
-        except PlotUnavailable as error:
-            click.echo(f"No plot: {error}", err=True)
-
-
 def _run(
-    measure: Callable[[Path, scenarios.Options, Show], Coroutine[Any, Any, T]],
-    given: dict[str, Any],
-) -> T:
-    urls = [url.strip() for url in given.pop("urls", "").split(",") if url.strip()]
-    options = scenarios.Options(urls=urls, **given)
+    title: str,
+    measure: Measure,
+    json_path: Path | None,
+    plot_path: Path | None = None,
+    urls: str = "",
+    **given: Any,
+) -> None:
+    """Check the options, measure, and report. A plot shows a run's lags, or else overload."""
+    options = scenarios.Options(urls=urls.replace(",", " ").split(), **given)
     if options.lowest > options.highest:
         raise click.BadParameter("--from is higher than --to")
-    if options.secure and urls:
+    if options.secure and options.urls:
         raise click.UsageError("--secure starts its own cluster, so it cannot be used with --urls")
-    if not options.archive and urls:
+    if not options.archive and options.urls:
         raise click.UsageError(
             "--no-archive starts its own cluster, so it cannot be used with --urls"
         )
@@ -323,11 +305,16 @@ def _run(
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:
         raise click.UsageError("--concurrency requires --client library")
-    with (
-        tempfile.TemporaryDirectory(prefix="timeball-bench-") as directory,
-        progress_display() as show,
-    ):
-        return run_or_exit(measure(Path(directory), options, show), _EXPECTED_ERRORS)
+    result = run_in_directory("bench", lambda directory, show: measure(directory, options, show))
+    figures, observed = result if isinstance(result, tuple) else (result, None)
+    try:
+        if plot_path is not None and observed is not None:
+            plot(figures, observed, plot_path)
+        elif plot_path is not None:
+            plot_overload(figures, plot_path)
+    except PlotUnavailable as error:
+        click.echo(f"No plot: {error}", err=True)
+    _finish(title, figures, json_path)
 
 
 def _finish(title: str, figures: Figures, json_path: Path | None) -> None:
@@ -338,8 +325,45 @@ def _finish(title: str, figures: Figures, json_path: Path | None) -> None:
     else:
         if json_path is not None:
             json_path.write_bytes(report + b"\n")
-        render(title, figures)
-    broken = failures(figures)
-    for failure in broken:
-        click.echo(f"BROKEN: {failure}", err=True)
+        _render(title, figures)
+    broken = violations(figures)
+    for name in broken:
+        click.echo(f"BROKEN: {name} = {figures[name]}", err=True)
     sys.exit(EXIT_BROKEN if broken else 0)
+
+
+def _render(title: str, figures: Figures) -> None:
+    """Print the main figures as a table. The JSON output has all of them."""
+    console = Console(width=None if sys.stdout.isatty() else 110)
+    machine, versions = figures["machine"], figures["versions"]
+    place = (
+        f"{machine['cores']} CPUs, load {machine['load_before']} → {machine['load_after']},"
+        f" loop {machine['loop_ns']:g} ns, fdatasync {machine['fdatasync_ms']['p50']:g} ms"
+    )
+    table = Table(
+        title=f"[bold]{title}[/] · {versions['core']} core · Python {versions['python']} · {place}",
+        title_justify="left",
+        box=box.ROUNDED,
+        show_header=False,
+    )
+    table.add_column()
+    table.add_column(ratio=1)
+    for name, value in figures.items():
+        if name not in _JSON_ONLY:
+            broken = name in MUST_BE_ZERO and value
+            text = Text(_text(value), "bold red" if broken else "")
+            table.add_row(name.replace("_", " "), text)
+    console.print(table)
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, dict):
+        return " · ".join(f"{name} {_text(inner)}" for name, inner in value.items())
+    if isinstance(value, list):
+        several_lines = any(isinstance(inner, dict) for inner in value)
+        return ("\n" if several_lines else ", ").join(_text(inner) for inner in value)
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, int):
+        return f"{value:,}"
+    return "–" if value is None else str(value)

@@ -9,42 +9,36 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import msgspec
 
-from timeball.bench.harness.machine import (
-    Processors,
-    Speed,
-    measure_speed,
-    read_processors,
-)
+from timeball.bench.harness.console import Show, WorkloadFailed
+from timeball.bench.harness.machine import Processors, measure_speed, read_processors
+from timeball.bench.harness.polling import client_credentials
 from timeball.bench.harness.probes import (
-    SNAPSHOTS,
+    SNAPSHOT_PAUSE_S,
     Samples,
     Usage,
+    begin_snapshot,
     read_family_usage,
     read_usage,
     scrape,
 )
-from timeball.bench.load.accounting import Merged, merge
+from timeball.bench.harness.runner import Runner
+from timeball.bench.load.accounting import Merged
 from timeball.bench.load.generator_process import Generator
 from timeball.bench.load.plan import Plan
-from timeball.bench.load.records import (
-    SubmitterRecord,
-    WorkerRecord,
-    read_submitter,
-    read_worker,
-)
+from timeball.bench.load.records import SubmitterRecord, WorkerRecord
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import waiting_for
 
-LEAD_MS = 1_000
-"""Time from the start signal until the first batch is sent."""
 LOOK_S = 0.05
 REQUEST_S = 5.0
 VIEW_S = 30.0
@@ -52,20 +46,9 @@ VIEW_S = 30.0
 SCRAPE_AHEAD_S = 0.4
 """Metrics are read this long outside the window, because a scrape takes time on the node."""
 RESTART_S = 600.0
-SNAPSHOT_S = 300.0
-"""Timeout for a restart or a snapshot."""
-SNAPSHOT_PAUSE_S = 0.5
-"""Delay before retrying a node that declined to take a snapshot, such as during another's."""
-ACCEPTED = 202
+"""Timeout for a restart, which may have to load a large state."""
 QUIET_MARGIN_S = 5.0
 """A run ends if it makes no progress for one lease duration plus this margin."""
-
-Show = Callable[[str, float], None]
-"""Displays the current step and its completed fraction."""
-
-
-class RunFailed(Exception):
-    """The run could not produce its measurement. The message gives the reason."""
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -108,92 +91,56 @@ class Observed(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Driver:
-    """A cluster to put under load, and the runs on it."""
+    """A cluster to put under load."""
 
-    def __init__(
-        self,
-        directory: Path,
-        urls: Sequence[str],
-        cluster: LocalCluster | None,
-        speed: Speed,
-        show: Show,
-    ) -> None:
-        self.directory = directory
+    def __init__(self, runner: Runner, urls: Sequence[str]) -> None:
+        self.runner = runner
+        self.show = runner.show
         self.urls = list(urls)
-        self.cluster = cluster
-        self.show = show
-        self.speed = speed
+        self.cluster: LocalCluster | None = None
+        self.speed = measure_speed(runner.directory)
         self.core = "unknown"
         """The core of the latest leader, which at `--urls` may differ from this process's."""
-        self.environment: dict[str, str] = {}
-        """The CA and the API key of the load generators."""
-        timeout = aiohttp.ClientTimeout(total=REQUEST_S)
-        self._session = (
-            cluster.session(REQUEST_S) if cluster else aiohttp.ClientSession(timeout=timeout)
-        )
-        self._runs = 0
+        self.session: aiohttp.ClientSession
 
     @classmethod
     @contextlib.asynccontextmanager
     async def opened(
-        cls,
-        directory: Path,
-        show: Show,
-        *,
-        urls: Sequence[str] = (),
-        limits: Mapping[str, int] | None = None,
-        archive: Mapping[str, int] | None = None,
-        secure: bool = False,
+        cls, directory: Path, show: Show, *, urls: Sequence[str] = (), **options: Any
     ) -> AsyncIterator[Driver]:
-        """Drive the cluster at `urls`; without any, one of three nodes started here."""
-        async with AsyncExitStack() as stack:
-            cluster = None
-            speed = measure_speed(directory)
-            if not urls:
-                show("Starting three nodes", 0.0)
-                cluster = LocalCluster.in_directory(
-                    directory,
-                    cluster="bench",
-                    limits=limits,
-                    archive=archive,
-                    secure=secure,
-                )
-                await stack.enter_async_context(cluster)
-            driver = cls(directory, urls or (cluster.urls if cluster else ()), cluster, speed, show)
-            stack.push_async_callback(driver.close)
-            if cluster is not None and secure:
-                await driver.create_key(cluster)
+        """Drive the cluster at `urls`; without any, start three nodes with these options."""
+        async with Runner(directory, show) as runner:
+            driver = cls(runner, urls)
+            if urls:
+                session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=REQUEST_S))
+            else:
+                cluster = driver.cluster = await runner.cluster(cluster="bench", **options)
+                driver.urls, session = cluster.urls, cluster.session(REQUEST_S)
+                runner.enter_context(client_credentials(cluster))
+            driver.session = await runner.enter_async_context(session)
+            if options.get(
+                "secure"
+            ):  # the generators get a replicated key, as an application would
+                admin = await runner.client(driver.urls)
+                created = await admin.create_api_key("bench", ["submit", "work", "read"])
+                assert created.key is not None
+                os.environ["TIMEBALL_API_KEY"] = created.key
             yield driver
 
-    async def create_key(self, cluster: LocalCluster) -> None:
-        """Give the load generators a replicated key, as an application would have."""
-        wanted = {"name": "bench", "roles": ["submit", "work", "read"]}
-        url = f"{cluster.url(await cluster.leader())}/v1/apikeys"
-        async with self._session.post(url, json=wanted) as response:
-            if not response.ok:
-                raise RunFailed(f"could not create an API key: {await response.text()}")
-            key = (await response.json())["key"]
-        self.environment = {**cluster.client_environment, "TIMEBALL_API_KEY": key}
-
-    async def close(self) -> None:
-        """Release what the driver itself holds."""
-        await self._session.close()
-
     async def view(self) -> ClusterView:
-        """The cluster as its leader sees it; raises RunFailed when none serves."""
-        until = time.monotonic() + VIEW_S
-        while time.monotonic() < until:
-            for url in self.urls:
-                view = await self._view(url)
-                if view is not None and view.serving:
-                    self.core = view.core or "unknown"
-                    return view
-            await asyncio.sleep(LOOK_S)
-        raise RunFailed("the cluster has no leader")
+        """The cluster as its leader sees it; raises WaitTimedOut when none serves."""
+        async with waiting_for("the cluster to have a leader", VIEW_S):
+            while True:
+                for url in self.urls:
+                    view = await self._view(url)
+                    if view is not None and view.serving:
+                        self.core = view.core or "unknown"
+                        return view
+                await asyncio.sleep(LOOK_S)
 
     async def _view(self, url: str) -> ClusterView | None:
         try:
-            async with self._session.get(f"{url}/v1/cluster") as answer:
+            async with self.session.get(f"{url}/v1/cluster") as answer:
                 body = await answer.read()
                 return msgspec.json.decode(body, type=ClusterView) if answer.status == 200 else None
         except (aiohttp.ClientError, TimeoutError):
@@ -203,37 +150,8 @@ class Driver:
         """Return each node's metrics by name. They are empty for a node that does not respond."""
         view = await self.view()
         names = {node.http_url: node.name for node in view.nodes}
-        found = await asyncio.gather(*(scrape(self._session, url) for url in self.urls))
+        found = await asyncio.gather(*(scrape(self.session, url) for url in self.urls))
         return {names.get(url, url): samples for url, samples in zip(self.urls, found, strict=True)}
-
-    async def take_snapshot(self, url: str) -> Samples:
-        """Take a snapshot on a node and return its metrics, or nothing if it took none."""
-        self.show("Taking a snapshot", 0.5)
-        taken = (await scrape(self._session, url)).get(SNAPSHOTS, 0)
-        until = time.monotonic() + SNAPSHOT_S
-        if not await self.begin_snapshot(url):
-            return {}
-        while time.monotonic() < until:
-            samples = await scrape(self._session, url)
-            if samples.get(SNAPSHOTS, 0) > taken:
-                return samples
-            await asyncio.sleep(SNAPSHOT_PAUSE_S)
-        return {}
-
-    async def restart(self, *names: str) -> None:
-        """Restart stopped nodes, allowing time to load a large state."""
-        assert self.cluster is not None
-        for name in names:
-            await self.cluster.start_node(name)
-        await self.cluster.wait_ready(names, RESTART_S)
-
-    async def begin_snapshot(self, url: str) -> bool:
-        """Request a snapshot from a node. Return whether it started one."""
-        try:
-            async with self._session.post(f"{url}/v1/cluster/snapshot") as answer:
-                return answer.status == ACCEPTED
-        except (aiohttp.ClientError, TimeoutError):
-            return False
 
     def usage(self) -> dict[str, Usage]:
         """CPU time and memory of each node with its archive, if they run on this machine."""
@@ -246,74 +164,44 @@ class Driver:
         }
         return {name: usage for name, usage in usages.items() if usage is not None}
 
-    async def run(
-        self,
-        plan: Plan,
-        *,
-        lead_ms: int = LEAD_MS,
-        window_s: tuple[float, float],
-        hold_workers_ms: int = 0,
-        kill_leader_every_s: float = 0.0,
-        snapshots: bool = False,
-    ) -> Observed:
-        """Run a plan. The first execution is due `lead_ms` after the start.
 
-        `window_s` is the measured period, from the first due time. `hold_workers_ms` starts the
-        workers that long after it. With `snapshots`, each node takes one during the window. Raises
-        GeneratorFailed or RunFailed.
-        """
-        if kill_leader_every_s and self.cluster is None:
-            raise RunFailed("cannot kill nodes of an external cluster; omit --urls")
-        self._runs += 1
-        directory = self.directory / f"run-{self._runs}"
-        directory.mkdir()
-        plan = msgspec.structs.replace(plan, directory=str(directory))
-        plan.save(directory / "plan.json")
-        run = _Run(self, plan, directory)
-        try:
-            return await run.observe(
-                lead_ms, window_s, hold_workers_ms, kill_leader_every_s, snapshots
-            )
-        finally:
-            await run.end()
-
-
-class _Run:
+class LoadRun:
     """One run of a plan."""
 
-    def __init__(self, driver: Driver, plan: Plan, directory: Path) -> None:
+    def __init__(self, driver: Driver, plan: Plan) -> None:
         self._driver = driver
         self._plan = plan
-        self._directory = directory
-        path = directory / "plan.json"
-        self._workers = [
-            Generator("worker", n, path, plan.client, driver.environment)
-            for n in range(plan.workers)
-        ]
+        path = Path(tempfile.mkdtemp(prefix="run-", dir=driver.runner.directory), "plan.json")
+        plan.save(path)
+        self._workers = [Generator("worker", n, path, plan.client) for n in range(plan.workers)]
         self._submitters = [
-            Generator("submitter", n, path, plan.client, driver.environment)
-            for n in range(plan.submitters)
+            Generator("submitter", n, path, plan.client) for n in range(plan.submitters)
         ]
+        self._generators = self._workers + self._submitters
         self._kills: list[Kill] = []
-
-    @property
-    def _generators(self) -> list[Generator]:
-        return [*self._workers, *self._submitters]
-
-    async def end(self) -> None:
-        await asyncio.gather(*(generator.end() for generator in self._generators))
 
     async def observe(
         self,
         lead_ms: int,
         window_s: tuple[float, float],
-        hold_workers_ms: int,
-        kill_leader_every_s: float,
-        snapshots: bool,
+        *,
+        hold_workers_ms: int = 0,
+        kill_leader_every_s: float = 0.0,
+        snapshots: bool = False,
     ) -> Observed:
+        """Run the plan. The first execution is due `lead_ms` after the start.
+
+        `window_s` is the measured period, from the first due time. `hold_workers_ms` starts the
+        workers that long after it. With `snapshots`, each node takes one during the window. Raises
+        WorkloadFailed.
+        """
         driver, plan = self._driver, self._plan
-        driver.show("Starting the load generators", 0.0)
-        await asyncio.gather(*(generator.start() for generator in self._generators))
+        if kill_leader_every_s and driver.cluster is None:
+            raise WorkloadFailed("cannot kill nodes of an external cluster; omit --urls")
+        driver.show("Starting the load generators")
+        for generator in self._generators:
+            driver.runner.push_async_callback(generator.end)
+        await asyncio.gather(*(generator.prepare() for generator in self._generators))
         start_ms = _now_ms() + lead_ms
         first, last = (start_ms + int(seconds * 1000) for seconds in window_s)
         for generator in self._submitters:
@@ -339,7 +227,9 @@ class _Run:
         metrics_after = await driver.metrics()
         await self._drained()
         after = await driver.view()
-        workers, submitters = await self._records()
+        records = await asyncio.gather(*(generator.stop() for generator in self._generators))
+        workers, submitters = records[: plan.workers], records[plan.workers :]
+        driver.show("Counting")
         return Observed(
             plan=plan,
             start_ms=start_ms,
@@ -350,7 +240,7 @@ class _Run:
             ended=ended,
             metrics_before=metrics_before,
             metrics_after=metrics_after,
-            merged=merge(plan, start_ms, workers, submitters),
+            merged=Merged(plan, start_ms, workers, submitters),
             workers=workers,
             submitters=submitters,
             kills=self._kills,
@@ -371,14 +261,14 @@ class _Run:
         return _now_ms()
 
     async def _preloaded(self, start_ms: int) -> None:
-        """Wait until everything is submitted; raises RunFailed when that took too long."""
+        """Wait until everything is submitted; raises WorkloadFailed when that took too long."""
         while not all(submitter.sent for submitter in self._submitters):
             self._check()
             done = sum(submitter.progress for submitter in self._submitters)
             self._driver.show(f"Submitting ({done:,})", done / self._plan.total)
             await asyncio.sleep(LOOK_S)
         if self._workers and _now_ms() > start_ms:
-            raise RunFailed(
+            raise WorkloadFailed(
                 "the first execution became due before all were submitted; preloading was too slow"
             )
 
@@ -405,18 +295,6 @@ class _Run:
             self._driver.show(f"Draining ({created - settled:,} to go)", settled / max(1, created))
             await asyncio.sleep(LOOK_S)
 
-    async def _records(self) -> tuple[list[WorkerRecord], list[SubmitterRecord]]:
-        for generator in self._generators:
-            generator.stop()
-        await asyncio.gather(*(generator.wait() for generator in self._generators))
-        self._driver.show("Counting", 1.0)
-        directory, plan = self._directory, self._plan
-        workers = [read_worker(directory / f"worker-{n}.record") for n in range(plan.workers)]
-        submitters = [
-            read_submitter(directory / f"submitter-{n}.record") for n in range(plan.submitters)
-        ]
-        return workers, submitters
-
     async def _kill_leaders(self, every_s: float, begin_ms: int, end_ms: int) -> None:
         """Kill and restart the current leader repeatedly until the window ends."""
         cluster = self._driver.cluster
@@ -430,7 +308,7 @@ class _Run:
             at_us = time.time_ns() // 1000
             await cluster.kill(leader)
             began = time.monotonic()
-            await self._driver.restart(leader)
+            await cluster.restart(leader, timeout_s=RESTART_S)
             self._kills.append(Kill(leader, at_us, round(time.monotonic() - began, 3)))
             following_ms += every_s * 1000
 
@@ -443,7 +321,7 @@ class _Run:
         for place, url in enumerate(urls):
             await _sleep_until(begin_ms + (end_ms - begin_ms) * place / len(urls))
             until_ms = begin_ms + (end_ms - begin_ms) * (place + 1) / len(urls)
-            while not await self._driver.begin_snapshot(url):
+            while not await begin_snapshot(self._driver.session, url):
                 if _now_ms() + SNAPSHOT_PAUSE_S * 1000 > until_ms:
                     break
                 await asyncio.sleep(SNAPSHOT_PAUSE_S)
@@ -456,7 +334,7 @@ class _Run:
         own = read_usage(os.getpid())
         generators: dict[str, Usage] = {} if own is None else {"driver": own}
         for generator in self._generators:
-            usage = generator.usage()
+            usage = read_usage(generator.pid)
             if usage is not None:
                 so_far = generators.get(generator.role, Usage(0.0, 0.0))
                 generators[generator.role] = Usage(

@@ -1,4 +1,4 @@
-"""Searches for the highest sustainable rate.
+"""Searches for the highest sustainable rate, and measures what is delivered beyond it.
 
 Rates rise in steps until one is not sustained; the search then bisects. Each rate runs on a new
 cluster (unless one is given), because the backlog, expiring leases and journal of an overloaded run
@@ -7,17 +7,25 @@ would distort the next.
 
 from __future__ import annotations
 
+import shutil
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 
 import msgspec
 
+from timeball.bench.harness.console import Show, WorkloadFailed
+from timeball.bench.load.driver import Observed
 from timeball.bench.load.results import MUST_BE_ZERO, Figures
+from timeball.bench.load.scenarios import Options, fire_lag
 
 GROWTH = 1.5
 """Factor between successive rates while the rate is rising."""
 RESOLUTION = 0.03
 """Bisection ends when the interval is this fraction of the rate."""
 MIN_ACHIEVED = 0.995
+FACTORS = (0.5, 1.0, 2.0, 4.0)
+"""The rates that `overload` offers, as multiples of the highest held rate."""
 
 NONE_OF = ("refused", "unanswered", *MUST_BE_ZERO)
 """A rate is not sustained if any of these occurred."""
@@ -74,4 +82,84 @@ def probe_figures(figures: Figures, why_not: Sequence[str]) -> Figures:
         "cores": figures["cores_used"]["all"],
         "held": not why_not,
         "why_not": why_not,
+    }
+
+
+async def probe(
+    directory: Path, options: Options, rate: float, show: Show
+) -> tuple[Figures, Observed]:
+    """Try one rate, which may be too high, on a cluster of its own."""
+
+    def show_rate(text: str, share: float | None = None) -> None:
+        show(f"{rate:,.0f}/s: {text}", share)
+
+    own = directory / "probe"
+    own.mkdir()
+    try:
+        at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
+        return await fire_lag(own, at_rate, show_rate)
+    finally:
+        shutil.rmtree(own)  # the journal may hold millions of entries
+
+
+async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
+    """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
+    probes: list[Figures] = []
+    broken: Counter[str] = Counter()
+    kept: tuple[Figures, Observed] | None = None
+
+    async def holds(rate: float) -> bool:
+        nonlocal kept
+        run = await probe(directory, options, rate, show)
+        why = shortfalls(run[0], options.p99_ms)
+        probes.append(probe_figures(run[0], why))
+        broken.update({name: run[0][name] for name in MUST_BE_ZERO})
+        if kept is None or not why:
+            kept = run
+        return not why
+
+    found = await find_peak(holds, options.lowest, options.highest)
+    assert kept is not None
+    figures, observed = kept
+    peak_figures = {
+        "p99_bound_ms": options.p99_ms,
+        "rate_held": found.held,
+        "rate_not_held": found.not_held,
+        "probes": probes,
+    }
+    return {**peak_figures, **figures, **broken}, observed
+
+
+async def overload(directory: Path, options: Options, show: Show, *, held: float | None) -> Figures:
+    """Offer each multiple of `held` to a new cluster. Without `held`, search for it first."""
+    broken: Counter[str] = Counter()
+    if held is None:
+        found, _ = await peak(directory, options, show)
+        broken.update({name: found[name] for name in MUST_BE_ZERO})
+        held = found["rate_held"]
+        if held is None:
+            raise WorkloadFailed(f"not even {options.lowest:,.0f} a second was held; lower --from")
+    points = []
+    for factor in FACTORS:
+        figures, observed = await probe(directory, options, held * factor, show)
+        broken.update({name: figures[name] for name in MUST_BE_ZERO})
+        points.append(_point(figures, observed, held))
+    return {
+        "client": options.client,
+        "rate_held": held,
+        "points": points,
+        **broken,
+        **{name: figures[name] for name in ("settings", "versions", "machine")},
+    }
+
+
+def _point(figures: Figures, observed: Observed, held: float) -> Figures:
+    """`recovery_ms` is the time from the end of the load to the last delivery."""
+    last_ms = max(observed.merged.arrivals_us, default=0) // 1000
+    return {
+        "offered": figures["rate_requested"],
+        "delivered": figures["rate_achieved"],
+        "of_held": round(figures["rate_achieved"] / held, 2),
+        "refused": figures["refused"],
+        "recovery_ms": max(0, last_ms - observed.window_ms[1]),
     }

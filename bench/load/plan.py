@@ -31,7 +31,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What the load generators need to know; written to a file that each of them reads."""
 
     urls: list[str]
-    directory: str
     name: str
     """Part of every request id, so that no two runs on one cluster share any."""
     queue: str
@@ -75,12 +74,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Number of create requests in the run."""
         return -(-self.total // self.jobs_per_post)
 
-    def due_ms(self, start_ms: int, number: int) -> int:
-        """When that execution is due, for a run whose first is due at `start_ms`."""
-        return start_ms + int(number * 1000 / self.rate) if self.rate else start_ms
-
     def dues_ms(self, start_ms: int, numbers: Iterable[int]) -> list[int]:
-        """Return `due_ms` for several executions."""
+        """When these executions are due, for a run whose first is due at `start_ms`."""
         rate = self.rate
         if not rate:
             return [start_ms for _ in numbers]

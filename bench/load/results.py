@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import itertools
 from array import array
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median_high
 from typing import Any
 
 import msgspec
+from hdrh.histogram import HdrHistogram
 
 from timeball.bench.harness.machine import describe
 from timeball.bench.harness.probes import (
@@ -23,13 +24,13 @@ from timeball.bench.harness.probes import (
     Usage,
 )
 from timeball.bench.load.driver import Driver, Kill, Observed
-from timeball.bench.load.percentiles import Lags
 from timeball.bench.load.plan import RAW_WORKER_SETTINGS
-from timeball.bench.load.records import NEVER, numbers
+from timeball.bench.load.records import NEVER
+from timeball.bench.verify.metrics import longest_silence
 
-GAP_SEARCH_US = 10_000_000
-"""The longest silence that begins this soon after a leader's death is its fail-over gap."""
-
+MAX_US = 3_600_000_000
+DIGITS = 3
+"""The significant digits of a histogram of lags."""
 STALL_GOAL_S = 0.02
 """No event loop should be held up for longer."""
 
@@ -37,6 +38,45 @@ Figures = dict[str, Any]
 
 MUST_BE_ZERO = ("early", "lost", "double_accepted", "duplicates")
 """Counts that must be zero in every run, even under overload."""
+
+
+class Lags:
+    """A histogram of microseconds, read in milliseconds."""
+
+    def __init__(self, values_us: Iterable[int] = ()) -> None:
+        self._histogram = HdrHistogram(1, MAX_US, DIGITS)
+        for value, count in Counter(values_us).items():
+            self._histogram.record_value(min(value, MAX_US), count)
+
+    @property
+    def count(self) -> int:
+        """Values recorded."""
+        return int(self._histogram.get_total_count())
+
+    def at_ms(self, percentile: float) -> float:
+        """The value at a percentile (0-100); 0 when nothing was recorded."""
+        value = int(self._histogram.get_value_at_percentile(percentile))
+        return round(min(value, int(self._histogram.max_value)) / 1000, 3)
+
+    @property
+    def max_ms(self) -> float:
+        """The highest value recorded, exactly."""
+        return round(int(self._histogram.max_value) / 1000, 3)
+
+    def summary(self, *names: str) -> dict[str, float]:
+        """Return figures by name: `max`, and percentiles such as `p50` and `p999` (99.9)."""
+        return {
+            name: self.max_ms if name == "max" else self.at_ms(_percentile(name)) for name in names
+        }
+
+    def encoded(self) -> str:
+        """In the common compressed form (base64), which HDR tools of all languages read."""
+        return str(self._histogram.encode().decode())
+
+
+def _percentile(name: str) -> float:
+    digits = name.removeprefix("p")
+    return float(digits[:2] + "." + (digits[2:] or "0"))
 
 
 def measured(observed: Observed) -> range:
@@ -62,7 +102,7 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
     lags = fire_lags(observed)
     first_ms, last_ms = observed.window_ms
     seconds = (last_ms - first_ms) / 1000
-    arrived = observed.merged.arrivals.between(first_ms, last_ms)
+    arrived = observed.merged.arrived_between(first_ms, last_ms)
     cpu_us = cpu_per_execution(observed, arrived)
     figures: Figures = {
         "client": observed.plan.client,
@@ -70,12 +110,7 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
         "rate_achieved": round(arrived / seconds, 1),
         "seconds": seconds,
         "executions": lags.count,
-        "early": account.early,
-        "lost": account.lost,
-        "double_accepted": account.double_accepted,
-        "duplicates": account.duplicates,
-        "redelivered": account.redelivered,
-        "refused": account.refused,
+        **correctness(observed),
         "unanswered": account.unanswered,
         "fire_lag_ms": lags.summary("p50", "p90", "p99", "p999", "max"),
         **node_figures(observed),
@@ -89,8 +124,19 @@ def fire_lag_figures(observed: Observed, driver: Driver) -> Figures:
         "fire_lag_hdr": lags.encoded(),
     }
     if observed.kills:
-        figures["failover"] = failover_figures(observed.kills, observed.merged.arrivals.at_us)
+        figures["failover"] = failover_figures(observed.kills, observed.merged.arrivals_us)
     return {**figures, **run_context(observed, driver)}
+
+
+def correctness(observed: Observed) -> Figures:
+    """Return the counts of violations, redeliveries and refusals."""
+    account = observed.merged.account
+    return {name: getattr(account, name) for name in (*MUST_BE_ZERO, "redelivered", "refused")}
+
+
+def violations(figures: Figures) -> list[str]:
+    """Return the names of the counts that should be zero, and are not."""
+    return [name for name in MUST_BE_ZERO if figures.get(name)]
 
 
 def node_figures(observed: Observed) -> Figures:
@@ -208,8 +254,8 @@ def rss_by_role(observed: Observed) -> Figures:
 
 def submitter_figures(observed: Observed) -> Figures:
     """Return figures that show how much of the lag the generators may have caused."""
-    lateness = (late for s in observed.submitters for late in numbers(s.lateness_us, "I"))
-    latency = (span for s in observed.submitters for span in numbers(s.latency_us, "I"))
+    lateness = (max(0, late // 1000) for s in observed.submitters for late in s.lateness_ns)
+    latency = (max(0, span // 1000) for s in observed.submitters for span in s.latency_ns)
     return {
         "lateness_ms": Lags(lateness).summary("p50", "p99", "max"),
         "create_ms": Lags(latency).summary("p50", "p99", "max"),
@@ -232,7 +278,8 @@ def _total(records: Sequence[object], counter: str) -> int | None:
 
 def failover_figures(kills: list[Kill], arrivals: array[int]) -> Figures:
     """The silences around each leader's death, as workers saw them."""
-    gaps = [gap for kill in kills if (gap := _gap_ms(kill, arrivals)) is not None]
+    silences = filter(None, (longest_silence(arrivals, kill.at_us) for kill in kills))
+    gaps = [round((end - start) / 1000, 1) for start, end in silences]
     spread = {"min": min(gaps), "median": median_high(gaps), "max": max(gaps)} if gaps else None
     return {
         "kills": len(kills),
@@ -242,21 +289,11 @@ def failover_figures(kills: list[Kill], arrivals: array[int]) -> Figures:
     }
 
 
-def _gap_ms(kill: Kill, arrivals: array[int]) -> float | None:
-    silences = (
-        later - earlier
-        for earlier, later in itertools.pairwise(arrivals)
-        if later > kill.at_us and earlier < kill.at_us + GAP_SEARCH_US
-    )
-    longest = max(silences, default=None)
-    return None if longest is None else round(longest / 1000, 1)
-
-
 def run_context(observed: Observed, driver: Driver) -> Figures:
     """Return the settings, versions and machine needed to interpret the figures."""
     plan = msgspec.structs.asdict(observed.plan)
     unused = RAW_WORKER_SETTINGS if observed.plan.client == "library" else ("concurrency",)
-    omitted = ("urls", "directory", "name", *unused)
+    omitted = ("urls", "name", *unused)
     settings = {name: plan[name] for name in plan if name not in omitted}
     if driver.cluster is not None:
         configured = driver.cluster.settings

@@ -7,21 +7,23 @@ from pathlib import Path
 
 import msgspec
 
-from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples
-from timeball.bench.load.driver import Driver, Observed, RunFailed, Show
+from timeball.bench.harness.console import Show, WorkloadFailed
+from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples, take_snapshot
+from timeball.bench.load.driver import RESTART_S, Driver, Observed
 from timeball.bench.load.results import Figures, fire_lag_figures, longest_stalls
 from timeball.bench.load.scenarios import Options, fill, observe_fire_lag
 from timeball.cluster.dev.local_cluster import LocalCluster
+from timeball.cluster.dev.time_limits import in_time
 
 
 async def scale(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Many pending executions: their memory, the lag beside them, snapshots, restarts.
 
     With `keyed`, all but the lag is measured once more, in a second cluster whose pending jobs
-    have idempotency keys. Raises RunFailed when the cluster was not started here.
+    have idempotency keys. Raises WorkloadFailed when the cluster was not started here.
     """
     plain = msgspec.structs.replace(options, keyed=False)
-    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
+    async with options.driver(directory, show) as driver:
         weight = await _measure_memory(driver, plain)
         observed = await observe_fire_lag(driver, plain)
         figures = fire_lag_figures(observed, driver)
@@ -29,7 +31,7 @@ async def scale(directory: Path, options: Options, show: Show) -> tuple[Figures,
     if options.keyed:
         keyed_directory = directory / "keyed"
         keyed_directory.mkdir()
-        async with Driver.opened(keyed_directory, show, limits=options.limits) as driver:
+        async with options.driver(keyed_directory, show) as driver:
             figures["scale_with_keys"] = await _measure_memory(driver, options)
             figures["scale_with_keys"] |= await _save_and_restart(driver)
     figures["settings"]["pending"] = options.pending
@@ -39,7 +41,7 @@ async def scale(directory: Path, options: Options, show: Show) -> tuple[Figures,
 async def _measure_memory(driver: Driver, options: Options) -> Figures:
     """Create the pending jobs and report their memory use."""
     if driver.cluster is None:
-        raise RunFailed("memory and restarts cannot be measured on an external cluster")
+        raise WorkloadFailed("memory and restarts cannot be measured on an external cluster")
     empty, before = driver.usage(), await driver.metrics()
     began = time.monotonic()
     await fill(driver, options)
@@ -61,7 +63,7 @@ async def _save_and_restart(driver: Driver) -> Figures:
     """Have each node take a snapshot, then end processes in two ways and start them again."""
     cluster = driver.cluster
     assert cluster is not None
-    snapshots = {name: await _snapshot(driver, name) for name in cluster.names}
+    snapshots = {name: await _snapshot(driver, cluster.url(name)) for name in cluster.names}
     leader = (await driver.view()).node
     follower = next(name for name in cluster.names if name != leader)
     return {
@@ -71,13 +73,11 @@ async def _save_and_restart(driver: Driver) -> Figures:
     }
 
 
-async def _snapshot(driver: Driver, name: str) -> Figures | None:
-    """Measure one node's snapshot and the longest stall of any node; None if it took none."""
-    assert driver.cluster is not None
+async def _snapshot(driver: Driver, url: str) -> Figures:
+    """Measure one node's snapshot and the longest stall of any node."""
+    driver.show("Taking a snapshot")
     before = await driver.metrics()
-    taken = await driver.take_snapshot(driver.cluster.url(name))
-    if not taken:
-        return None
+    taken = await in_time(f"a snapshot of {url}", take_snapshot(driver.session, url), RESTART_S)
     return {
         "mb": round(taken[SNAPSHOT_BYTES] / 2**20, 2),
         "s": round(taken[SNAPSHOT_S], 3),
@@ -92,18 +92,18 @@ def _longest_stall(before: dict[str, Samples], after: dict[str, Samples]) -> flo
 
 async def _restart(driver: Driver, cluster: LocalCluster, name: str) -> float:
     """Restart one node gracefully. Return the seconds until it is ready."""
-    driver.show("Restarting a follower", 0.5)
+    driver.show("Restarting a follower")
     await cluster.stop_node(name)
     began = time.monotonic()
-    await driver.restart(name)
+    await cluster.restart(name, timeout_s=RESTART_S)
     return round(time.monotonic() - began, 3)
 
 
 async def _power_off(driver: Driver, cluster: LocalCluster) -> float:
     """SIGKILL for all at once; seconds from the first start until all are ready and one serves."""
-    driver.show("Killing all nodes, and starting them again", 0.8)
+    driver.show("Killing all nodes, and starting them again")
     for name in cluster.names:
         await cluster.kill(name)
     began = time.monotonic()
-    await driver.restart(*cluster.names)
+    await cluster.restart(*cluster.names, timeout_s=RESTART_S)
     return round(time.monotonic() - began, 3)

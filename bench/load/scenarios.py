@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import secrets
-import shutil
-from collections import Counter
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import msgspec
 
+from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.load.accounting import out_of_order
-from timeball.bench.load.driver import Driver, Observed, RunFailed, Show
-from timeball.bench.load.peak import find_peak, probe_figures, shortfalls
+from timeball.bench.load.driver import Driver, LoadRun, Observed
 from timeball.bench.load.plan import MAX_EXECUTIONS, ClientKind, Mode, Plan
 from timeball.bench.load.results import (
-    MUST_BE_ZERO,
     Figures,
+    correctness,
     fire_lag_figures,
     node_figures,
     run_context,
@@ -96,6 +95,13 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         """Executions of the open loop, warm-up included."""
         return int(self.rate * (self.warmup_s + self.seconds))
 
+    def driver(self, directory: Path, show: Show) -> AbstractAsyncContextManager[Driver]:
+        """Drive the cluster at `urls`, or start one for these options."""
+        archive = {"enabled": self.archive}
+        return Driver.opened(
+            directory, show, urls=self.urls, limits=self.limits, secure=self.secure, archive=archive
+        )
+
 
 def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     """Build a uniquely named plan from the options. `other` overrides them."""
@@ -103,7 +109,6 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     fields: dict[str, object] = {
         "urls": driver.urls,
         "secure": options.secure,
-        "directory": str(driver.directory),
         "name": secrets.token_hex(4),
         "queue": f"{QUEUE}-{secrets.token_hex(3)}",
         "mode": options.mode,
@@ -117,7 +122,7 @@ def make_plan(driver: Driver, options: Options, **other: object) -> Plan:
     }
     plan = msgspec.convert(fields, Plan)
     if plan.total > MAX_EXECUTIONS:
-        raise RunFailed(f"{plan.total} executions exceed the maximum of {MAX_EXECUTIONS}")
+        raise WorkloadFailed(f"{plan.total} executions exceed the maximum of {MAX_EXECUTIONS}")
     return plan
 
 
@@ -140,7 +145,7 @@ async def _submit_far_ahead(
         workers=0,
         **other,
     )
-    return await driver.run(plan, lead_ms=LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
+    return await LoadRun(driver, plan).observe(LATER_MS, window_s=(-LATER_MS / 1000,) * 2)
 
 
 async def fill(driver: Driver, options: Options) -> None:
@@ -152,7 +157,9 @@ async def fill(driver: Driver, options: Options) -> None:
     )
     account = observed.merged.account
     if account.acknowledged != options.pending:
-        raise RunFailed(f"only {account.acknowledged} of {options.pending} other jobs were created")
+        raise WorkloadFailed(
+            f"only {account.acknowledged} of {options.pending} other jobs were created"
+        )
 
 
 async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
@@ -173,9 +180,8 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
         give_up_ms=int(1000 * (options.warmup_s + options.seconds)) if options.give_up else 0,
     )
     lead_ms = _preload_ms(total) if preloaded else plan.ahead_ms + 1_000
-    return await driver.run(
-        plan,
-        lead_ms=lead_ms,
+    return await LoadRun(driver, plan).observe(
+        lead_ms,
         window_s=(options.warmup_s, options.warmup_s + options.seconds),
         kill_leader_every_s=options.kill_leader_every_s,
         snapshots=options.snapshot_meanwhile,
@@ -184,71 +190,19 @@ async def observe_fire_lag(driver: Driver, options: Options) -> Observed:
 
 async def fire_lag(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Measure fire lag at a fixed rate, from the due time until a worker has the lease."""
-    async with Driver.opened(
-        directory,
-        show,
-        urls=options.urls,
-        limits=options.limits,
-        secure=options.secure,
-        archive={"enabled": options.archive},
-    ) as driver:
+    async with options.driver(directory, show) as driver:
         await fill(driver, options)
         observed = await observe_fire_lag(driver, options)
         figures = fire_lag_figures(observed, driver)
     figures["settings"]["pending"] = options.pending
     if options.snapshot_meanwhile and not figures["snapshots"]["taken"]:
-        raise RunFailed("no snapshot was taken in the measured window")
+        raise WorkloadFailed("no snapshot was taken in the measured window")
     return figures, observed
-
-
-async def probe(
-    directory: Path, options: Options, rate: float, show: Show
-) -> tuple[Figures, Observed]:
-    """Try one rate, which may be too high, on a cluster of its own."""
-
-    def show_rate(text: str, share: float) -> None:
-        show(f"{rate:,.0f}/s: {text}", share)
-
-    own = directory / "probe"
-    own.mkdir()
-    try:
-        at_rate = msgspec.structs.replace(options, rate=rate, give_up=True)
-        return await fire_lag(own, at_rate, show_rate)
-    finally:
-        shutil.rmtree(own)  # the journal may hold millions of entries
-
-
-async def peak(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
-    """Find the highest sustained rate. Return its figures, and a line for each rate tried."""
-    probes: list[Figures] = []
-    broken: Counter[str] = Counter()
-    kept: tuple[Figures, Observed] | None = None
-
-    async def holds(rate: float) -> bool:
-        nonlocal kept
-        run = await probe(directory, options, rate, show)
-        why = shortfalls(run[0], options.p99_ms)
-        probes.append(probe_figures(run[0], why))
-        broken.update({name: run[0][name] for name in MUST_BE_ZERO})
-        if kept is None or not why:
-            kept = run
-        return not why
-
-    found = await find_peak(holds, options.lowest, options.highest)
-    assert kept is not None
-    figures, observed = kept
-    peak_figures = {
-        "p99_bound_ms": options.p99_ms,
-        "rate_held": found.held,
-        "rate_not_held": found.not_held,
-        "probes": probes,
-    }
-    return {**peak_figures, **figures, **broken}, observed
 
 
 async def submit(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum create rate, with jobs due far ahead and no workers."""
-    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
+    async with options.driver(directory, show) as driver:
         observed = await _submit_far_ahead(driver, options, options.executions)
         began_ns = min(record.began_ns for record in observed.submitters)
         ended_ns = max(record.ended_ns for record in observed.submitters)
@@ -265,14 +219,15 @@ async def submit(directory: Path, options: Options, show: Show) -> Figures:
 
 async def claim(directory: Path, options: Options, show: Show) -> Figures:
     """Measure the maximum rate of claims and completions on a backlog that is already due."""
-    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
+    async with options.driver(directory, show) as driver:
         observed = await _due_together(driver, options, hold_workers_ms=1_000)
-        arrivals = observed.merged.arrivals
-        seconds = (arrivals.at_us[-1] / 1000 - observed.go_ms) / 1000 if arrivals.count else 0.0
+        at_us, leases = observed.merged.arrivals_us, observed.merged.account.delivered
+        seconds = (at_us[-1] / 1000 - observed.go_ms) / 1000 if leases else 0.0
         return {
-            **_correctness(observed),
+            "executions": observed.merged.account.delivered,
+            **correctness(observed),
             "seconds_to_last_lease": round(seconds, 3),
-            "leases_per_s": round(arrivals.count / seconds) if seconds else None,
+            "leases_per_s": round(leases / seconds) if seconds else None,
             "workers": worker_figures(observed),
             **run_context(observed, driver),
         }
@@ -283,12 +238,13 @@ async def burst(directory: Path, options: Options, show: Show) -> Figures:
 
     They share one partition, in which the order is defined: the older job goes first.
     """
-    async with Driver.opened(directory, show, urls=options.urls, limits=options.limits) as driver:
+    async with options.driver(directory, show) as driver:
         observed = await _due_together(driver, options, hold_workers_ms=0)
-        at_us = observed.merged.arrivals.at_us
+        at_us = observed.merged.arrivals_us
         due_us = observed.start_ms * 1000
         return {
-            **_correctness(observed),
+            "executions": observed.merged.account.delivered,
+            **correctness(observed),
             "first_ms": round((at_us[0] - due_us) / 1000, 2) if at_us else None,
             "all_in_hands_ms": round((at_us[-1] - due_us) / 1000, 2) if at_us else None,
             "out_of_order": out_of_order(observed.merged),
@@ -308,25 +264,18 @@ async def _due_together(driver: Driver, options: Options, hold_workers_ms: int) 
         jobs_per_post=PRELOAD_JOBS_PER_POST,
         partition_key="burst",
     )
-    return await driver.run(
-        plan,
+    return await LoadRun(driver, plan).observe(
         lead_ms=_preload_ms(plan.total),
         window_s=(0.0, max(1.0, plan.total / DELIVERED_PER_S)),
         hold_workers_ms=hold_workers_ms,
     )
 
 
-def _correctness(observed: Observed) -> Figures:
-    account = observed.merged.account
-    names = ("early", "lost", "double_accepted", "duplicates", "redelivered", "refused")
-    return {"executions": account.delivered} | {name: getattr(account, name) for name in names}
-
-
 async def failover(directory: Path, options: Options, show: Show) -> tuple[Figures, Observed]:
     """Run the open loop while leaders are killed, and measure the gaps that workers see."""
     if not options.kill_leader_every_s:
-        raise RunFailed("the failover benchmark requires --kill-leader-every")
+        raise WorkloadFailed("the failover benchmark requires --kill-leader-every")
     figures, observed = await fire_lag(directory, options, show)
     if not observed.kills:
-        raise RunFailed("the window ended before a leader was killed")
+        raise WorkloadFailed("the window ended before a leader was killed")
     return figures, observed

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from timeball.bench.harness.console import Show
 from timeball.bench.harness.machine import describe, measure_speed
-from timeball.bench.load.driver import Show
 from timeball.bench.load.results import Figures
 from timeball.wheel import Timer, TimingWheel
 
@@ -120,7 +120,7 @@ def compare_wheels(sizes: Sequence[int], show: Show) -> Figures:
         results: Figures = {}
         orders: list[list[int]] = []
         for name, contestant in _contestants(size):
-            show(f"{name}, {size:,} timers", 0.5)
+            show(f"{name}, {size:,} timers")
             results[name], order = _race(contestant, size)
             orders.append(order)
         agree = agree and all(order == orders[0] for order in orders)

@@ -7,23 +7,22 @@ import itertools
 import os
 import time
 from collections.abc import Awaitable
-from contextlib import suppress
 from pathlib import Path
 
 import click
 import msgspec
 
-from timeball.bench.chaos.round import LOGGED_ERRORS
 from timeball.bench.harness.console import keep_option
-from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, node_observer
-from timeball.bench.harness.recording_client import RecordingClient
+from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, Nodes
+from timeball.bench.harness.probes import begin_snapshot
+from timeball.bench.harness.recording_client import APPLICATION_DEFAULTS, RecordingClient
 from timeball.bench.harness.runner import Runner, run_trial
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.members import checks, worker
-from timeball.bench.verify.checkers import CHECKERS
-from timeball.bench.verify.history import FinalState, Recorder, read_history, wall_clock_us
+from timeball.bench.verify.checkers import check
+from timeball.bench.verify.history import FinalState, history_files, read_history, wall_clock_us
 from timeball.bench.verify.run import Run, instant_ms
-from timeball.client import Client, Conflict
+from timeball.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
@@ -33,6 +32,7 @@ CHANGES = ("+b", "+c", "+d", "+e", "-a", "+f", "-b", "-c")
 BATCHES_PER_S = 50
 BATCHES_PER_WORKFLOW = 25
 LIMIT_S = 120.0
+LEASE_MS = 10_000
 EXIT_REMOVED = 5
 _IN_MEMORY = 10_000
 """The default retention of memory. A small trial lowers it to the jobs of one pause."""
@@ -79,7 +79,7 @@ class Trial:
 
     def __init__(self, rate: int, pause_s: float, runner: Runner) -> None:
         self._rate, self._pause_s = rate, pause_s
-        self._directory, self._show = runner.directory, runner.show
+        self._runner, self._show = runner, runner.show
         self._report = Report(kept_in_memory=min(_IN_MEMORY, int(rate * pause_s)))
         limits = {"keep_finished": self._report.kept_in_memory}
         self._cluster = LocalCluster.in_directory(
@@ -96,22 +96,20 @@ class Trial:
     async def run(self) -> Report:
         """Raises WaitTimedOut if a step takes longer than `LIMIT_S`."""
         os.environ.update(self._cluster.client_environment)
-        process = WorkerProcess("worker", self._directory)
-        with Recorder(self._directory / "client.history.jsonl", "client") as recorder:
-            async with self._cluster, RecordingClient.with_defaults(self._urls, recorder) as client:
-                try:
-                    await process.start_module(worker.__name__, str(process.history), *self._urls)
-                    periodic = await in_time("the periodic tasks", _periodic_jobs(client), LIMIT_S)
-                    await self._change_under_load(client)
-                    for job_id in periodic:
-                        await client.cancel(job_id)
-                    urls = {name: self._cluster.url(name) for name in self._cluster.names}
-                    async with node_observer(urls, recorder) as nodes:
-                        await nodes.idle(LIMIT_S)
-                finally:
-                    await process.end()
-                await self._check(recorder)
-        self._check_logs()
+        runner = self._runner
+        await runner.enter_async_context(self._cluster)
+        client = await runner.recording_client(self._urls, **APPLICATION_DEFAULTS)
+        process = await runner.workers(worker.work, self._urls, LEASE_MS).add()
+        periodic = await in_time("the periodic tasks", _periodic_jobs(client), LIMIT_S)
+        await self._change_under_load(client)
+        for job_id in periodic:
+            await client.cancel(job_id)
+        nodes = await runner.nodes(self._cluster)
+        await nodes.idle(LIMIT_S)
+        await process.end()
+        await self._check(nodes)
+        await runner.aclose()
+        self._check_logs(process)
         return self._report
 
     async def _change_under_load(self, client: RecordingClient) -> None:
@@ -151,9 +149,8 @@ class Trial:
         cluster, name = self._cluster, change[1:]
         leader, at_ms = await cluster.leader(), wall_clock_us() // 1000
         if change.startswith("+"):
-            async with Client([cluster.url(leader)]) as client:
-                with suppress(Conflict):  # it is writing one already
-                    await client.take_snapshot()  # so that the log lacks the early jobs
+            async with cluster.session() as session:  # so that the log lacks the early jobs
+                await begin_snapshot(session, cluster.url(leader))
             await cluster.add_node(name, ports=self._ports[name])
         else:
             await cluster.remove_node(name)
@@ -163,22 +160,18 @@ class Trial:
         self._report.changes.append(Change(change, leader, at_ms, seconds))
         self._show(f"{change} took {seconds} s; the nodes are {', '.join(cluster.names)}")
 
-    async def _check(self, recorder: Recorder) -> None:
-        cluster, report = self._cluster, self._report
-        urls = {name: cluster.url(name) for name in cluster.names}
-        async with node_observer(urls, recorder) as nodes:
-            views = await nodes.agreed(LIMIT_S)
+    async def _check(self, nodes: Nodes) -> None:
+        names, report, views = self._cluster.names, self._report, await nodes.agreed(LIMIT_S)
         final = FinalState(
-            asked_us=wall_clock_us(), jobs=[], executions=[], nodes=views, expected_nodes=len(urls)
+            asked_us=wall_clock_us(), jobs=[], executions=[], nodes=views, expected_nodes=len(names)
         )
-        run = Run(read_history(self._directory.glob("*.history.jsonl")), final)
-        for name in urls:
+        run = Run(read_history(history_files(self._runner.directory)), final)
+        for name in names:
             self._show(f"Reading the history of node {name}")
             history = await self._check_node(name, run)
         run.final.executions.extend(history)
-        for rule in _RULES:
-            violations = CHECKERS[rule](run).violations[:_SHOWN]
-            report.violations += [f"{rule}: {one.subject}: {one.detail}" for one in violations]
+        for finding in check(run, *_RULES).values():
+            report.violations += map(str, finding.violations[:_SHOWN])
         report.workflows = len(self._workflows)
         report.periodic_runs = sum(one.task in worker.PERIODS_MS for one in history)
         self._check_lateness(checks.lateness_ms(run))
@@ -210,15 +203,13 @@ class Trial:
         if late := sum(late_ms > checks.LATE_LIMIT_MS for late_ms, _ in lateness):
             report.violations.append(f"{late} jobs were over {checks.LATE_LIMIT_MS} ms late")
 
-    def _check_logs(self) -> None:
+    def _check_logs(self, process: WorkerProcess) -> None:
         """A worker logs a warning when one of its calls fails."""
-        for path in sorted(self._directory.glob("*.log")):
-            lines = path.read_text("utf-8", "replace").splitlines()
-            if path.stem == "worker":
-                self._failed_calls += [f"the worker logged: {line}" for line in lines]
-                continue
-            errors = [line for line in lines if any(mark in line for mark in LOGGED_ERRORS)]
-            self._report.violations += [f"node {path.stem} logged: {e}" for e in errors[:_SHOWN]]
+        lines = process.log.read_text("utf-8", "replace").splitlines()
+        self._failed_calls += [f"the worker logged: {line}" for line in lines]
+        for name in ("a", *self._ports):
+            errors = self._runner.logged_errors(name)[:_SHOWN]
+            self._report.violations += [f"node {name} logged: {error}" for error in errors]
         self._report.failed_calls = len(self._failed_calls)
         self._report.violations += self._failed_calls[:_SHOWN]
 

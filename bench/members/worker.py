@@ -1,17 +1,9 @@
-"""The worker process of `timeball bench members`: plain jobs, and two periodic tasks.
-
-Run as ``python -m timeball.bench.members.worker HISTORY URL…``.
-"""
+"""The worker process of `timeball bench members`: plain jobs, and two periodic tasks."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import sys
-from pathlib import Path
-
-from timeball.bench.harness.recording_client import RecordingClient
-from timeball.bench.verify.history import HandlerStarted, Recorder
+from timeball.bench.harness.recording_client import APPLICATION_DEFAULTS, RecordingClient
+from timeball.bench.harness.worker_process import WorkerSetup
 from timeball.client import Cron, Every, ExecutionContext, Worker, task
 
 PERIODIC_QUEUE = "periodic"
@@ -29,23 +21,18 @@ async def second() -> None:
     """Run by a cron expression."""
 
 
-async def work(history: Path, urls: list[str]) -> None:
+async def work(setup: WorkerSetup) -> None:
     """Work until SIGTERM."""
-    with Recorder(history, "worker") as recorder:
 
-        async def handle(run: ExecutionContext) -> object:
-            recorder.record(
-                HandlerStarted(**recorder.stamp(), execution_id=run.execution_id, token=run.token)
-            )
-            return run.payload
+    async def handle(run: ExecutionContext) -> object:
+        client.record_start(run)
+        return run.payload
 
+    with setup.recorder() as recorder:
         async with (
-            RecordingClient.with_defaults(urls, recorder) as client,
+            RecordingClient(setup.urls, recorder, **APPLICATION_DEFAULTS) as client,
             Worker(client, tasks=[quarter_second, second]),
         ):
-            await Worker(client, "default", handle, concurrency=CONCURRENCY).run()
-
-
-if __name__ == "__main__":
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    asyncio.run(work(Path(sys.argv[1]), sys.argv[2:]))
+            await Worker(
+                client, "default", handle, concurrency=CONCURRENCY, lease_ms=setup.lease_ms
+            ).run()

@@ -7,14 +7,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 import msgspec
-from rich import box
 from rich.console import Console
 from rich.table import Table
 
 from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.report import Spread, print_violations, rules_table, spread
 from timeball.bench.chaos.round import RoundResult
-from timeball.bench.timetables.lags import QUIET, lags_ms
+from timeball.bench.harness.console import figures_table
+from timeball.bench.timetables.checkers import QUIET, lags_ms
 from timeball.bench.timetables.reference import timetable_records
 from timeball.bench.verify.history import Delivered, FaultInjected
 from timeball.bench.verify.run import Run
@@ -124,15 +124,7 @@ def render(report: Report, done: RoundResult, console: Console) -> None:
 
 
 def _lags_table(report: Report) -> Table:
-    table = Table(
-        title="Lag from nominal time to delivery in ms, by active fault",
-        box=box.SIMPLE,
-        title_justify="left",
-    )
-    table.add_column("fault")
-    for name in ("strikes", "occurrences", "p50", "p99", "max", "longest silence"):
-        table.add_column(name, justify="right")
-    table.add_column("fault", style="dim")
+    rows = []
     for kind, row in report.lags.items():
         figures = ["0", "–", "–", "–"]
         if row.lag is not None:
@@ -141,5 +133,7 @@ def _lags_table(report: Report) -> Table:
         silence = "–" if row.silence_ms is None else f"{row.silence_ms:.0f}"
         strikes = str(row.strikes) if kind in KINDS else "–"
         what = KINDS[kind].what if kind in KINDS else "no fault"
-        table.add_row(kind, strikes, *figures, silence, what)
-    return table
+        rows.append((kind, strikes, *figures, silence, what))
+    title = "Lag from nominal time to delivery in ms, by active fault"
+    columns = ("fault", "strikes", "occurrences", "p50", "p99", "max", "longest silence")
+    return figures_table(title, columns, rows, note="fault")

@@ -3,125 +3,145 @@
 from __future__ import annotations
 
 import asyncio
-import random
-from collections.abc import Coroutine
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
-from typing import Any
 
-from timeball.bench.chaos import load
-from timeball.bench.chaos.checkers import check_ended, check_logged_errors, check_recovery
+import click
+
 from timeball.bench.chaos.feature_worker import RETRY
 from timeball.bench.chaos.nemesis import Nemesis
-from timeball.bench.chaos.proxied_cluster import ProxiedCluster
-from timeball.bench.chaos.round import IDLE_S
+from timeball.bench.chaos.plan import Fault
+from timeball.bench.chaos.round import Part, Round
 from timeball.bench.harness import workload
-from timeball.bench.harness.polling import Nodes
-from timeball.bench.harness.recording_client import RecordingClient
-from timeball.bench.timetables.checkers import check_occurrences
-from timeball.bench.timetables.fault_plan import plan_faults
-from timeball.bench.timetables.reference import fire_times, timetables
-from timeball.bench.verify.checkers import Finding, check
-from timeball.bench.verify.history import Recorder, wall_clock_us
+from timeball.bench.harness.console import (
+    Show,
+    choose_seed,
+    json_option,
+    keep_option,
+    progress_printer,
+    report_and_exit,
+    run_or_exit,
+)
+from timeball.bench.timetables import checkers, reference
+from timeball.bench.timetables.fault_plan import PAUSE_S, SPACING_S, plan_faults
+from timeball.bench.timetables.report import render, summarise
+from timeball.bench.verify.checkers import Finding
+from timeball.bench.verify.history import wall_clock_us
 from timeball.bench.verify.run import Run
 
 CREATED_WITHIN_MS = 5_000
 """A timetable whose only time is sooner may be created after it."""
 SETTLE_MS = 2_000
 """Time from the creation of the schedules to the first fault."""
+LIMITS = {"keep_finished": 1_000_000, "keep_dead": 1_000_000}
+"""Everything stays in memory."""
 
 
-class Timetables:
-    """The timetables, worker processes, and a sidecar at every node."""
+class TimetablesRound(Round):
+    """Injects leader faults just as recurring jobs fire, for as long as they run."""
 
     def __init__(
         self,
-        cluster: ProxiedCluster,
-        directory: Path,
-        recorder: Recorder,
-        counts: dict[str, int],
+        keep: Path | None,
+        show: Show,
         seconds: float,
+        counts: dict[str, int],
+        plan: Callable[[int, int], Iterable[tuple[int, Fault]]],
     ) -> None:
-        self._urls = cluster.client_urls
-        self._by_name = dict(zip(cluster.names, self._urls, strict=True))
-        self._recorder = recorder
+        """`counts` has the timetables of each label; `plan` gives the faults between two times."""
+        super().__init__(keep, show, limits=LIMITS)
+        self._length_ms = round(seconds * 1000)
         self._counts = counts
-        self._seconds = seconds
-        self.workers = load.WorkerPool(self._urls, directory, recorder, random.Random(0))
+        self._plan = plan
 
-    async def start(self, stack: AsyncExitStack) -> None:
-        """Start the workers and create the timetables; raises WaitTimedOut.
+    async def start_load(self, stop: asyncio.Event) -> list[Part]:
+        """Create the timetables, and return a sidecar for every node.
 
         They end halfway between two full seconds, so the last nominal time is unambiguous.
         Timetables that would never fire in so short a run are left out: the cluster rejects them.
         """
-        await self.workers.start()
-        now_ms = self._recorder.clock_us() // 1000
-        until_ms = (now_ms + round(self._seconds * 1000)) // 1000 * 1000 + 500
-        client = await stack.enter_async_context(RecordingClient(self._urls, self._recorder))
+        now_ms = wall_clock_us() // 1000
+        until_ms = (now_ms + self._length_ms) // 1000 * 1000 + 500
+        client = await self._runner.recording_client(self._cluster.client_urls)
         for label, count in self._counts.items():
             jobs = [
                 workload.job(label, schedule, RETRY)
-                for schedule in timetables(label, count, until_ms)
+                for schedule in reference.timetables(label, count, until_ms)
             ]
-            if jobs and fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
+            if jobs and reference.fire_times(label, now_ms + CREATED_WITHIN_MS, until_ms):
                 await client.submit(label, jobs)
-
-    async def parts(
-        self, stop: asyncio.Event, stack: AsyncExitStack
-    ) -> list[Coroutine[Any, Any, None]]:
-        """Return the sidecars. The workers are processes and need no task."""
-        return await load.sidecars(self._by_name, self._recorder, stop, stack)
-
-    async def settle(self, nodes: Nodes) -> None:
-        """Wait for the last occurrences."""
-        await nodes.idle(IDLE_S)
-
-    async def audit(self, nodes: Nodes) -> None:
-        """Do nothing: the history and the final state show everything."""
-
-
-class TimetablesTrial:
-    """Injects leader faults just as recurring jobs fire, for as long as they run."""
-
-    def __init__(
-        self, seed: int, seconds: float, counts: dict[str, int], spacing_s: int, pause_s: float
-    ) -> None:
-        """`counts` says how many timetables there are of each label of the reference."""
-        self._seed = seed
-        self._seconds = seconds
-        self._counts = counts
-        self._spacing_s = spacing_s
-        self._pause_s = pause_s
-
-    def cluster(self, directory: Path) -> ProxiedCluster:
-        """Keep everything in memory."""
-        limits = {"keep_finished": 1_000_000, "keep_dead": 1_000_000}
-        return ProxiedCluster.in_directory(directory, cluster="chaos", limits=limits)
-
-    def load(self, cluster: ProxiedCluster, directory: Path, recorder: Recorder) -> Timetables:
-        """Build the schedules and their workers."""
-        return Timetables(cluster, directory, recorder, self._counts, self._seconds)
+        return await self._sidecars(stop)
 
     async def inject_faults(self, nemesis: Nemesis) -> None:
         """Inject the planned faults until the timetables end. Raises `NotRecovered`."""
         now_ms = wall_clock_us() // 1000
-        until_ms = now_ms + round(self._seconds * 1000)
-        planned = plan_faults(
-            self._seed,
-            now_ms + SETTLE_MS,
-            until_ms,
-            spacing_s=self._spacing_s,
-            pause_s=self._pause_s,
-        )
-        await nemesis.inject_at(planned)
+        until_ms = now_ms + self._length_ms
+        await nemesis.inject_at(self._plan(now_ms + SETTLE_MS, until_ms))
         await asyncio.sleep(until_ms / 1000 - wall_clock_us() / 1e6)
 
     def judge(self, run: Run) -> dict[str, Finding]:
-        """Check the general invariants, those for nodes under faults, and those for schedules."""
-        of_nodes = {
-            "overcome": check_recovery(run),
-            "ended": check_ended(run),
-            "complaints": check_logged_errors(run),
-        }
-        return check(run) | of_nodes | check_occurrences(run)
+        """Check the run by the rules for recurring jobs."""
+        return checkers.judge(run)
+
+
+@click.command()
+@click.option(
+    "--minutes",
+    type=click.FloatRange(min=0.2, max=120),
+    default=10.0,
+    help="How long the recurring jobs run.",
+)
+@click.option(
+    "--seed", type=click.IntRange(min=0), help="Random seed. It reproduces the sequence of faults."
+)
+@click.option(
+    "--each-second",
+    type=click.IntRange(min=1, max=500),
+    default=20,
+    help="Number of jobs that fire every second.",
+)
+@click.option(
+    "--each-minute",
+    type=click.IntRange(min=0, max=500),
+    default=20,
+    help="Number of jobs that fire every minute.",
+)
+@click.option(
+    "--spacing",
+    type=click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
+    default=str(SPACING_S),
+    help="Seconds between faults.",
+)
+@click.option(
+    "--pause",
+    type=click.FloatRange(min=3, max=60),
+    default=PAUSE_S,
+    help="Seconds for which a paused leader stays stopped (SIGSTOP).",
+)
+@keep_option("logs, data and recorded histories")
+@json_option
+def timetables(
+    minutes: float,
+    seed: int | None,
+    each_second: int,
+    each_minute: int,
+    spacing: str,
+    pause: float,
+    keep: Path | None,
+    as_json: bool,
+) -> None:
+    """Fail the leader just as recurring jobs fire, and check that each occurrence runs once.
+
+    The leader is killed, paused or partitioned in turn, either on a full second or 100 ms before
+    it. Exits with 1 if an occurrence is missing, duplicated or early, or another guarantee was
+    violated, and prints where the logs, data and recorded history are kept.
+    """
+    seed = choose_seed(seed)
+    counts = {"each-second": each_second, "each-minute": each_minute}
+    plan = partial(plan_faults, seed, spacing_s=int(spacing), pause_s=pause)
+    with progress_printer() as show:
+        trial = TimetablesRound(keep, show, minutes * 60, counts, plan)
+        done = run_or_exit(trial.execute())
+    report = summarise(seed, done, trial.run)
+    report_and_exit(report, report.violations, None if as_json else partial(render, report, done))

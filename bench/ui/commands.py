@@ -10,13 +10,10 @@ import click
 import msgspec
 
 from timeball.bench.harness.console import Show, run_in_directory
-from timeball.bench.load.driver import RunFailed
-from timeball.bench.load.generator_process import GeneratorFailed
 from timeball.bench.load.scenarios import Options
 from timeball.bench.ui.open_overviews import compare_fire_lag
 from timeball.bench.ui.page_loads import SMALL, compare_page_loads
 
-_EXPECTED_ERRORS = (RunFailed, GeneratorFailed)
 _rounds = click.option(
     "--rounds",
     type=click.IntRange(min=1),
@@ -64,4 +61,4 @@ def overviews(rate: int, seconds: int, rounds: int) -> None:
 
 
 def _run(measure: Callable[[Path, Show], Coroutine[Any, Any, object]]) -> None:
-    click.echo(msgspec.json.encode(run_in_directory("ui", measure, expected=_EXPECTED_ERRORS)))
+    click.echo(msgspec.json.encode(run_in_directory("ui", measure)))

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from timeball.bench.harness.console import Show
-from timeball.bench.load.driver import Driver, RunFailed
+from timeball.bench.harness.console import Show, WorkloadFailed
+from timeball.bench.load.driver import Driver
 from timeball.bench.load.results import fire_lags
 from timeball.bench.load.scenarios import Options, observe_fire_lag
 from timeball.bench.ui.browser import chromium, until_loaded
@@ -52,7 +52,7 @@ async def _overviews(url: str) -> AsyncIterator[list[int]]:
 async def _p99_ms(driver: Driver, options: Options) -> float:
     p99_ms = fire_lags(await observe_fire_lag(driver, options)).summary("p99")["p99"]
     if p99_ms is None:
-        raise RunFailed("no execution was delivered")
+        raise WorkloadFailed("no execution was delivered")
     return p99_ms
 
 
@@ -61,9 +61,7 @@ async def compare_fire_lag(
 ) -> dict[str, Any]:
     """Return the p99 of every run, and the ratio of the medians. The overviews use the leader."""
     closed, opened, responses = [], [], []
-    async with Driver.opened(
-        directory, lambda _step, _share: None, limits=options.limits
-    ) as driver:
+    async with options.driver(directory, lambda *_: None) as driver:
         for number in range(rounds):
             for with_overviews in (False, True) if number % 2 == 0 else (True, False):
                 show(f"Round {number + 1}, {'with' if with_overviews else 'without'} overviews")
@@ -75,7 +73,9 @@ async def compare_fire_lag(
                 async with _overviews(url) as statuses:
                     opened.append(await _p99_ms(driver, options))
                 if set(statuses) != {200}:
-                    raise RunFailed(f"the overviews got these statuses: {sorted(set(statuses))}")
+                    raise WorkloadFailed(
+                        f"the overviews got these statuses: {sorted(set(statuses))}"
+                    )
                 responses.append(len(statuses))
     return {
         "rate": options.rate,

@@ -9,15 +9,14 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import aiohttp
+from msgspec.structs import replace
 
-from timeball.bench.harness.console import Show
-from timeball.bench.load.driver import RunFailed
+from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
-from timeball.client.messages import MAX_BATCH
+from timeball.client import Client
+from timeball.client.messages import MAX_BATCH, After, Cron, Failure, NewJob, NewStep, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import waiting_for
-from timeball.cluster.state.schema import feature_levels
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -29,7 +28,6 @@ SCHEDULES = 20
 DEAD_EVERY = 97
 """About one execution in a hundred fails, spread over all tasks."""
 DAY_MS = 86_400_000
-LEVEL_TIMEOUT_S = 30
 ARCHIVE_TIMEOUT_S = 600
 _STOPWATCH = f"""
 new MutationObserver((_, observer) => {{
@@ -46,94 +44,69 @@ new MutationObserver((_, observer) => {{
 class _Filler:
     """Gives a cluster `size` pending and `size` archived executions, schedules and a workflow."""
 
-    def __init__(self, session: aiohttp.ClientSession, url: str, size: int) -> None:
-        self._session, self._url, self._size = session, url, size
+    def __init__(self, client: Client, size: int) -> None:
+        self._client, self._size = client, size
         self._execution_id = ""
 
-    async def fill(self) -> dict[str, str]:
-        """Return the address of each page, by name."""
-        await self._wait_for_feature_level()
+    async def fill(self, url: str) -> dict[str, str]:
+        """Return the address of each page on the node at `url`, by name."""
         await asyncio.gather(*map(self._fill_queue, QUEUES))
         await self._wait_for_archive()
         for number in range(SCHEDULES):
-            job = {"schedule": {"type": "cron", "expression": f"{number} */2 * * *"}}
-            schedule = await self._call("PUT", f"/v1/jobs/by-name/report-{number}", job)
-        steps = {"first": {}, "second": {"after": ["first"]}}
-        workflow = await self._call("POST", "/v1/workflows", {"steps": steps})
+            cron = Cron(f"{number} */2 * * *")
+            schedule = await self._client.put_job(f"report-{number}", schedule=cron)
+        steps = {"first": NewStep(), "second": NewStep(after=("first",))}
+        workflow = await self._client.create_workflow(steps)
         targets = {
             "overview": "",
             "queue": f"queues/{QUEUES[0]}",
-            "schedule": f"schedules/{schedule['job_id']}",
+            "schedule": f"schedules/{schedule.job_id}",
             "execution": f"executions/{self._execution_id}",
             "search": "executions?task=task-3&state=dead",
             "pending": "executions?state=unfinished",
-            "workflow": f"workflows/{workflow['workflow_id']}",
+            "workflow": f"workflows/{workflow.workflow_id}",
         }
         lists = ("queues", "schedules", "executions", "workflows", "dead", "workers", "cluster")
         targets |= {name: name for name in lists}
-        return {name: f"{self._url}/ui/#/{target}" for name, target in targets.items()}
-
-    async def _wait_for_feature_level(self) -> None:
-        """A new cluster accepts tasks and workflows only once it has raised its level."""
-        async with waiting_for("the cluster to raise its feature level", LEVEL_TIMEOUT_S):
-            while True:
-                cluster = await self._call("GET", "/v1/cluster")
-                if cluster["feature_level"] >= feature_levels.WORKFLOWS:
-                    return
-                await asyncio.sleep(0.1)
+        return {name: f"{url}/ui/#/{target}" for name, target in targets.items()}
 
     async def _fill_queue(self, queue: str) -> None:
         share = self._size // len(QUEUES)
         for first in range(0, share, MAX_BATCH):
             numbers = range(first, min(first + MAX_BATCH, share))
-            jobs = [{"queue": queue, "task": f"task-{n % TASKS}", "payload": n} for n in numbers]
-            later = [
-                {**job, "schedule": {"type": "after", "delay_ms": DAY_MS + n * 100}}
-                for n, job in zip(numbers, jobs, strict=True)
-            ]
-            await self._call("POST", "/v1/jobs/batch", {"jobs": later})
-            await self._call("POST", "/v1/jobs/batch", {"jobs": jobs})
+            jobs = [NewJob(queue=queue, task=f"task-{n % TASKS}", payload=n) for n in numbers]
+            later = [replace(job, schedule=After(DAY_MS + job.payload * 100)) for job in jobs]
+            await self._client.create_many(later)
+            await self._client.create_many(jobs)
             left = len(jobs)
             while left > 0:
                 left -= await self._run_some(queue)
 
     async def _run_some(self, queue: str) -> int:
-        claim = {"queue": queue, "worker": f"{queue}-worker", "max_executions": MAX_BATCH}
-        claimed = (await self._call("POST", "/v1/claims", claim))["executions"]
-        reports: dict[str, list[dict[str, Any]]] = {"complete": [], "fail": []}
-        for one in claimed:
-            hold = {"execution_id": one["execution_id"], "token": one["token"]}
-            if one["payload"] % DEAD_EVERY:
-                reports["complete"].append(hold)
+        client = self._client
+        claimed = await client.claim(
+            queue=queue, worker=f"{queue}-worker", max_executions=MAX_BATCH
+        )
+        successes, failures = [], []
+        for one in claimed.executions:
+            hold = (one.execution_id, one.token)
+            if one.payload % DEAD_EVERY:
+                successes.append(Success(*hold))
             else:
-                reports["fail"].append(
-                    {**hold, "error_type": "TimeoutError", "non_retryable": True}
-                )
-            self._execution_id = self._execution_id or one["execution_id"]
-        for verb, items in reports.items():
-            if items:
-                await self._call("POST", f"/v1/executions/{verb}", {"items": items})
-        return len(claimed)
+                failures.append(Failure(*hold, error_type="TimeoutError", non_retryable=True))
+            self._execution_id = self._execution_id or one.execution_id
+        await client.complete(successes)
+        await client.fail(failures)
+        return len(claimed.executions)
 
     async def _wait_for_archive(self) -> None:
         wanted = self._size // len(QUEUES) * len(QUEUES)
         async with waiting_for(f"the archive to have {wanted:,} executions", ARCHIVE_TIMEOUT_S):
             while True:
-                series = (await self._call("GET", "/v1/history/statistics"))["series"]
-                totals = [one["total"] for one in series]
-                if sum(total["succeeded"] + total["dead"] for total in totals) >= wanted:
+                series = (await self._client.statistics()).series
+                if sum(one.total.succeeded + one.total.dead for one in series) >= wanted:
                     return
                 await asyncio.sleep(0.5)
-
-    async def _call(self, method: str, path: str, body: object = None) -> Any:
-        while True:
-            async with self._session.request(method, self._url + path, json=body) as response:
-                document = await response.json()
-            if response.ok:
-                return document
-            if not document.get("retry_after_ms") or document.get("outcome") == "unknown":
-                raise RunFailed(f"{method} {path}: {document}")
-            await asyncio.sleep(document["retry_after_ms"] / 1000)
 
 
 class _Load(NamedTuple):
@@ -147,7 +120,7 @@ async def _load(page: Page, url: str) -> _Load:
     await page.goto(url)
     await until_loaded(page)
     if problems := await page.get_by_role("alert").all_inner_texts():
-        raise RunFailed(f"{url} shows an error: {problems[0]}")
+        raise WorkloadFailed(f"{url} shows an error: {problems[0]}")
     return _Load(*await page.evaluate("window.loadTimes"))
 
 
@@ -171,9 +144,9 @@ async def compare_page_loads(directory: Path, size: int, rounds: int, show: Show
             show(f"Filling a cluster with {each:,} pending and {each:,} finished executions")
             cluster = LocalCluster.in_directory(directory / name, limits={"max_pending": 2 * size})
             await stack.enter_async_context(cluster)
-            session = await stack.enter_async_context(cluster.session())
             url = cluster.url(await cluster.leader())
-            addresses.append(await _Filler(session, url, each).fill())
+            async with Client(url, timeout_ms=120_000) as client:
+                addresses.append(await _Filler(client, each).fill(url))
             await _load(page, addresses[-1]["cluster"])
         pages = {}
         for name in addresses[0]:

@@ -1,6 +1,6 @@
 """Checks the guarantees that must hold in every run, whatever faults occurred.
 
-Each checker reads a `Run` (the recorded history and the cluster's final state) and returns a
+Each checker reads a `Run` (the recorded history and the cluster's final state) and fills in a
 `Finding`: how many items it examined, and every violation with its evidence. Checkers know nothing
 of the cluster's internals, so a bug there cannot hide itself.
 
@@ -37,101 +37,111 @@ class Violation(msgspec.Struct, frozen=True):
     subject: str
     detail: str
 
+    def __str__(self) -> str:
+        return f"{self.rule}: {self.subject}: {self.detail}"
 
-class Finding(msgspec.Struct, frozen=True):
-    """The result of one checker."""
+
+class Finding(msgspec.Struct):
+    """The result of one rule's checks."""
 
     rule: str
-    examined: int
-    violations: list[Violation]
-
-
-Checker = Callable[[Run], Finding]
-
-
-class Case:
-    """Gathers the finding of one checker."""
-
-    def __init__(self, rule: str) -> None:
-        self._rule = rule
-        self.examined = 0
-        self._violations: list[Violation] = []
+    examined: int = 0
+    violations: list[Violation] = []
 
     def violated(self, subject: str, detail: str) -> None:
         """Record a violation."""
-        self._violations.append(Violation(self._rule, subject, detail))
-
-    def finding(self) -> Finding:
-        """Return the result."""
-        return Finding(self._rule, self.examined, self._violations)
+        self.violations.append(Violation(self.rule, subject, detail))
 
 
-def check_lost(run: Run) -> Finding:
+Checker = Callable[[Run, Finding], None]
+
+
+class Rules(dict[str, Checker]):
+    """Checkers, by rule name."""
+
+    def rule(self, name: str) -> Callable[[Checker], Checker]:
+        """Return a decorator that adds a checker."""
+        return lambda checker: self.setdefault(name, checker)
+
+    def check(self, run: Run, *names: str) -> dict[str, Finding]:
+        """Run the named checkers, or all. Return the findings by rule."""
+        findings = {name: Finding(name) for name in names or self}
+        for name, finding in findings.items():
+            self[name](run, finding)
+        return findings
+
+
+RULES = Rules()
+check = RULES.check
+
+
+@RULES.rule("lost")
+def check_lost(run: Run, finding: Finding) -> None:
     """Nothing acknowledged is lost: jobs, accepted completions, cancels and replays."""
-    case = Case("lost")
     for creation in run.creations.values():
-        case.examined += 1
+        finding.examined += 1
         if creation.job_id not in run.jobs:
-            case.violated(creation.job_id, f"acknowledged at {creation.acked_us} us, now unknown")
+            finding.violated(
+                creation.job_id, f"acknowledged at {creation.acked_us} us, now unknown"
+            )
         elif not run.executions_by_job.get(creation.job_id) and not _may_have_none(run, creation):
-            case.violated(creation.job_id, "acknowledged, but has no execution")
-    _completions_lost(run, case)
-    _cancels_lost(run, case)
-    _replays_lost(run, case)
-    return case.finding()
+            finding.violated(creation.job_id, "acknowledged, but has no execution")
+    _completions_lost(run, finding)
+    _cancels_lost(run, finding)
+    _replays_lost(run, finding)
 
 
 def _may_have_none(run: Run, creation: Creation) -> bool:
     return creation.job_id in run.cancels and isinstance(creation.schedule, Every | Cron)
 
 
-def _completions_lost(run: Run, case: Case) -> None:
+def _completions_lost(run: Run, finding: Finding) -> None:
     for execution_id, answers in run.answers.items():
         accepted = [answer for answer in answers if answer.verdict == "accepted"]
         if not accepted:
             continue
-        case.examined += len(accepted)
+        finding.examined += len(accepted)
         view = run.executions.get(execution_id)
         if view is None:
-            case.violated(execution_id, f"token {accepted[-1].token} reported, now unknown")
+            finding.violated(execution_id, f"token {accepted[-1].token} reported, now unknown")
             continue
         tokens = {attempt.token: attempt.outcome for attempt in view.attempts}
         for answer in accepted:
             if answer.token not in tokens:
-                case.violated(execution_id, f"no attempt has the accepted token {answer.token}")
+                finding.violated(execution_id, f"no attempt has the accepted token {answer.token}")
             elif answer.kind == "complete" and (
                 view.state != "succeeded" or tokens[answer.token] != "succeeded"
             ):
-                case.violated(
+                finding.violated(
                     execution_id,
                     f"completion with token {answer.token} was accepted, now {view.state}"
                     f" with that attempt {tokens[answer.token]}",
                 )
 
 
-def _cancels_lost(run: Run, case: Case) -> None:
+def _cancels_lost(run: Run, finding: Finding) -> None:
     delivered = {delivery.token for delivery in run.of(Delivered)}
     for job_id, cancel in run.cancels.items():
-        case.examined += 1
+        finding.examined += 1
         view = run.jobs.get(job_id)
         if view is not None and view.state != "cancelled":
-            case.violated(job_id, f"cancel acknowledged ({cancel.status}), now {view.state}")
+            finding.violated(job_id, f"cancel acknowledged ({cancel.status}), now {view.state}")
         for execution in run.executions_by_job.get(job_id, []):
             for attempt in execution.attempts:
                 if attempt.outcome == "released" and attempt.token not in delivered:
                     continue  # leased ahead of its due time, and released by then
                 if instant_ms(attempt.claimed_at) * 1000 > cancel.at_us:
-                    case.violated(
+                    finding.violated(
                         execution.execution_id,
                         f"claimed at {attempt.claimed_at}, after the acknowledged cancel",
                     )
 
 
-def _replays_lost(run: Run, case: Case) -> None:
+def _replays_lost(run: Run, finding: Finding) -> None:
     for replay in run.of(ReplayAcknowledged):
         if replay.status != "replayed":
             continue
-        case.examined += 1
+        finding.examined += 1
         view = run.executions.get(replay.execution_id)
         later = (
             []
@@ -144,22 +154,22 @@ def _replays_lost(run: Run, case: Case) -> None:
         )
         expired = view is not None and view.reason == "expired"
         if view is None or (view.state in ("dead", "skipped") and not later and not expired):
-            case.violated(replay.execution_id, "replay acknowledged, but never attempted again")
+            finding.violated(replay.execution_id, "replay acknowledged, but never attempted again")
 
 
-def check_early(run: Run) -> Finding:
+@RULES.rule("early")
+def check_early(run: Run, finding: Finding) -> None:
     """Nothing may start, or starts, before its due time or the time that was requested."""
-    case = Case("early")
     started_us = {start.token: start.at_us for start in run.of(HandlerStarted)}
     for delivery in run.of(Delivered):
-        case.examined += 1
+        finding.examined += 1
         floor_ms = max(delivery.due_ms, delivery.nominal_ms)
         creation = run.creations.get(delivery.job_id)
         if creation is not None:
             floor_ms = max(floor_ms, _earliest_ms(creation))
         at_us = min(delivery.startable_us, started_us.get(delivery.token, delivery.startable_us))
         if at_us < floor_ms * 1000:
-            case.violated(
+            finding.violated(
                 delivery.execution_id,
                 f"received by {delivery.source} for a start at {at_us} us,"
                 f" {floor_ms * 1000 - at_us} us before {floor_ms} ms",
@@ -167,11 +177,10 @@ def check_early(run: Run) -> Finding:
     for view in run.final.executions:
         for attempt in view.attempts:
             if instant_ms(attempt.claimed_at) < instant_ms(view.nominal_at):
-                case.violated(
+                finding.violated(
                     view.execution_id,
                     f"claimed at {attempt.claimed_at}, nominal time {view.nominal_at}",
                 )
-    return case.finding()
 
 
 def _earliest_ms(creation: Creation) -> int:
@@ -188,21 +197,21 @@ def _earliest_ms(creation: Creation) -> int:
             return sent_ms
 
 
-def check_double_accepted(run: Run) -> Finding:
+@RULES.rule("double_accepted")
+def check_double_accepted(run: Run, finding: Finding) -> None:
     """At most one completion of an execution is accepted, and no lease follows it."""
-    case = Case("double_accepted")
     for execution_id, answers in run.answers.items():
         completions = [a for a in answers if a.kind == "complete" and a.verdict == "accepted"]
-        case.examined += len(completions)
+        finding.examined += len(completions)
         if len(completions) > 1:
             holders = ", ".join(
                 f"{answer.source} with token {answer.token}" for answer in completions
             )
-            case.violated(execution_id, f"{len(completions)} completions accepted: {holders}")
+            finding.violated(execution_id, f"{len(completions)} completions accepted: {holders}")
         for completion in completions:
             for delivery in run.deliveries.get(execution_id, []):
                 if delivery.token > completion.token:
-                    case.violated(
+                    finding.violated(
                         execution_id,
                         f"completion with token {completion.token} accepted from"
                         f" {completion.source}, yet {delivery.source} holds {delivery.token}",
@@ -210,13 +219,12 @@ def check_double_accepted(run: Run) -> Finding:
     for view in run.final.executions:
         succeeded = [a.token for a in view.attempts if a.outcome == "succeeded"]
         if len(succeeded) > 1:
-            case.violated(view.execution_id, f"attempts {succeeded} all succeeded")
-    return case.finding()
+            finding.violated(view.execution_id, f"attempts {succeeded} all succeeded")
 
 
-def check_stale_accepted(run: Run) -> Finding:
+@RULES.rule("stale_accepted")
+def check_stale_accepted(run: Run, finding: Finding) -> None:
     """A report is rejected if a later lease had reached a worker before it was sent."""
-    case = Case("stale_accepted")
     for execution_id, answers in run.answers.items():
         deliveries = run.deliveries.get(execution_id, [])
         for answer in answers:
@@ -227,32 +235,30 @@ def check_stale_accepted(run: Run) -> Finding:
             ]
             if not newer:
                 continue
-            case.examined += 1
+            finding.examined += 1
             if answer.verdict == "accepted":
-                case.violated(
+                finding.violated(
                     execution_id,
                     f"{answer.kind} of {answer.source} with token {answer.token} accepted,"
                     f" though {newer[0].source} held {newer[0].token} before it was sent",
                 )
-    return case.finding()
 
 
-def check_missed_occurrences(run: Run) -> Finding:
+@RULES.rule("missed_occurrences")
+def check_missed_occurrences(run: Run, finding: Finding) -> None:
     """Every nominal time of a recurring job, from its creation to its end, has its execution.
 
     A job that does not catch up on all may coalesce nominal times, if it counts them.
     """
-    case = Case("missed_occurrences")
     for creation, expected in _expected_nominals(run):
         found = {instant_ms(v.nominal_at) for v in run.executions_by_job.get(creation.job_id, [])}
         acked_ms = creation.acked_us // 1000
         missing = [nominal for nominal in expected if nominal > acked_ms and nominal not in found]
-        case.examined += len(expected)
+        finding.examined += len(expected)
         if missing and not _folded(run, creation, len(missing)):
             sample = ", ".join(str(nominal) for nominal in missing[:5])
             for nominal in missing:
-                case.violated(f"{creation.job_id}-{nominal}", f"no execution; missing: {sample}")
-    return case.finding()
+                finding.violated(f"{creation.job_id}-{nominal}", f"no execution; missing: {sample}")
 
 
 def _folded(run: Run, creation: Creation, missing: int) -> bool:
@@ -278,15 +284,15 @@ def _expected_nominals(run: Run) -> list[tuple[Creation, list[int]]]:
     return expected
 
 
-def check_duplicate_occurrences(run: Run) -> Finding:
+@RULES.rule("duplicate_occurrences")
+def check_duplicate_occurrences(run: Run, finding: Finding) -> None:
     """One execution for each (job, nominal time), and none at a time the schedule doesn't name."""
-    case = Case("duplicate_occurrences")
     by_identity: dict[tuple[str, int], set[str]] = defaultdict(set)
     listed: set[str] = set()
     for view in run.final.executions:
-        case.examined += 1
+        finding.examined += 1
         if view.execution_id in listed:
-            case.violated(view.execution_id, "listed twice")
+            finding.violated(view.execution_id, "listed twice")
         listed.add(view.execution_id)
         by_identity[view.job_id, instant_ms(view.nominal_at)].add(view.execution_id)
     for delivery in run.of(Delivered):
@@ -295,40 +301,39 @@ def check_duplicate_occurrences(run: Run) -> Finding:
     for (job_id, nominal_ms), executions in by_identity.items():
         nominals[job_id].append(nominal_ms)
         if len(executions) > 1:
-            case.violated(f"{job_id}-{nominal_ms}", f"executions {sorted(executions)}")
+            finding.violated(f"{job_id}-{nominal_ms}", f"executions {sorted(executions)}")
     for creation in run.creations.values():
-        _unscheduled_occurrences(case, creation, nominals[creation.job_id])
-    return case.finding()
+        _unscheduled_occurrences(finding, creation, nominals[creation.job_id])
 
 
-def _unscheduled_occurrences(case: Case, creation: Creation, nominals: list[int]) -> None:
+def _unscheduled_occurrences(finding: Finding, creation: Creation, nominals: list[int]) -> None:
     if not nominals:
         return
     if isinstance(creation.schedule, Every | Cron):
         requested = set(nominal_times(creation, max(nominals)))
         for nominal in sorted(set(nominals) - requested):
-            case.violated(
+            finding.violated(
                 f"{creation.job_id}-{nominal}", "ran at a time that is not in its schedule"
             )
     elif len(nominals) > 1:
-        case.violated(
+        finding.violated(
             creation.job_id, f"a one-shot job has several nominal times: {sorted(nominals)}"
         )
 
 
-def check_duplicate_jobs(run: Run) -> Finding:
+@RULES.rule("duplicate_jobs")
+def check_duplicate_jobs(run: Run, finding: Finding) -> None:
     """One job for each request and each idempotency key, however often the create was repeated."""
-    case = Case("duplicate_jobs")
     by_key: dict[str, set[str]] = defaultdict(set)
     by_request: dict[tuple[str, int], set[str]] = defaultdict(set)
     for ack in run.of(JobAcknowledged):
-        case.examined += 1
+        finding.examined += 1
         by_request[ack.request_id, ack.position].add(ack.job_id)
         if ack.idempotency_key is not None:
             by_key[ack.idempotency_key].add(ack.job_id)
     for subject, jobs in [*by_key.items(), *((r, j) for (r, _), j in by_request.items())]:
         if len(jobs) > 1:
-            case.violated(subject, f"created several jobs: {sorted(jobs)}")
+            finding.violated(subject, f"created several jobs: {sorted(jobs)}")
     answered = {request_id for request_id, _ in by_request}
     requested = {sent.request_id: sent.jobs for sent in run.of(CreateSent)}
     unanswered = sum(jobs for request_id, jobs in requested.items() if request_id not in answered)
@@ -336,33 +341,31 @@ def check_duplicate_jobs(run: Run) -> Finding:
     unexpected = sorted(set(run.jobs) - set(run.creations) - of_steps)
     if len(unexpected) > unanswered:
         for job_id in unexpected:
-            case.violated(
+            finding.violated(
                 job_id, f"a job that no client submitted; {unanswered} creates got no response"
             )
-    return case.finding()
 
 
-def check_tokens(run: Run) -> Finding:
+@RULES.rule("tokens")
+def check_tokens(run: Run, finding: Finding) -> None:
     """Fencing tokens are unique, rise from attempt to attempt, and rise in real time."""
-    case = Case("tokens")
     owners: dict[int, tuple[str, int]] = {}
     for delivery in run.of(Delivered):
-        case.examined += 1
+        finding.examined += 1
         owner = (delivery.execution_id, delivery.attempt)
         if owners.setdefault(delivery.token, owner) != owner:
-            case.violated(
+            finding.violated(
                 delivery.execution_id,
                 f"token {delivery.token} was granted for {owners[delivery.token]} and {owner}",
             )
     for view in run.final.executions:
         tokens = [attempt.token for attempt in view.attempts]
         if any(later <= earlier for earlier, later in itertools.pairwise(tokens)):
-            case.violated(view.execution_id, f"tokens of its attempts do not rise: {tokens}")
-    _tokens_fell(run, case)
-    return case.finding()
+            finding.violated(view.execution_id, f"tokens of its attempts do not rise: {tokens}")
+    _tokens_fell(run, finding)
 
 
-def _tokens_fell(run: Run, case: Case) -> None:
+def _tokens_fell(run: Run, finding: Finding) -> None:
     """Check that a claim sent after a token was received gets a higher token."""
     received = sorted(run.of(Delivered), key=lambda delivery: delivery.at_us)
     highest = 0
@@ -372,62 +375,40 @@ def _tokens_fell(run: Run, case: Case) -> None:
             highest = max(highest, received[position].token)
             position += 1
         if delivery.token <= highest:
-            case.violated(
+            finding.violated(
                 delivery.execution_id,
                 f"token {delivery.token} was granted to a claim sent after {highest} was received",
             )
 
 
-def check_undelivered(run: Run) -> Finding:
+@RULES.rule("undelivered")
+def check_undelivered(run: Run, finding: Finding) -> None:
     """Every due execution is eventually delivered, and none remains unfinished."""
-    case = Case("undelivered")
     settled_ms = run.final.asked_us // 1000 - SETTLED_MS
     for view in run.final.executions:
-        case.examined += 1
+        finding.examined += 1
         if view.state in ("scheduled", "retry"):
             if instant_ms(view.due_at) <= settled_ms:
-                case.violated(view.execution_id, f"due at {view.due_at} and still {view.state}")
+                finding.violated(view.execution_id, f"due at {view.due_at} and still {view.state}")
         elif view.state in ("leased", "running"):
-            case.violated(view.execution_id, f"still {view.state} at the end of the run")
+            finding.violated(view.execution_id, f"still {view.state} at the end of the run")
         elif view.state == "succeeded" and view.execution_id not in run.deliveries:
-            case.violated(view.execution_id, "succeeded, but no worker ever received it")
-    return case.finding()
+            finding.violated(view.execution_id, "succeeded, but no worker ever received it")
 
 
-def check_replicas(run: Run) -> Finding:
+@RULES.rule("replicas")
+def check_replicas(run: Run, finding: Finding) -> None:
     """All nodes respond, with the same applied index and state digest."""
-    case = Case("replicas")
     nodes = run.final.nodes
-    case.examined = len(nodes)
+    finding.examined = len(nodes)
     if len(nodes) != run.final.expected_nodes:
-        case.violated("cluster", f"{len(nodes)} of {run.final.expected_nodes} nodes responded")
+        finding.violated("cluster", f"{len(nodes)} of {run.final.expected_nodes} nodes responded")
     if len({node.applied_index for node in nodes}) > 1:
         indexes = {node.node: node.applied_index for node in nodes}
-        case.violated("cluster", f"applied indexes differ: {indexes}")
+        finding.violated("cluster", f"applied indexes differ: {indexes}")
     elif len({node.state_digest for node in nodes}) > 1:
         digests = {node.node: node.state_digest for node in nodes}
-        case.violated("cluster", f"state digests differ at one index: {digests}")
+        finding.violated("cluster", f"state digests differ at one index: {digests}")
     for node in nodes:
         if not isinstance(node.state_digest, str):
-            case.violated(node.node, "responded without a state digest")
-    return case.finding()
-
-
-CHECKERS: dict[str, Checker] = {
-    "lost": check_lost,
-    "early": check_early,
-    "double_accepted": check_double_accepted,
-    "stale_accepted": check_stale_accepted,
-    "missed_occurrences": check_missed_occurrences,
-    "duplicate_occurrences": check_duplicate_occurrences,
-    "duplicate_jobs": check_duplicate_jobs,
-    "tokens": check_tokens,
-    "undelivered": check_undelivered,
-    "replicas": check_replicas,
-}
-"""The checkers, by rule name."""
-
-
-def check(run: Run) -> dict[str, Finding]:
-    """Run all checkers, and return the findings by rule."""
-    return {rule: checker(run) for rule, checker in CHECKERS.items()}
+            finding.violated(node.node, "responded without a state digest")

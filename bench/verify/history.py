@@ -28,6 +28,7 @@ from timeball.client.messages import (
     WorkflowView,
 )
 
+HISTORY_SUFFIX = ".history.jsonl"
 MAX_LINE_BYTES = 256 * 1024
 """The longest line of a history; a payload never gets into it, so lines are short."""
 
@@ -308,3 +309,8 @@ def read_history(paths: Iterable[Path]) -> list[AnyEvent]:
     """
     events = [event for path in sorted(paths) for event in HistoryReader(path).read()]
     return sorted(events, key=lambda event: event.at_us)
+
+
+def history_files(directory: Path) -> Iterable[Path]:
+    """Return the histories of all processes of a run."""
+    return directory.glob(f"*{HISTORY_SUFFIX}")

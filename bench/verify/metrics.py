@@ -133,12 +133,16 @@ def failover_gap(run: Run, kill: ProcessSignalled) -> tuple[int, int] | None:
     it: from the last grant of the old one to the first of the next, with everything that
     lies between. None when nothing was delivered after the kill.
     """
-    times = sorted(delivery.at_us for delivery in run.of(Delivered))
-    silences = [
+    return longest_silence(sorted(delivery.at_us for delivery in run.of(Delivered)), kill.at_us)
+
+
+def longest_silence(arrivals_us: Sequence[int], kill_us: int) -> tuple[int, int] | None:
+    """Return the two successive arrivals around a kill that are furthest apart."""
+    silences = (
         (earlier, later)
-        for earlier, later in itertools.pairwise(times)
-        if later > kill.at_us and earlier < kill.at_us + FAILOVER_SEARCH_MS * 1000
-    ]
+        for earlier, later in itertools.pairwise(arrivals_us)
+        if later > kill_us and earlier < kill_us + FAILOVER_SEARCH_MS * 1000
+    )
     return max(silences, key=lambda silence: silence[1] - silence[0], default=None)
 
 

@@ -295,10 +295,11 @@ class LocalCluster:
         self.signal(name, signal.SIGKILL)
         await self.wait(name)
 
-    async def restart(self, name: str) -> None:
-        """Start a node that has exited, and wait until it is ready."""
-        await self.start_node(name)
-        await self.wait_ready([name])
+    async def restart(self, *names: str, timeout_s: float = START_S) -> None:
+        """Start nodes that have exited, and wait until they are ready."""
+        for name in names:
+            await self.start_node(name)
+        await self.wait_ready(names, timeout_s)
 
     async def wait(self, name: str) -> int:
         """Wait for a node to exit. Returns its exit code, or the negated signal number."""

@@ -127,7 +127,7 @@ async def run(load: Load, executions: int) -> float:
     await asyncio.sleep(0.1)  # of virtual time: raising the feature level takes a second entry
     assert node.group.serving
     fields = {
-        **{"urls": [], "directory": "", "name": "cost", "queue": "cost", "mode": "steady"},
+        **{"urls": [], "name": "cost", "queue": "cost", "mode": "steady"},
         **{"total": executions, "rate": float(load.rate), "workers": 1},
         **{"jobs_per_post": load.jobs_per_post},
         **{"executions_per_claim": load.executions_per_claim},

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import pickle
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -17,6 +18,7 @@ from typing import Any
 import uvloop
 
 from timeball.bench.load.plan import Plan
+from timeball.bench.load.records import Record
 
 PROGRESS_S = 0.1
 
@@ -30,51 +32,37 @@ class DriverGone(Exception):
 class Control:
     """A generator's end of the control channel."""
 
-    def __init__(self, reader: asyncio.StreamReader) -> None:
+    def __init__(self, reader: asyncio.StreamReader, record_path: Path) -> None:
         self._reader = reader
-        self._stop = asyncio.Event()
-        self._listening: asyncio.Task[None] | None = None
-
-    @classmethod
-    async def open(cls) -> Control:
-        """Listen on the standard input."""
-        reader = asyncio.StreamReader()
-        loop = asyncio.get_running_loop()
-        await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-        return cls(reader)
+        self._record_path = record_path
 
     async def ready(self) -> int:
         """Signal readiness, and return the start time in epoch milliseconds."""
         self._write_line("ready")
         words = await self._read_words()
         assert words[0] == "go", words
-        self._listening = asyncio.get_running_loop().create_task(self._listen())
         return int(words[1])
 
-    async def stopped(self) -> None:
-        """Wait until the driver says stop; raises DriverGone."""
-        assert self._listening is not None
-        await self._listening
-
-    async def report(self, count: Callable[[], int]) -> None:
-        """Report the count periodically until cancelled."""
-        while True:
-            self._write_line(f"progress {count()}")
-            await asyncio.sleep(PROGRESS_S)
+    async def stopped(self, count: Callable[[], int]) -> None:
+        """Report the count periodically until the driver says stop; raises DriverGone."""
+        reading = asyncio.create_task(self._read_words())
+        try:
+            while not reading.done():
+                self._write_line(f"progress {count()}")
+                await asyncio.wait([reading], timeout=PROGRESS_S)
+        finally:
+            reading.cancel()
+        assert reading.result() == ["stop"]
 
     def sent(self, count: int) -> None:
         """Report that everything is submitted; `stopped` comes next."""
         self._write_line(f"progress {count}")
         self._write_line("sent")
 
-    def done(self, count: int) -> None:
-        """Signal that the record has been written."""
-        self._write_line(f"progress {count}")
+    def done(self, record: Record) -> None:
+        """Write the record, and signal that."""
+        self._record_path.write_bytes(pickle.dumps(record))
         self._write_line("done")
-
-    async def _listen(self) -> None:
-        words = await self._read_words()
-        assert words == ["stop"], words
 
     async def _read_words(self) -> list[str]:
         line = await self._reader.readline()
@@ -89,7 +77,7 @@ class Control:
 
 
 def run_generator(generate: Generate) -> None:
-    """Run a raw generator process, given its plan's file and its number as arguments."""
+    """Run a raw generator process, given its plan's file, its number and its record's file."""
     # A garbage collection pause in the generator would be measured as cluster lag. It creates no
     # reference cycles, and the process is short-lived.
     gc.disable()
@@ -103,7 +91,11 @@ def run_application(generate: Generate) -> None:
 
 async def _main(generate: Generate) -> None:
     plan, number = Plan.load(Path(sys.argv[1])), int(sys.argv[2])
-    await until_broken(generate(plan, number, await Control.open()))
+    reader = asyncio.StreamReader()
+    loop = asyncio.get_running_loop()
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    control = Control(reader, Path(sys.argv[3]))
+    await until_broken(generate(plan, number, control))
 
 
 async def until_broken(generating: Coroutine[Any, Any, None]) -> None:

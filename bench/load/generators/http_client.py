@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from timeball.bench.load.records import Record
 from timeball.client.messages import ClusterView
 from timeball.client.transport.tls import verifying_context
 
@@ -342,3 +343,9 @@ async def watching(lines: Sequence[LeaderConnection]) -> AsyncIterator[None]:
         task.cancel()
         for line in lines:
             line.close()
+
+
+def count_retries(record: Record, lines: Sequence[LeaderConnection]) -> None:
+    """Add the retries of these connections to a generator's record."""
+    record.repeats = sum(line.repeats for line in lines)
+    record.internal_errors = sum(line.internal_errors for line in lines)

@@ -1,6 +1,6 @@
 """A submitter process as users write it: the public `Client` submits calls of a `@task`.
 
-Run as ``python -m timeball.bench.load.generators.library_submitter PLAN NUMBER``.
+Run as ``python -m timeball.bench.load.generators.library_submitter ARGUMENTS``.
 
 Unlike the raw submitter, the client retries an overloaded cluster; a job counts as refused when
 the client gives up.
@@ -70,7 +70,7 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
     configure(plan.urls)
     async with asyncio.TaskGroup() as group:
         start_ms = await control.ready()
-        await LibrarySubmitter(plan, number, start_ms, group).run(control)
+        control.done(await LibrarySubmitter(plan, number, start_ms, group).run(control))
 
 
 if __name__ == "__main__":

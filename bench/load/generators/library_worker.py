@@ -1,6 +1,6 @@
 """A worker process as users write it: the public `Worker` runs an async `@task`.
 
-Run as ``python -m timeball.bench.load.generators.library_worker PLAN NUMBER``.
+Run as ``python -m timeball.bench.load.generators.library_worker ARGUMENTS``.
 
 An execution is stamped in the first line of the task, so its lag includes all that the library
 does. Accepted completions are counted from the cluster's responses, not from the worker's counters.
@@ -8,15 +8,13 @@ does. Accepted completions are counted from the cluster's responses, not from th
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from timeball.bench.load.generators.control import Control, run_application
 from timeball.bench.load.plan import Plan, read_payload
-from timeball.bench.load.records import Log, write_record
+from timeball.bench.load.records import WorkerRecord
 from timeball.client import (
     Claimed,
     Client,
@@ -43,19 +41,17 @@ class LoggingClient(Client):
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(urls)
-        self.log = Log()
-        self.claims = 0
-        self.reports = 0
+        self.log = WorkerRecord()
         self._numbers_by_token: dict[int, int] = {}
 
     async def claim(self, **options: Any) -> Claimed:
         """Count the request."""
-        self.claims += 1
+        self.log.claims += 1
         return await super().claim(**options)
 
     async def complete(self, items: Sequence[Success], **options: Any) -> list[Report]:
         """Log which completions the cluster accepted."""
-        self.reports += 1
+        self.log.reports += 1
         reports = await super().complete(items, **options)
         self.log_started()
         numbers = [self._numbers_by_token.pop(item.token) for item in items]
@@ -74,25 +70,17 @@ class LoggingClient(Client):
         _started.clear()
 
 
-async def work(plan: Plan, number: int, control: Control) -> None:
+async def work(plan: Plan, _number: int, control: Control) -> None:
     """Run a worker from the driver's "go" to its "stop"."""
     options: dict[str, Any] = {"concurrency": plan.concurrency} if plan.concurrency else {}
     client = LoggingClient(plan.urls)
     async with client:
         worker = Worker(client, tasks=[stamp.with_options(queue=plan.queue)], **options)
         await control.ready()
-        reporting = asyncio.create_task(control.report(lambda: client.log.settled))
-        try:
-            async with worker:
-                await control.stopped()
-        finally:
-            reporting.cancel()
+        async with worker:
+            await control.stopped(lambda: client.log.settled)
     client.log_started()
-    record = client.log.record(
-        claims=client.claims, reports=client.reports, repeats=None, internal_errors=None
-    )
-    write_record(Path(plan.directory) / f"worker-{number}.record", record)
-    control.done(client.log.settled)
+    control.done(client.log)
 
 
 if __name__ == "__main__":

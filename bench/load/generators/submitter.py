@@ -1,4 +1,4 @@
-"""The raw submitter process: ``python -m timeball.bench.load.generators.submitter PLAN NUMBER``.
+"""The raw submitter process: ``python -m timeball.bench.load.generators.submitter ARGUMENTS``.
 
 It fills in pre-encoded jobs and sends them on its own connections, to cost as little as possible.
 """
@@ -18,6 +18,7 @@ from timeball.bench.load.generators.http_client import (
     MINIMAL,
     LeaderConnection,
     Leaders,
+    count_retries,
     watching,
 )
 from timeball.bench.load.generators.submissions import PRELOADING, Submissions
@@ -111,8 +112,7 @@ class Submitter(Submissions):
         super().__init__(plan, number, start_ms, len(lines))
         self._call_later = call_later
         self._name = f"{plan.name}-s{number}"
-        self._lines = lines[: self._capacity]
-        self._free = list(self._lines)
+        self._free = list(lines[: self._capacity])
         self._jobs = Jobs(plan)
 
     def _submit(self, batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
@@ -154,10 +154,6 @@ class Submitter(Submissions):
                     outcomes[result.place] = REFUSED
         return bytes(outcomes)
 
-    def _retries(self) -> tuple[int, int]:
-        lines = self._lines
-        return sum(line.repeats for line in lines), sum(line.internal_errors for line in lines)
-
 
 async def submit(plan: Plan, number: int, control: Control) -> None:
     """Submit from the driver's start signal until every request has a response."""
@@ -168,7 +164,9 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
             await line.connect()
         start_ms = await control.ready()
         loop = asyncio.get_running_loop()
-        await Submitter(plan, number, start_ms, lines, loop.call_later).run(control)
+        record = await Submitter(plan, number, start_ms, lines, loop.call_later).run(control)
+    count_retries(record, lines)
+    control.done(record)
 
 
 if __name__ == "__main__":

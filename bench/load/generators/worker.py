@@ -1,4 +1,4 @@
-"""The raw worker process: ``python -m timeball.bench.load.generators.worker PLAN NUMBER``.
+"""The raw worker process: ``python -m timeball.bench.load.generators.worker ARGUMENTS``.
 
 It keeps several claims waiting. A delivery is timestamped once its response is decoded, which is
 when a handler could start. Completions are sent in batches, several at a time.
@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 
 import msgspec
 
@@ -20,10 +19,11 @@ from timeball.bench.load.generators.http_client import (
     MINIMAL,
     LeaderConnection,
     Leaders,
+    count_retries,
     watching,
 )
 from timeball.bench.load.plan import NUMBER_DIGITS, Plan
-from timeball.bench.load.records import Log, write_record
+from timeball.bench.load.records import WorkerRecord
 from timeball.client.messages import Claim, ReportVerdict
 
 OK = 200
@@ -97,9 +97,7 @@ class LoadWorker:
         fields["request_id"] = fields.pop("request_id")  # now the last
         self._claim_head = _encoder.encode(fields)[:-REQUEST_DIGITS]
         """A claim up to the number that ends its request id."""
-        self.log = Log()
-        self.claims = 0
-        self.reports = 0
+        self.log = WorkerRecord()
         self._arrived: list[_Delivery] = []
         """Timestamped deliveries that are not recorded yet. Recording in batches is cheaper."""
         self._numbers: list[int] = []
@@ -117,8 +115,8 @@ class LoadWorker:
         def claim() -> None:
             if self._stopping:
                 return
-            self.claims += 1
-            line.post(b"/v1/claims", b"%b%010d" % (self._claim_head, self.claims), answered)
+            self.log.claims += 1
+            line.post(b"/v1/claims", b"%b%010d" % (self._claim_head, self.log.claims), answered)
 
         def answered(status: int, body: bytes) -> None:
             if status == OK:
@@ -179,7 +177,7 @@ class LoadWorker:
                 self._report()
             self._check_finished()
 
-        self.reports += 1
+        self.log.reports += 1
         line.post(b"/v1/executions/complete", body, answered, MINIMAL)
 
     def _check_finished(self) -> None:
@@ -201,22 +199,12 @@ async def work(plan: Plan, number: int, control: Control) -> None:
         await control.ready()
         for line in pollers:
             worker.poll(line)
-        reporting_progress = asyncio.create_task(control.report(lambda: worker.log.settled))
-        try:
-            await control.stopped()
-            with contextlib.suppress(TimeoutError):  # the accounting reports what is missing
-                async with asyncio.timeout(FINISH_S):
-                    await worker.finish()
-        finally:
-            reporting_progress.cancel()
-    record = worker.log.record(
-        claims=worker.claims,
-        reports=worker.reports,
-        repeats=sum(line.repeats for line in lines),
-        internal_errors=sum(line.internal_errors for line in lines),
-    )
-    write_record(Path(plan.directory) / f"worker-{number}.record", record)
-    control.done(worker.log.settled)
+        await control.stopped(lambda: worker.log.settled)
+        with contextlib.suppress(TimeoutError):  # the accounting reports what is missing
+            async with asyncio.timeout(FINISH_S):
+                await worker.finish()
+    count_retries(worker.log, lines)
+    control.done(worker.log)
 
 
 if __name__ == "__main__":

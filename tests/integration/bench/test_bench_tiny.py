@@ -13,11 +13,10 @@ import pytest
 import pytest_asyncio
 
 from timeball.bench.load import scenarios
-from timeball.bench.load.driver import RunFailed
-from timeball.bench.load.overload import overload
+from timeball.bench.load.driver import WorkloadFailed
+from timeball.bench.load.peak import overload, peak
 from timeball.bench.load.plot import plot, plot_overload
-from timeball.bench.load.render import failures
-from timeball.bench.load.results import MUST_BE_ZERO
+from timeball.bench.load.results import MUST_BE_ZERO, violations
 from timeball.bench.load.scale import scale
 from timeball.bench.load.scenarios import Options
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -40,7 +39,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Loc
         yield cluster
 
 
-def show(_text: str, _share: float) -> None:
+def show(_text: str, _share: float | None = None) -> None:
     """Discard progress output."""
 
 
@@ -131,7 +130,7 @@ async def test_peak_benchmark_searches_for_the_highest_rate_and_prints_each_rate
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     options = tiny(cluster, lowest=100.0, highest=150.0, p99_ms=60_000.0, workers=1)
-    figures, observed = await scenarios.peak(tmp_path, options, show)
+    figures, observed = await peak(tmp_path, options, show)
     assert clean(figures)
     assert set(NAMED) <= set(figures)
     tried = figures["probes"]
@@ -185,7 +184,7 @@ async def test_benchmark_counts_rejections_by_a_full_cluster_and_loses_no_job(
     async with full as cluster:
         options = tiny(cluster, mode="preloaded", workers=1)
         figures, _ = await scenarios.fire_lag(tmp_path, options, show)
-    assert failures(figures) == []
+    assert violations(figures) == []
     account = figures["account"]
     assert (account["acknowledged"], account["accepted"], figures["lost"]) == (50, 50, 0)
     assert figures["refused"] == 250
@@ -219,11 +218,11 @@ async def test_scale_benchmark_measures_pending_executions_snapshots_and_restart
 async def test_benchmarks_reject_options_that_they_cannot_measure(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    with pytest.raises(RunFailed, match="external cluster"):
+    with pytest.raises(WorkloadFailed, match="external cluster"):
         await scale(tmp_path, tiny(cluster), show)
-    with pytest.raises(RunFailed, match="cannot kill nodes"):
+    with pytest.raises(WorkloadFailed, match="cannot kill nodes"):
         await scenarios.fire_lag(tmp_path, tiny(cluster, kill_leader_every_s=1.0), show)
-    with pytest.raises(RunFailed, match="requires --kill-leader-every"):
+    with pytest.raises(WorkloadFailed, match="requires --kill-leader-every"):
         await scenarios.failover(tmp_path, tiny(cluster), show)
 
 

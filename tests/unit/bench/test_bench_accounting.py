@@ -5,13 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from timeball.bench.load.accounting import Account, merge, out_of_order
+from timeball.bench.load.accounting import Account, Merged, out_of_order
 from timeball.bench.load.plan import Plan, read_payload, write_payload
 from timeball.bench.load.records import (
     ACKNOWLEDGED,
     NEVER,
     REFUSED,
-    Log,
     SubmitterRecord,
     WorkerRecord,
 )
@@ -23,7 +22,6 @@ TOTAL = 6
 def make_plan(**changes: object) -> Plan:
     fields = {
         "urls": ["http://127.0.0.1:1"],
-        "directory": "",
         "name": "run",
         "queue": "bench",
         "total": TOTAL,
@@ -37,16 +35,9 @@ def make_plan(**changes: object) -> Plan:
 
 
 def submitted(outcomes: list[int]) -> SubmitterRecord:
-    return SubmitterRecord(
-        outcomes=bytes(outcomes),
-        lateness_us=b"",
-        latency_us=b"",
-        sent_after_due=0,
-        began_ns=0,
-        ended_ns=0,
-        repeats=0,
-        internal_errors=0,
-    )
+    record = SubmitterRecord(len(outcomes))
+    record.outcomes[:] = outcomes
+    return record
 
 
 class Delivery(msgspec.Struct):
@@ -61,7 +52,7 @@ class Worker:
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
-        self.log = Log()
+        self.log = WorkerRecord()
 
     def take(
         self,
@@ -73,7 +64,7 @@ class Worker:
         attempt: int = 1,
         told_due_ms: int = 0,
     ) -> None:
-        planned_ms = self.plan.due_ms(START_MS, number)
+        planned_ms = self.plan.dues_ms(START_MS, [number])[0]
         now_ns = (planned_ms * 1000 + lag_us) * 1000
         delivery = Delivery(str(job or 100 + number), token, attempt, told_due_ms or planned_ms)
         self.log.arrived(now_ns, 1)
@@ -82,14 +73,11 @@ class Worker:
     def complete(self, number: int, verdict: str = "accepted") -> None:
         self.log.reported([number], {} if verdict == "accepted" else {0: verdict})
 
-    def record(self) -> WorkerRecord:
-        return self.log.record(claims=0, reports=0, repeats=0, internal_errors=0)
-
 
 def account(workers: list[Worker], outcomes: list[int] | None = None) -> Account:
-    records = [worker.record() for worker in workers]
+    records = [worker.log for worker in workers]
     submitters = [submitted(outcomes or [ACKNOWLEDGED] * TOTAL)]
-    return merge(workers[0].plan, START_MS, records, submitters).account
+    return Merged(workers[0].plan, START_MS, records, submitters).account
 
 
 def perfect_run() -> list[Worker]:
@@ -102,7 +90,7 @@ def perfect_run() -> list[Worker]:
 
 def test_accounting_finds_no_violation_in_a_perfect_run() -> None:
     found = account(perfect_run())
-    assert found.failures == []
+    assert (found.early, found.lost, found.double_accepted, found.duplicates) == (0, 0, 0, 0)
     assert (found.acknowledged, found.delivered, found.accepted) == (TOTAL, TOTAL, TOTAL)
     assert found.redelivered == found.later_attempts == found.unanswered == found.refused == 0
 
@@ -117,7 +105,6 @@ def test_acknowledged_execution_that_is_never_completed_counts_as_lost() -> None
     found = account(workers)
     assert found.lost == 1
     assert found.stale_refused == 1
-    assert found.failures == ["1 executions lost"]
 
 
 def test_rejected_or_unanswered_create_does_not_count_as_lost() -> None:
@@ -162,7 +149,7 @@ def test_delivery_a_microsecond_before_the_planned_time_counts_as_early() -> Non
     assert account([worker]).early == 0
     worker.take(1, token=2, lag_us=-1, told_due_ms=START_MS)
     assert account([worker]).early == 1
-    merged = merge(worker.plan, START_MS, [worker.record()], [submitted([1] * TOTAL)])
+    merged = Merged(worker.plan, START_MS, [worker.log], [submitted([1] * TOTAL)])
     assert merged.lags_us[1] == 0
 
 
@@ -176,8 +163,8 @@ def test_delivery_before_the_due_time_reported_by_the_cluster_counts_as_early() 
 def test_fire_lag_is_measured_on_the_first_delivery() -> None:
     first, second = perfect_run()
     second.take(0, token=5_000, lag_us=90_000, attempt=2)
-    records = [second.record(), first.record()]
-    merged = merge(first.plan, START_MS, records, [submitted([1] * TOTAL)])
+    records = [second.log, first.log]
+    merged = Merged(first.plan, START_MS, records, [submitted([1] * TOTAL)])
     assert merged.lags_us[0] == 500
     assert merged.tokens[0] == 1_000
 
@@ -186,10 +173,10 @@ def test_undelivered_execution_has_no_lag_and_no_arrival_time() -> None:
     plan = make_plan()
     worker = Worker(plan)
     worker.take(3, token=1, lag_us=700)
-    merged = merge(plan, START_MS, [worker.record()], [submitted([1] * TOTAL)])
+    merged = Merged(plan, START_MS, [worker.log], [submitted([1] * TOTAL)])
     assert list(merged.lags_us) == [NEVER, NEVER, NEVER, 700, NEVER, NEVER]
-    assert list(merged.arrivals.at_us) == [(START_MS + 3) * 1000 + 700]
-    assert list(merged.arrivals.counts) == [1]
+    assert list(merged.arrivals_us) == [(START_MS + 3) * 1000 + 700]
+    assert merged.account.delivered == 1
 
 
 def test_arrivals_are_counted_once_and_in_time_order_across_workers() -> None:
@@ -197,15 +184,15 @@ def test_arrivals_are_counted_once_and_in_time_order_across_workers() -> None:
     first.take(2, token=9_000, lag_us=5_000, attempt=2)
     second.log.arrived((START_MS + 9) * 1_000_000, 2)
     second.log.delivered([0, 1], [Delivery(str(100 + n), 1, 2, 0) for n in (0, 1)])
-    records = [first.record(), second.record()]
-    merged = merge(first.plan, START_MS, records, [submitted([1] * TOTAL)])
+    records = [first.log, second.log]
+    merged = Merged(first.plan, START_MS, records, [submitted([1] * TOTAL)])
     at_us = [(START_MS + n) * 1000 + 500 for n in range(TOTAL)]
-    assert list(merged.arrivals.at_us) == at_us
-    assert merged.arrivals.count == TOTAL
+    assert list(merged.arrivals_us) == at_us
+    assert merged.account.delivered == TOTAL
     assert merged.account.redelivered == 3
     begin_ms = START_MS
-    assert merged.arrivals.between(begin_ms + 1, begin_ms + 3) == 2
-    assert merged.arrivals.between(begin_ms, begin_ms + 60_000) == TOTAL
+    assert merged.arrived_between(begin_ms + 1, begin_ms + 3) == 2
+    assert merged.arrived_between(begin_ms, begin_ms + 60_000) == TOTAL
 
 
 def test_batched_results_are_recorded_like_single_ones() -> None:
@@ -227,13 +214,13 @@ def test_batched_results_are_recorded_like_single_ones() -> None:
     assert account([single]) == account([batched])
     assert (account([batched]).accepted, account([batched]).lost) == (4, 2)
     assert batched.log.settled == single.log.settled == 4
-    assert batched.record().verdicts == single.record().verdicts
+    assert batched.log.verdicts == single.log.verdicts
 
 
 def test_outcomes_of_several_submitters_are_merged() -> None:
     worker = perfect_run()[0]
     submitters = [submitted([1, 0, 0, 2, 0, 0]), submitted([0, 1, 1, 0, 2, 0])]
-    found = merge(worker.plan, START_MS, [worker.record()], submitters).account
+    found = Merged(worker.plan, START_MS, [worker.log], submitters).account
     assert (found.acknowledged, found.refused, found.unanswered) == (3, 2, 1)
 
 
@@ -243,16 +230,16 @@ def test_lease_that_overtakes_an_older_job_counts_as_out_of_order() -> None:
         worker = Worker(plan)
         for number, token in enumerate(tokens):
             worker.take(number, token=token)
-        merged = merge(plan, START_MS, [worker.record()], [submitted([1] * TOTAL)])
+        merged = Merged(plan, START_MS, [worker.log], [submitted([1] * TOTAL)])
         assert out_of_order(merged) == expected
 
 
 def test_due_times_are_computed_from_the_load_plan_alone() -> None:
     plan = make_plan(rate=4.0)
-    assert [plan.due_ms(START_MS, n) - START_MS for n in range(5)] == [0, 250, 500, 750, 1_000]
+    assert plan.dues_ms(0, range(5)) == [0, 250, 500, 750, 1_000]
     assert [list(plan.numbers(batch)) for batch in range(plan.batches)] == [[0, 1, 2, 3], [4, 5]]
     at_once = make_plan(rate=0.0)
-    assert {at_once.due_ms(START_MS, n) for n in range(5)} == {START_MS}
+    assert set(at_once.dues_ms(START_MS, range(5))) == {START_MS}
 
 
 def test_bench_payload_carries_its_sequence_number_in_64_bytes() -> None:

@@ -18,9 +18,15 @@ from timeball.bench.harness.probes import (
     read_usage,
 )
 from timeball.bench.load.driver import Kill
-from timeball.bench.load.percentiles import DIGITS, MAX_US, Lags
-from timeball.bench.load.render import failures
-from timeball.bench.load.results import failover_figures, snapshot_figures, stall_figures
+from timeball.bench.load.results import (
+    DIGITS,
+    MAX_US,
+    Lags,
+    failover_figures,
+    snapshot_figures,
+    stall_figures,
+    violations,
+)
 from timeball.bench.load.wheel_benchmark import compare_wheels
 
 
@@ -164,9 +170,9 @@ def test_failover_gap_is_the_longest_delivery_pause_around_a_kill() -> None:
 
 def test_early_lost_or_duplicated_executions_fail_a_benchmark() -> None:
     clean = {"early": 0, "lost": 0, "double_accepted": 0, "duplicates": 0, "redelivered": 3}
-    assert failures(clean) == []
+    assert violations(clean) == []
     for name in ("early", "lost", "double_accepted", "duplicates"):
-        assert failures({**clean, name: 1}) == [f"{name} = 1"]
+        assert violations({**clean, name: 1}) == [name]
 
 
 def test_exited_process_reports_no_resource_usage() -> None:
@@ -174,7 +180,7 @@ def test_exited_process_reports_no_resource_usage() -> None:
 
 
 def test_wheel_heap_and_list_fire_the_same_timers_in_the_same_order() -> None:
-    figures = compare_wheels([1_000, 3_000], lambda _text, _share: None)
+    figures = compare_wheels([1_000, 3_000], lambda *_: None)
     assert figures["agree"] is True
     assert set(figures["ns_per_operation"]["3000"]) == {"wheel", "heapq", "sorted_list"}
 

@@ -18,7 +18,7 @@ from timeball.bench.load.generators.control import until_broken
 from timeball.bench.load.generators.submitter import Jobs, Submitter
 from timeball.bench.load.generators.worker import LoadWorker
 from timeball.bench.load.plan import Plan, read_payload, write_payload
-from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, numbers
+from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN
 from timeball.client import InvalidRequest
 from timeball.client.messages import (
     At,
@@ -84,7 +84,6 @@ class Later:
 def make_plan(**changes: object) -> Plan:
     fields: dict[str, object] = {
         "urls": ["http://127.0.0.1:1"],
-        "directory": "",
         "name": "run",
         "queue": "bench",
         "total": 6,
@@ -150,13 +149,13 @@ async def test_rejected_jobs_are_counted_and_not_resent() -> None:
     assert len(line.requests) == 3
     requests = [decode(body, type=NewJobs).request_id for _, body, _ in line.requests]
     assert len(set(requests)) == 3
-    outcomes = submitter.record(0, 0).outcomes
+    outcomes = submitter.record.outcomes
     assert list(outcomes) == [
         *(ACKNOWLEDGED, REFUSED, REFUSED),
         *(REFUSED, ACKNOWLEDGED, ACKNOWLEDGED),
     ]
     assert submitter.acknowledged == 3
-    assert submitter.record(0, 0).sent_after_due == 6  # all were due long ago
+    assert submitter.record.sent_after_due == 6  # all were due long ago
 
 
 @pytest.mark.parametrize(
@@ -174,7 +173,7 @@ async def test_raw_submitter_sends_the_request_id_of_a_single_job_in_a_header(
         b"Timeball-Request-Id: run-s0-0\r\n",
         b"Timeball-Request-Id: run-s0-1\r\n",
     ]
-    assert list(submitter.record(0, 0).outcomes) == [outcome] * 2
+    assert list(submitter.record.outcomes) == [outcome] * 2
 
 
 async def test_submitter_sends_batches_without_waiting_for_earlier_responses() -> None:
@@ -193,7 +192,7 @@ async def test_submitter_sends_batches_without_waiting_for_earlier_responses() -
     assert not sending.done()
     lines[1].answer(200, created(["created", "created"]))
     await sending
-    assert submitter.record(0, 0).outcomes.count(UNKNOWN) == 4
+    assert submitter.record.outcomes.count(UNKNOWN) == 4
 
 
 async def test_preloaded_jobs_are_resent_when_the_node_is_overloaded() -> None:
@@ -211,7 +210,7 @@ async def test_preloaded_jobs_are_resent_when_the_node_is_overloaded() -> None:
     full = FakeLine(lambda _path, _body: (429, OVERLOADED))
     submitter = Submitter(make_plan(mode="preloaded", total=2), 0, START_MS, [full], later)
     await submitter.submit_all()
-    assert list(submitter.record(0, 0).outcomes) == [REFUSED] * 2
+    assert list(submitter.record.outcomes) == [REFUSED] * 2
 
 
 # --- the worker ----------------------------------------------------------------------------
@@ -310,11 +309,11 @@ def test_completions_are_batched_and_recorded_when_acknowledged() -> None:
     assert bench.reports == [[1_000, 1_001, 1_002]]
     assert bench.worker.log.settled == 0
     bench.accept(bench.reporters[1], "accepted", "stale", "accepted")
-    record = bench.worker.log.record(claims=0, reports=0, repeats=0, internal_errors=0)
-    assert list(numbers(record.accepted, "I")) == [0, 2]
-    assert list(numbers(record.numbers, "I")) == [0, 1, 2]
-    assert list(numbers(record.sizes, "I")) == [2, 1]
-    assert list(numbers(record.jobs, "Q")) == [100, 101, 102]
+    record = bench.worker.log
+    assert list(record.accepted) == [0, 2]
+    assert list(record.numbers) == [0, 1, 2]
+    assert list(record.sizes) == [2, 1]
+    assert list(record.jobs) == [100, 101, 102]
     assert record.verdicts == {"accepted": 2, "stale": 1}
 
 
@@ -342,7 +341,7 @@ def test_completions_rejected_for_overload_are_retried_unchanged() -> None:
     assert bench.reports == [[1_000, 1_001]] * 2
     bench.accept(bench.reporters[0], "accepted", "accepted")
     assert bench.worker.log.settled == 2
-    assert bench.worker.reports == 2
+    assert bench.worker.log.reports == 2
 
 
 async def test_raw_worker_finishes_once_every_delivery_is_reported() -> None:
@@ -366,8 +365,8 @@ async def test_interrupted_raw_worker_has_recorded_every_delivery() -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0):
             await bench.worker.finish()
-    record = bench.worker.log.record(claims=0, reports=0, repeats=0, internal_errors=0)
-    assert list(numbers(record.numbers, "I")) == [0, 1]
+    record = bench.worker.log
+    assert list(record.numbers) == [0, 1]
 
 
 async def test_raw_worker_waits_for_outstanding_responses_before_finishing() -> None:

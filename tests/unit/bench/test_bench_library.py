@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from timeball.bench.cli import bench
-from timeball.bench.load.accounting import merge
+from timeball.bench.load.accounting import Merged
 from timeball.bench.load.generators import library_worker
 from timeball.bench.load.plan import Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED
@@ -40,12 +40,11 @@ async def test_library_worker_accounting_detects_early_lost_and_double_accepted_
         await client.complete([Success("id", token) for token in range(len(calls))])
 
     plan = Plan(
-        urls=[], directory="", name="run", queue="bench", total=5, rate=0.0, mode="preloaded",
+        urls=[], name="run", queue="bench", total=5, rate=0.0, mode="preloaded",
         jobs_per_post=5, workers=1, executions_per_claim=1,
     )  # fmt: skip
-    record = client.log.record(claims=0, reports=1, repeats=None, internal_errors=None)
     submitter = SimpleNamespace(outcomes=bytes([ACKNOWLEDGED]) * 5)
-    account = merge(plan, now_ms, [record], [submitter]).account
+    account = Merged(plan, now_ms, [client.log], [submitter]).account
     assert (account.early, account.lost, account.double_accepted, account.accepted) == (1, 1, 1, 4)
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from timeball.bench.growth import commands
 from timeball.bench.growth.trial import Run
-from timeball.bench.ratios import Ratio, report_and_exit
+from timeball.bench.ratios import Ratio, report_ratios
 
 SMALL = Run(10, 1.0, 1.0, 5.0, 0, 20, 0, "", due_together=True)
 
@@ -38,5 +38,5 @@ def test_growth_benchmark_fails_for_each_violation(monkeypatch, large, violation
 def test_ratio_benchmark_fails_if_the_median_ratio_exceeds_the_limit(median_ms, code, capsys):
     ratio = Ratio("chain", [1.0, median_ms, 99.0], [10.0] * 3, limit=1.5)
     with pytest.raises(SystemExit) as exited:
-        report_and_exit([ratio], as_json=False)
+        report_ratios([ratio], as_json=False)
     assert (exited.value.code, capsys.readouterr().out.count("FAILED")) == (code, code)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans
-from timeball.bench.chaos.checkers import RULES, check_nodes
+from timeball.bench.chaos.checkers import RULES
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.verify.history import (
     AnyEvent,
@@ -98,13 +98,13 @@ def story() -> Story:
 
 
 def broken(story: Story) -> set[str]:
-    findings = check_nodes(story.run())
+    findings = RULES.check(story.run())
     return {rule for rule, finding in findings.items() if finding.violations}
 
 
 def test_good_chaos_run_passes_and_every_checker_examines_something(story: Story) -> None:
     assert broken(story) == set()
-    findings = check_nodes(story.run())
+    findings = RULES.check(story.run())
     assert findings.keys() == RULES.keys()
     assert all(finding.examined for finding in findings.values())
 
@@ -212,7 +212,7 @@ def audited(first: list[FoundExecution], second: list[FoundExecution]) -> set[st
     expected.items = {"step": ("workflows", "succeeded"), "rolled back": ("outbox", None)}
     compare_scans({"a": first, "b": second}, expected)
     check_outcomes(first, [], 0, expected)
-    return {rule for rule, finding in expected.findings().items() if finding.violations}
+    return {rule for rule, finding in expected.findings.items() if finding.violations}
 
 
 @pytest.mark.parametrize(

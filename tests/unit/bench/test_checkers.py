@@ -8,7 +8,7 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from timeball.bench.verify.checkers import CHECKERS, check
+from timeball.bench.verify.checkers import RULES, check
 from timeball.bench.verify.history import (
     AnyEvent,
     CancelAcknowledged,
@@ -271,7 +271,7 @@ def test_good_history_passes_and_every_checker_examines_something(story: Story) 
     findings = check(story.run())
     assert [v for finding in findings.values() for v in finding.violations] == []
     assert all(finding.examined for finding in findings.values())
-    assert set(findings) == set(CHECKERS)
+    assert set(findings) == set(RULES)
 
 
 def test_violation_names_its_rule_subject_and_evidence(story: Story) -> None:

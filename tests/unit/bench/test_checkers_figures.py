@@ -13,7 +13,7 @@ from rich.console import Console
 from timeball.bench.demo.expectations import Expectation, judge
 from timeball.bench.demo.report import GUARANTEES, render
 from timeball.bench.demo.run import Outcome
-from timeball.bench.verify.checkers import CHECKERS, Finding, Violation, check
+from timeball.bench.verify.checkers import RULES, Finding, Violation, check
 from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
@@ -157,7 +157,7 @@ def outcome(**changes: Any) -> Outcome:
     run = run_of()
     figures = msgspec.structs.replace(measure(run), executions=900, failover_gap_ms=700.0)
     good = Outcome(
-        findings={rule: Finding(rule, 3, []) for rule in CHECKERS},
+        findings={rule: Finding(rule, 3, []) for rule in RULES},
         planned=[Expectation("worker_killed", "Worker killed", True, "seen")],
         figures=figures,
         run=run,
@@ -168,7 +168,7 @@ def outcome(**changes: Any) -> Outcome:
 
 def test_successful_demo_reports_ok_and_zero_violations() -> None:
     assert outcome().failures == []
-    report = json.loads(outcome().as_json())
+    report = msgspec.to_builtins(outcome().report())
     zeros = ("lost", "early", "double_accepted", "missed_occurrences", "duplicate_occurrences")
     assert [report[name] for name in zeros] == [0] * 5
     assert report["ok"] is True
@@ -177,13 +177,13 @@ def test_successful_demo_reports_ok_and_zero_violations() -> None:
     assert set(report["fire_lag_ms"]) == {"p50", "p99", "max", "count"}
 
 
-@pytest.mark.parametrize("rule", list(CHECKERS))
+@pytest.mark.parametrize("rule", list(RULES))
 def test_demo_fails_if_a_checker_finds_a_violation_or_examines_nothing(rule: str) -> None:
     good = outcome().findings
     broken = {**good, rule: Finding(rule, 3, [Violation(rule, "1-1", "why")])}
     failed = outcome(findings=broken)
     assert failed.failures == [f"{rule}: 1-1: why"]
-    assert json.loads(failed.as_json())[rule] == 1
+    assert failed.report()[rule] == 1
     (reason,) = outcome(findings={**good, rule: Finding(rule, 0, [])}).failures
     assert "examined nothing" in reason
 

@@ -8,10 +8,8 @@ from typing import Any, Literal
 import msgspec
 import pytest
 
-from timeball.bench.timetables.checkers import RULES
-from timeball.bench.timetables.lags import lags_ms
+from timeball.bench.timetables.checkers import RULES, judge, lags_ms
 from timeball.bench.timetables.reference import timetables
-from timeball.bench.timetables.trial import TimetablesTrial
 from timeball.bench.verify.history import (
     AnyEvent,
     Delivered,
@@ -217,17 +215,14 @@ class Story:
         return Run(events, final)
 
 
-TRIAL = TimetablesTrial(1, 60, {}, 15, 20)
-
-
 def broken(story: Story) -> set[str]:
     """Return the violated rules, except token order, which these histories do not keep."""
-    findings = TRIAL.judge(story.run())
+    findings = judge(story.run())
     return {rule for rule, finding in findings.items() if finding.violations} - {"tokens"}
 
 
 def evidence(story: Story, rule: str) -> str:
-    return "\n".join(v.detail for v in RULES[rule](story.run()).violations)
+    return "\n".join(v.detail for v in RULES.check(story.run(), rule)[rule].violations)
 
 
 @pytest.fixture
@@ -237,7 +232,7 @@ def story() -> Story:
 
 def test_good_timetable_run_passes_and_every_nominal_time_is_examined(story: Story) -> None:
     assert broken(story) == set()
-    findings = TRIAL.judge(story.run())
+    findings = judge(story.run())
     assert [findings[rule].examined for rule in RULES] == [65 + 65 + 1] * 3
 
 
