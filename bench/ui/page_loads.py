@@ -136,13 +136,14 @@ def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
 
 async def compare_page_loads(directory: Path, size: int, rounds: int, show: Show) -> dict[str, Any]:
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
+    limits = {"max_pending": 2 * (size + len(QUEUES) * MAX_BATCH)}
     async with AsyncExitStack() as stack:
         page = await (await stack.enter_async_context(chromium())).new_page()
         await page.add_init_script(_STOPWATCH)
         addresses = []
         for name, each in (("small", SMALL), ("large", size)):
             show(f"Filling a cluster with {each:,} pending and {each:,} finished executions")
-            cluster = LocalCluster.in_directory(directory / name, limits={"max_pending": 2 * size})
+            cluster = LocalCluster.in_directory(directory / name, limits=limits)
             await stack.enter_async_context(cluster)
             url = cluster.url(await cluster.leader())
             async with Client(url, timeout_ms=120_000) as client:
