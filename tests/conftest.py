@@ -60,7 +60,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     `--timeout` also applies to tests that have a timeout of their own.
     """
     timeout_s, wanted = config.getoption("timeout", None), config.getoption("phase", None)
-    kept = []
+    kept, others = [], []
     for item in items:
         if timeout_s:
             item.add_marker(pytest.mark.timeout(timeout_s), append=False)
@@ -69,8 +69,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_real = phase in phases.WITH_REAL_PROCESSES
         if is_real or name.startswith(SLOW) or item.get_closest_marker("compiles"):
             item.add_marker("slow")
-        if wanted in (None, phase):
-            kept.append(item)
+        (kept if wanted in (None, phase) else others).append(item)
+    config.hook.pytest_deselected(items=others)
     items[:] = kept
 
 
