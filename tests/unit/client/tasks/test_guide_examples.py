@@ -87,6 +87,7 @@ def test_schedules_of_the_guide_fire(load, timeball_sync_cluster, capsys):
 def test_only_the_advanced_guide_teaches_the_client_and_the_worker():
     names = [*PRINTED, "workers", "schedules", "testing-your-jobs", "hooks", "outbox", "django"]
     pages = [
+        ROOT / "README.md",
         ROOT / "docs/tutorial.md",
         *(ROOT / f"docs/guides/{name}.md" for name in names),
         *ROOT.glob("docs/guides/coming-from-*.md"),
