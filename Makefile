@@ -251,11 +251,11 @@ core-0:
 core-1: $(COMPILED_STAMP)
 
 # The old build goes first, so that a failed build leaves nothing stale. A source beside a
-# compiled module counts too: it may have lost its marker.
+# compiled module counts too: it may have lost its marker. `types` may be using the default cache.
 $(BUILT_STAMP): $(TOOLS) setup.py $(wildcard $(addsuffix *.py,$(sort $(dir $(COMPILED_SOURCES))))) | build/types/timeball
 	@$(REMOVE_COMPILED)
 	@rm -rf build/core
-	TIMEBALL_COMPILE=1 MYPY_CACHE_DIR=/dev/null $(BIN)/python setup.py --quiet build_ext --build-lib build/core
+	TIMEBALL_COMPILE=1 MYPY_CACHE_DIR=build/mypyc-cache $(BIN)/python setup.py --quiet build_ext --build-lib build/core
 	@touch $@
 
 # A step of its own, so that the interpreted core can be checked during the build.
