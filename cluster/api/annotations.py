@@ -13,10 +13,10 @@ from timeball.client.errors import TimeballError
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.views.durable import warnings_of
+from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.durable import MAX_WARNING_CHARS, WARNINGS_KEPT, Annotation
 from timeball.cluster.state.schema.operations import Annotate
-from timeball.cluster.wire.ids import decode_execution_id
 
 _OPERATION_BYTES: Final = 128 * 1024
 """An operation ends with the item that makes it this large."""
@@ -47,25 +47,16 @@ def _annotation(call: Call, execution_id: str, report: Any) -> Annotation | None
             progress = pack_value(report.progress, "progress", "", messages.MAX_PROGRESS_BYTES)
         except TimeballError as error:
             warnings.append(f"the last progress was not stored: {error.detail}")
-    identity = _identity(call, execution_id) if progress or warnings else None
-    if identity is None:
+    job, nominal_ms = call.identity(execution_id)
+    if job == NO_JOB or not (progress or warnings):
         return None
     texts = tuple(text[:MAX_WARNING_CHARS] for text in warnings[-WARNINGS_KEPT:])
-    return Annotation(*identity, report.token, progress, texts)
+    return Annotation(job, nominal_ms, report.token, progress, texts)
 
 
 def other_warnings(call: Call, execution_id: str, sent: tuple[str, ...]) -> tuple[str, ...]:
     """Return the warnings of a reported execution, apart from those that its worker has sent."""
-    identity = _identity(call, execution_id)
-    execution = None if identity is None else call.services.state.execution(*identity)
+    execution = call.services.state.execution(*call.identity(execution_id))
     if execution is None:
         return ()
     return tuple(text for text in warnings_of(execution) if text not in sent)
-
-
-def _identity(call: Call, execution_id: str) -> tuple[int, int] | None:
-    try:
-        job, nominal_ms = decode_execution_id(execution_id)
-    except ValueError:
-        return None
-    return call.accessible_id(job), nominal_ms

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final, cast
 
@@ -36,7 +37,16 @@ from timeball.cluster.api.encoding.codec import (
 from timeball.cluster.api.encoding.payloads import StoredValue
 from timeball.cluster.api.encoding.responses import ResponseEncoder
 from timeball.cluster.api.forwarding.forwarder import Forwarder
-from timeball.cluster.api.handler import APPLIED_INDEX, HOPS, REQUEST_RULES, Deferred, HandlerResult
+from timeball.cluster.api.handler import (
+    APPLIED_INDEX,
+    HOPS,
+    REQUEST_RULES,
+    Answer,
+    Deferred,
+    HandlerResult,
+    as_result,
+    respond,
+)
 from timeball.cluster.api.origins import OriginPolicy, grant, preflight_response
 from timeball.cluster.api.problems import ELECTION_MS, RETRY_MS, as_timeball_error, problem_response
 from timeball.cluster.api.router import Route, Router
@@ -68,23 +78,16 @@ class _MustWait(Exception):
     """Discards a large response to a read that has to wait for its turn."""
 
 
+@dataclass(frozen=True, kw_only=True, eq=False)
 class GroupAccess:
     """One Raft group, as the pipeline sees it."""
 
-    def __init__(
-        self,
-        *,
-        serving: Callable[[], bool],
-        has_space: Callable[[], bool],
-        applied_index: Callable[[], int],
-        forwarder: Forwarder,
-    ) -> None:
-        self.serving: Final = serving
-        """Whether this node is the group's active leader."""
-        self.has_space: Final = has_space
-        """Whether this node has enough free disk space to lead."""
-        self.applied_index: Final = applied_index
-        self.forwarder: Final = forwarder
+    serving: Callable[[], bool]
+    """Whether this node is the group's active leader."""
+    has_space: Callable[[], bool]
+    """Whether this node has enough free disk space to lead."""
+    applied_index: Callable[[], int]
+    forwarder: Forwarder
 
     def position(self) -> str:
         """Return the value of the applied-index header.
@@ -252,7 +255,7 @@ class RequestTask(PendingResponse, Watcher):
     def begin(self) -> None:
         """Run until the request has to wait or has its response."""
         application, request = self._application, self.request
-        begun: Deferred | Awaitable[HandlerResult | Response] | None = None
+        begun: Deferred | Awaitable[Answer] | None = None
         checking: Awaitable[None] | None = None
         try:
             self._origin = application.check_origin(request)
@@ -448,15 +451,15 @@ class RequestTask(PendingResponse, Watcher):
 
     # --- coroutine handlers and forwarding ---------------------------------------------------
 
-    def _run(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
+    def _run(self, handler: Awaitable[Answer] | None) -> None:
         self._running = EagerTask(self._respond(handler), self._ran)
         self._running.start()
 
-    async def _respond(self, handler: Awaitable[HandlerResult | Response] | None) -> None:
+    async def _respond(self, handler: Awaitable[Answer] | None) -> None:
         group = self._application.group
         if handler is not None:
             try:
-                result = await handler
+                result = as_result(await handler)
                 if self._watched_for is not None and (denied := self._lost_access()) is not None:
                     if isinstance(result, Response):
                         _drop(result)
@@ -488,9 +491,7 @@ class RequestTask(PendingResponse, Watcher):
         except Unavailable:
             if not route.prefers_leader:
                 raise
-        handler = route.handler(self.request)
-        assert not isinstance(handler, Deferred), "this route must be a read"
-        result = await handler
+        result = await respond(route.handler, self.request)
         if isinstance(result, HandlerResult):
             rendered = self._render(result, group.position())
             return rendered if isinstance(rendered, Response) else await rendered

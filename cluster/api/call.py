@@ -7,22 +7,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
-from timeball.cluster.api.auth.permissions import Principal
+from timeball.cluster.api.auth.permissions import Permission, Principal
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors import no_such_job
-from timeball.cluster.api.handler import Deferred, HandlerResult
+from timeball.cluster.api.handler import Answer, Deferred
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.http.buffers import ByteSemaphore
-from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
-from timeball.cluster.wire.query import parse_query
+from timeball.cluster.wire.query import QueryString, parse_query
 
-_NO_QUERY: Final[dict[str, str]] = {}
+_NO_QUERY: Final = QueryString()
 DECODED_BODY_BYTES: Final = 1024 * 1024
 """The bodies that one endpoint handles at a time. Decoded, they may be 25 times as large."""
 _SMALL_BODY_BYTES: Final = 4_096
@@ -37,7 +37,7 @@ class Call(ScopedCall):
         self,
         services: Services,
         request: Request,
-        query: dict[str, str],
+        query: QueryString,
         decoder: BodyDecoder | None,
         action: str = "",
     ) -> None:
@@ -56,6 +56,15 @@ class Call(ScopedCall):
     def key_name(self) -> str:
         """The name of the caller's API key; empty if the cluster requires none."""
         return "" if self.principal is None else self.principal.name
+
+    def may(self, permission: Permission) -> bool:
+        """Return whether the caller has a permission beyond the one that its endpoint requires."""
+        return self.principal is None or self.principal.has(permission)
+
+    def require(self, permission: Permission) -> None:
+        """Raise PermissionDenied unless the caller has a permission."""
+        if self.principal is not None:
+            self.principal.require(permission)
 
     def body(self) -> Any:
         """Decode the body as the declared type. Raises InvalidRequest or TooLarge.
@@ -107,7 +116,7 @@ class Call(ScopedCall):
         return sorted([name for name in visible if name > after])[:limit]
 
 
-EndpointHandler = Callable[[Call], Deferred | Awaitable[HandlerResult | Response]]
+EndpointHandler = Callable[[Call], Deferred | Awaitable[Answer]]
 
 
 class BoundHandler:
@@ -141,7 +150,7 @@ class BoundHandler:
         self._action: Final = action
         self._decoder: Final = decoder
 
-    def handle(self, request: Request) -> Deferred | Awaitable[HandlerResult | Response]:
+    def handle(self, request: Request) -> Deferred | Awaitable[Answer]:
         """Call the handler. Raises InvalidRequest for an undeclared query parameter."""
         query = _NO_QUERY
         if request.query and self._query_names is not None:
@@ -155,9 +164,7 @@ class BoundHandler:
             return self._when_room(begun, self._bodies, size)
         return self._in_turn(begun) if self._paged or call.is_large else begun
 
-    async def _when_room(
-        self, coroutine: Any, bodies: ByteSemaphore, size: int
-    ) -> HandlerResult | Response:
+    async def _when_room(self, coroutine: Any, bodies: ByteSemaphore, size: int) -> Answer:
         """Run a handler that keeps its decoded body while it waits."""
         try:
             await bodies.acquire(size)
@@ -165,19 +172,19 @@ class BoundHandler:
             coroutine.close()
             raise
         try:
-            result: HandlerResult | Response = await (
+            result: Answer = await (
                 self._in_turn(coroutine) if size > LARGE_BODY_BYTES else coroutine
             )
             return result
         finally:
             bodies.release(size)
 
-    async def _in_turn(self, coroutine: Any) -> HandlerResult | Response:
+    async def _in_turn(self, coroutine: Any) -> Answer:
         """Run a handler that may take milliseconds, but not many such in one loop iteration."""
         try:
             await self._services.time_slice.wait_for_turn()
         except BaseException:
             coroutine.close()
             raise
-        result: HandlerResult | Response = await coroutine
+        result: Answer = await coroutine
         return result

@@ -6,13 +6,13 @@ from typing import get_args
 
 from timeball.client.errors import InvalidRequest, NotFound, Unavailable
 from timeball.client.messages import MAX_INDEX, Consistency
-from timeball.cluster.api.handler import Deferred, Handler, HandlerResult
+from timeball.cluster.api.handler import Handler, HandlerResult, respond
 from timeball.cluster.api.problems import ELECTION_MS
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.query import QueryString
 
 
 class CatchUp(Observer):
@@ -48,13 +48,13 @@ class CatchUp(Observer):
         self._index = replica.applied_index
 
 
-async def wait_until_fresh(query: dict[str, str], replica: Replica) -> None:
+async def wait_until_fresh(query: QueryString, replica: Replica) -> None:
     """Wait until this node's state is as fresh as the query requires.
 
     The caller must read the state before its next await. Raises InvalidRequest before any
     waiting, and whatever `Replica.read` raises.
     """
-    strong = parse_choice(query, "consistency", get_args(Consistency)) == "strong"
+    strong = query.choice("consistency", get_args(Consistency)) == "strong"
     min_index = parse_min_index(query)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)
@@ -68,24 +68,19 @@ def confirming_not_found(handler: Handler, replica: Replica) -> Handler:
     their object pay nothing.
     """
 
-    async def attempt(request: Request) -> HandlerResult | Response:
-        response = handler(request)
-        assert not isinstance(response, Deferred), "reads are coroutines"
-        return await response
-
     async def handle(request: Request) -> HandlerResult | Response:
         try:
-            return await attempt(request)
+            return await respond(handler, request)
         except NotFound:
             if "consistency=strong" in request.query.split("&"):
                 raise
         await replica.read(0, strong=True)
-        return await attempt(request)
+        return await respond(handler, request)
 
     return handle
 
 
-def parse_min_index(query: dict[str, str]) -> int:
+def parse_min_index(query: QueryString) -> int:
     """Parse the log index that must be applied; 0 if the query has none."""
     text = query.get("min_index")
     if text is None:

@@ -17,7 +17,7 @@ from timeball.cluster.api.writes import Write
 from timeball.cluster.history.children import handled_among
 from timeball.cluster.history.dead_pages import dead_page, some_left_memory
 from timeball.cluster.history.letter_records import add_warning, children_of, exclusive_letters
-from timeball.cluster.history.lookups import find_execution, may_be_archived, may_see
+from timeball.cluster.history.lookups import find_execution, may_be_archived
 from timeball.cluster.history.replays import (
     MAX_ARCHIVED,
     Action,
@@ -188,7 +188,7 @@ async def _handled(call: Call, action: Action, letters: list[Execution]) -> set[
 
 async def _warn_of_handled(call: Call, action: Action, targets: Sequence[Target]) -> None:
     """A child that is named by its id is replayed all the same."""
-    visible = [one.dead for one in targets if one.dead and may_see(call, one.dead.job)]
+    visible = [one.dead for one in targets if one.dead and call.may_see(one.dead.job)]
     letters = [one for one in visible if one.state is ExecutionState.DEAD]
     handled = await _handled(call, action, letters)
     for dead in filter(handled.__contains__, letters):
@@ -225,7 +225,7 @@ async def _until_current(
 
 def _verdicts(call: Call, result: LettersMoved, targets: Sequence[Target]) -> list[ItemResult]:
     if not isinstance(result, list):
-        queues = [one.dead.job.queue for one in targets if one.dead and may_see(call, one.dead.job)]
+        queues = [one.dead.job.queue for one in targets if one.dead and call.may_see(one.dead.job)]
         status = result if result in NO_ROOM else ChangeStatus.FULL
         raise no_room_among(call.services.state, status, queues)
     return result

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Any, Final
 
+from msgspec import Struct
 from mypy_extensions import mypyc_attr
 
 from timeball.client.errors import InvalidRequest
@@ -27,7 +28,7 @@ MINIMAL: Final = "return=minimal"
 
 
 class HandlerResult:
-    """What a handler returns: a message that has yet to be encoded in the negotiated format."""
+    """A message that has yet to be encoded in the negotiated format, with status and headers."""
 
     __slots__ = ("headers", "message", "status", "undelivered")
 
@@ -59,7 +60,22 @@ class Deferred:
         raise NotImplementedError
 
 
-Handler = Callable[[Request], Deferred | Awaitable[HandlerResult | Response]]
+Answer = Struct | HandlerResult | Response
+"""What a handler returns. A message alone is a response with status 200."""
+Handler = Callable[[Request], Deferred | Awaitable[Answer]]
+
+
+async def respond(handler: Handler, request: Request) -> HandlerResult | Response:
+    """Run a handler that is a coroutine, as those of reads and administrative writes are."""
+    begun = handler(request)
+    assert not isinstance(begun, Deferred), "the handler must be a coroutine"
+    return as_result(await begun)
+
+
+def as_result(answer: Answer) -> HandlerResult | Response:
+    """Give a message alone its status."""
+    return answer if isinstance(answer, (HandlerResult, Response)) else HandlerResult(answer)
+
 
 AUTHORIZATION: Final = "authorization"
 IDEMPOTENT: Final = "Timeball-Idempotent"

@@ -23,7 +23,7 @@ from timeball.cluster.api.endpoints.events import EVENT_STREAM
 from timeball.cluster.api.handler import IDEMPOTENT
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.api.spec import Endpoint, ErrorReply, Reply
-from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import Parameter
 
 OPENAPI = "3.1.0"
 _SCHEMAS = "#/components/schemas/{name}"

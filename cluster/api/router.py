@@ -11,7 +11,7 @@ served wherever GET is (RFC 9110, section 9.1).
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Final
+from dataclasses import dataclass
 from urllib.parse import unquote
 
 from timeball.client.errors import InvalidRequest, MethodNotAllowed, NotFound
@@ -22,49 +22,25 @@ from timeball.cluster.http.messages import NO_PARAMETERS
 MAX_PATH = 2_000
 
 
+@dataclass(frozen=True, kw_only=True, eq=False)
 class Route:
     """What the request pipeline needs of an endpoint; see `routes.route_of`."""
 
-    __slots__ = (
-        "handler",
-        "leader",
-        "long_poll",
-        "method",
-        "pattern",
-        "permission",
-        "plain",
-        "prefers_leader",
-        "write",
-    )
-
-    def __init__(
-        self,
-        *,
-        method: str,
-        pattern: str,
-        handler: Handler,
-        permission: Permission | None = None,
-        long_poll: bool = False,
-        leader: bool = False,
-        prefers_leader: bool = False,
-        plain: bool = False,
-        write: bool = False,
-    ) -> None:
-        self.method: Final = method
-        self.pattern: Final = pattern
-        self.handler: Final = handler
-        self.permission: Final = permission
-        """What an API key needs. With None, no key is enough."""
-        self.long_poll: Final = long_poll
-        """Whether every request is a long poll, even before its handler has said so."""
-        self.leader: Final = leader
-        """Whether only the leader serves it; other nodes forward."""
-        self.prefers_leader: Final = prefers_leader
-        """Whether other nodes forward if they can, and otherwise serve it themselves."""
-        self.plain: Final = plain
-        """Whether it has one fixed format, without content negotiation."""
-        self.write: Final = write
-        """Whether a lost response leaves the outcome unknown."""
+    method: str
+    pattern: str
+    handler: Handler
+    permission: Permission | None = None
+    """What an API key needs. With None, no key is enough."""
+    long_poll: bool = False
+    """Whether every request is a long poll, even before its handler has said so."""
+    leader: bool = False
+    """Whether only the leader serves it; other nodes forward."""
+    prefers_leader: bool = False
+    """Whether other nodes forward if they can, and otherwise serve it themselves."""
+    plain: bool = False
+    """Whether it has one fixed format, without content negotiation."""
+    write: bool = False
+    """Whether a lost response leaves the outcome unknown."""
 
 
 class _Shape:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -17,7 +18,7 @@ from timeball.client import errors, messages
 from timeball.client.errors import TimeballError
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.call import EndpointHandler
-from timeball.cluster.wire.parameters import Identifier, Parameter
+from timeball.cluster.wire.query import Identifier, Parameter
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
 """Which node serves a request, and from what. The default is `read` for GET, otherwise `write`.
@@ -128,8 +129,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     permission: Permission
     """What an API key needs, if the cluster requires keys."""
     replies: dict[int, Reply]
-    problems: tuple[ErrorReply, ...] = ()
-    """Errors in addition to those that every endpoint of its kind can return."""
+    problems: tuple[type[TimeballError] | ErrorReply, ...] = ()
+    """Errors in addition to those that every endpoint of its kind can return. A class stands for
+    its default status."""
     parameters: tuple[Parameter, ...] = ()
     """Query parameters and headers. Any other query parameter is rejected."""
     body: type[msgspec.Struct] | None = None
@@ -166,10 +168,18 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     def all_problems(self) -> list[ErrorReply]:
         """Return every error that the endpoint can respond with, sorted by status."""
-        shared = [*ANY_REQUEST, *BY_KIND[self.kind], *([KEY_REUSED] if self.idempotent else [])]
+        shared: list[type[TimeballError] | ErrorReply] = [
+            *self.problems,
+            *ANY_REQUEST,
+            *BY_KIND[self.kind],
+            *([errors.KeyReused] if self.idempotent else []),
+        ]
         if self.permission is not PUBLIC:
-            shared += [UNAUTHENTICATED, PERMISSION_DENIED, UNAVAILABLE]
-        return sorted({*self.problems, *shared}, key=lambda each: (each.status, each.kind.code))
+            shared += [errors.Unauthenticated, errors.PermissionDenied, errors.Unavailable]
+        replies = {
+            one if isinstance(one, ErrorReply) else ErrorReply(one, one.status) for one in shared
+        }
+        return sorted(replies, key=lambda each: (each.status, each.kind.code))
 
 
 class Endpoints(list[Endpoint]):
@@ -179,6 +189,11 @@ class Endpoints(list[Endpoint]):
         """`tag` is the default OpenAPI tag."""
         super().__init__()
         self._tag = tag
+        self.get = partial(self.declare, "GET")
+        self.post = partial(self.declare, "POST")
+        self.put = partial(self.declare, "PUT")
+        self.patch = partial(self.declare, "PATCH")
+        self.delete = partial(self.declare, "DELETE")
 
     def declare(self, method: str, path: str, **fields: Any) -> Callable[[H], H]:
         """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
@@ -191,26 +206,10 @@ class Endpoints(list[Endpoint]):
         return add
 
 
-def _with_default_status(*kinds: type[TimeballError]) -> tuple[ErrorReply, ...]:
-    return tuple(ErrorReply(kind, kind.status) for kind in kinds)
-
-
-CONFLICT = ErrorReply(errors.Conflict, 409)
-DUPLICATE_JOB = ErrorReply(errors.DuplicateJob, 409)
-EVENTS_GONE = ErrorReply(errors.EventsGone, 410)
-KEY_REUSED = ErrorReply(errors.KeyReused, 422)
-LEASE_LOST = ErrorReply(errors.LeaseLost, 409)
+CONFLICT = errors.Conflict
 LIMIT_REACHED = ErrorReply(errors.Overloaded, 429)
-NOT_ACCEPTABLE = ErrorReply(errors.NotAcceptable, 406)
-NOT_CAUGHT_UP = ErrorReply(errors.NotCaughtUp, 503)
-NOT_FOUND = ErrorReply(errors.NotFound, 404)
-PERMISSION_DENIED = ErrorReply(errors.PermissionDenied, 403)
-PRECONDITION_FAILED = ErrorReply(errors.PreconditionFailed, 412)
-QUEUE_DRAINING = ErrorReply(errors.QueueDraining, 409)
-UNAUTHENTICATED = ErrorReply(errors.Unauthenticated, 401)
-UNAVAILABLE = ErrorReply(errors.Unavailable, 503)
 
-ANY_REQUEST = _with_default_status(
+ANY_REQUEST = (
     errors.InvalidRequest,
     errors.TooLarge,
     errors.UnsupportedMediaType,
@@ -218,14 +217,10 @@ ANY_REQUEST = _with_default_status(
     errors.InternalError,
 )
 """Errors of every endpoint: any request may carry a body, and each needs a connection."""
-BY_KIND: dict[Kind, tuple[ErrorReply, ...]] = {
-    "read": (NOT_ACCEPTABLE, NOT_CAUGHT_UP, UNAVAILABLE),
-    "write": (
-        NOT_ACCEPTABLE,
-        UNAVAILABLE,
-        *_with_default_status(errors.StorageFull, errors.OutcomeUnknown),
-    ),
-    "leader": (NOT_ACCEPTABLE, UNAVAILABLE),
-    "local": (NOT_ACCEPTABLE,),
+BY_KIND: dict[Kind, tuple[type[TimeballError], ...]] = {
+    "read": (errors.NotAcceptable, errors.NotCaughtUp, errors.Unavailable),
+    "write": (errors.NotAcceptable, errors.Unavailable, errors.StorageFull, errors.OutcomeUnknown),
+    "leader": (errors.NotAcceptable, errors.Unavailable),
+    "local": (errors.NotAcceptable,),
     "plain": (),
 }

@@ -21,10 +21,10 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import (
     APPLIED_INDEX,
     IDEMPOTENT,
-    Deferred,
     Handler,
     HandlerResult,
     parse_request_id,
+    respond,
 )
 from timeball.cluster.api.parsing.preconditions import IF_MATCH, IF_NONE_MATCH
 from timeball.cluster.api.problems import problem_response
@@ -51,16 +51,11 @@ _log = logging.getLogger(__name__)
 def marking_idempotent(handler: Handler, services: Services) -> Handler:
     """Wrap a handler that proposes through a `Write`, so that its responses carry `IDEMPOTENT`."""
 
-    async def attempt(request: Request) -> HandlerResult | Response:
-        response = handler(request)
-        assert not isinstance(response, Deferred), "the handler must be a coroutine"
-        return await response
-
     async def handle(request: Request) -> HandlerResult | Response:
         if not _request_id(services, request):
-            return await attempt(request)
+            return await respond(handler, request)
         try:
-            response = await attempt(request)
+            response = await respond(handler, request)
         except _FINAL_ERRORS as error:
             response = problem_response(error, request.response_format)
             response.headers[APPLIED_INDEX] = str(services.applied_index)

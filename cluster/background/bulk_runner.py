@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from timeball.client.errors import Unavailable
 from timeball.cluster.archive.service import ArchiveService
 from timeball.cluster.background.debounced_letters import DebouncedLetters, is_debounced
-from timeball.cluster.background.selection import Matches, Selection
-from timeball.cluster.history.dead_pages import Letter
+from timeball.cluster.background.selection import Selection
+from timeball.cluster.history.dead_pages import Letter, LetterPage
 from timeball.cluster.history.letter_records import exclusive_letters, may_replay_run
 from timeball.cluster.history.replays import MAX_ARCHIVED, replay_of
 from timeball.cluster.raft.errors import ConsensusError
@@ -135,8 +135,8 @@ class BulkRunner:
             return await self._retry_debounced(action, selection, debounced, again=again)
         matches = await _read(selection, action, MAX_ARCHIVED)
         if debounced is not None:
-            matches = matches._replace(found=debounced.untried(matches.found))
-        dead = [one.execution for one in matches.found]
+            matches = matches._replace(letters=debounced.untried(matches.letters))
+        dead = [one.execution for one in matches.letters]
         refused = {one for one in dead if not await may_replay_run(selection.call, one)}
         step, chosen = self._sort(action, selection, matches, refused)
         if debounced is None and any(map(is_debounced, chosen)):
@@ -144,8 +144,8 @@ class BulkRunner:
             return None
         read = await replay_of(selection.call, moved, chosen, again=again)
         if len(read) < len(chosen):
-            count = matches.found.index(chosen[len(read) - 1]) + 1
-            step, _ = self._sort(action, selection, _first(matches, count), refused)
+            count = matches.letters.index(chosen[len(read) - 1]) + 1
+            step, _ = self._sort(action, selection, matches.first(count), refused)
         step = replace(step, detail=_warning(action, selection))
         return await self._propose(replace(step, moved=moved, letters=_with_queues(read, chosen)))
 
@@ -173,7 +173,7 @@ class BulkRunner:
         self,
         action: BulkAction,
         selection: Selection,
-        matches: Matches,
+        matches: LetterPage,
         refused_runs: Container[Execution] = (),
     ) -> tuple[StepBulk, list[Letter]]:
         """Return a step that counts the matches to leave alone, and the other matches."""
@@ -181,9 +181,9 @@ class BulkRunner:
         reasons = [
             selection.obstacle(one, now_ms)
             or (obstacles.WORKFLOW_STEP if one.execution in refused_runs else "")
-            for one in matches.found
+            for one in matches.letters
         ]
-        chosen = [one for one, reason in zip(matches.found, reasons, strict=True) if not reason]
+        chosen = [one for one, reason in zip(matches.letters, reasons, strict=True) if not reason]
         left = list(Counter(filter(None, reasons)).items())
         return StepBulk(action.id, action.steps, matches.next_after, left_alone=left), chosen
 
@@ -196,18 +196,18 @@ class BulkRunner:
                 await asyncio.sleep(RETRY_S)
 
 
-async def _read(selection: Selection, action: BulkAction, limit: int) -> Matches:
+async def _read(selection: Selection, action: BulkAction, limit: int) -> LetterPage:
     """Return the matches of an action's next step."""
     matches = await selection.page(action.position)
     for _ in range(STEP_PAGES - 1):
-        if matches.next_after is None or len(matches.found) >= limit:
+        if matches.next_after is None or len(matches.letters) >= limit:
             break
         try:
             page = await selection.page(matches.next_after)
         except Unavailable:
             break  # the next step waits
-        matches = Matches(matches.found + page.found, page.next_after)
-    return _first(matches, _count_fitting(matches.found[:limit]))
+        matches = LetterPage(matches.letters + page.letters, page.next_after)
+    return matches.first(_count_fitting(matches.letters[:limit]))
 
 
 def _warning(action: BulkAction, selection: Selection) -> str:
@@ -233,9 +233,3 @@ def _count_fitting(found: Sequence[Letter]) -> int:
         if size >= STEP_BYTES or comparisons >= STEP_COMPARISONS:
             return count
     return len(found)
-
-
-def _first(matches: Matches, count: int) -> Matches:
-    if count >= len(matches.found):
-        return matches
-    return Matches(matches.found[:count], matches.found[count - 1].position)

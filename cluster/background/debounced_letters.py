@@ -71,5 +71,5 @@ class DebouncedLetters:
         self, selection: Selection, after: PagePosition, now_ms: int
     ) -> tuple[list[Letter], PagePosition | None]:
         page = await selection.page(after)
-        debounced = filter(is_debounced, self.untried(page.found))
+        debounced = filter(is_debounced, self.untried(page.letters))
         return [one for one in debounced if not selection.obstacle(one, now_ms)], page.next_after

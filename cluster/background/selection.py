@@ -6,13 +6,13 @@ first, from memory and then from the archive.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from timeball.client.errors import Unavailable
 from timeball.cluster.history.children import handled_among
-from timeball.cluster.history.dead_pages import Letter, dead_page
+from timeball.cluster.history.dead_pages import Letter, LetterPage, dead_page
 from timeball.cluster.history.memory import ContentTest, matches_filter
 from timeball.cluster.history.replays import MAX_ARCHIVED
 from timeball.cluster.history.search_text import parse_filter, parse_search
@@ -22,17 +22,10 @@ from timeball.cluster.state.bulk import obstacles
 from timeball.cluster.state.queries import DeadFilter
 from timeball.cluster.state.schema.bulk import RETRY, BulkRequest
 from timeball.cluster.wire.ids import has_state
-from timeball.cluster.wire.query import PagePosition, parse_time_range
+from timeball.cluster.wire.query import PagePosition
 
 PAGE: Final = 250
 """Records that one page examines."""
-
-
-class Matches(NamedTuple):
-    """The matches of one page, and where the next one starts; None at the end."""
-
-    found: list[Letter]
-    next_after: PagePosition | None
 
 
 class Selection:
@@ -49,10 +42,10 @@ class Selection:
         self._state = conditions.get("state", "dead" if request.kind == RETRY else "unfinished")
         self._wanted = parse_filter(self.call, query, self._state, content)
         self._has_content = ContentTest(self.call, self._wanted)
-        self._created = parse_time_range(query, "created")
-        self._due = parse_time_range(query, "due")
+        self._created = query.time_range("created")
+        self._due = query.time_range("due")
 
-    async def page(self, after: PagePosition) -> Matches:
+    async def page(self, after: PagePosition) -> LetterPage:
         """Examine the next records. Raises Unavailable while the archive may lack some."""
         await self.call.services.time_slice.wait_for_turn()
         if self.request.kind == RETRY:
@@ -65,9 +58,9 @@ class Selection:
             if one.sequence < self._before
             and (self._state == "unfinished" or has_state(one, self._state))
         ]
-        return Matches(await self._matching(found), page.next_after)
+        return LetterPage(await self._matching(found), page.next_after)
 
-    async def _dead_page(self, after: PagePosition) -> Matches:
+    async def _dead_page(self, after: PagePosition) -> LetterPage:
         wanted, call = self._wanted, self.call
         narrowed = DeadFilter(
             queue=wanted.queue,
@@ -89,15 +82,15 @@ class Selection:
         found = [one for one in page.letters if one.execution.token < self._before]
         found = await self._matching(found)
         handled = await handled_among(call, [one.execution for one in found])
-        return Matches(
+        return LetterPage(
             [one._replace(handled=one.execution in handled) for one in found], next_after
         )
 
     async def _matching(self, candidates: list[Letter]) -> list[Letter]:
         time_slice, found = self.call.services.time_slice, []
         for candidate in candidates:
-            if self._wanted.content and time_slice.clock() >= time_slice.ends_s:
-                await time_slice.yield_now()
+            if self._wanted.content:
+                await time_slice.begin()
             execution = candidate.execution
             if (
                 matches_filter(self.call, self._wanted, execution)

@@ -11,7 +11,6 @@ from contextlib import suppress
 
 from timeball.client.errors import Unavailable
 from timeball.cluster.history.letter_records import read_archived
-from timeball.cluster.history.lookups import may_see
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
@@ -99,7 +98,7 @@ async def unfinished_children(call: ScopedCall, executions: Iterable[Execution])
             elif not child.cancel_requested:
                 found.append(job.id)
         async for _, dead in _find(call, gone, True):
-            if dead is not None and may_see(call, dead.job) and dead.table and dead.table.children:
+            if dead is not None and call.may_see(dead.job) and dead.table and dead.table.children:
                 ended.append(dead)
         await call.services.time_slice.wait_for_turn()
     return found

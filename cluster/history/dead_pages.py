@@ -16,13 +16,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.archive.queries import END_MS, Filter
-from timeball.cluster.history.lookups import (
-    executions_in,
-    history_status,
-    may_see,
-    required,
-    scope_of,
-)
+from timeball.cluster.history.lookups import executions_in, history_status, required
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -46,18 +40,18 @@ class Letter(NamedTuple):
     """For a bulk action: its parent has handled its failure (see `children`)."""
 
 
-class DeadPage(NamedTuple):
-    """A page of dead letters. `history` is None if memory has all that there are."""
+class LetterPage(NamedTuple):
+    """Dead letters, or the matches of a bulk action. `history` is None if memory has all."""
 
     letters: list[Letter]
     next_after: PagePosition | None
     history: messages.HistoryStatus | None = None
 
-    def first(self, count: int) -> DeadPage:
+    def first(self, count: int) -> LetterPage:
         """Return the page cut to at most `count` letters, which is at least 1."""
         if count >= len(self.letters):
             return self
-        return DeadPage(self.letters[:count], self.letters[count - 1].position, self.history)
+        return LetterPage(self.letters[:count], self.letters[count - 1].position, self.history)
 
     @property
     def cursor(self) -> str | None:
@@ -90,7 +84,7 @@ def archive_filter(call: ScopedCall, wanted: DeadFilter, before_ms: int = END_MS
         reason=wanted.reason,
         from_ms=wanted.died_after_ms,
         before_ms=min(wanted.died_before_ms, before_ms),
-        scope=scope_of(call),
+        scope=call.patterns,
     )
 
 
@@ -101,7 +95,7 @@ async def archive_has(call: ScopedCall, execution: Execution) -> bool:
 
 async def dead_page(
     call: ScopedCall, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
-) -> DeadPage:
+) -> LetterPage:
     """Return up to `limit` dead letters, of which up to `archive_limit` are from the archive."""
     state = call.services.state
     if after is not None and len(after) == 3:
@@ -120,7 +114,7 @@ async def dead_page(
 
 async def _from_both(
     call: ScopedCall, wanted: DeadFilter, after: PagePosition | None, limit: int, archive_limit: int
-) -> DeadPage:
+) -> LetterPage:
     state = call.services.state
     oldest = next(iter(state.dead), None)
     archived = oldest is None or await archive_has(call, oldest)
@@ -140,16 +134,16 @@ async def _from_both(
 
 def _from_memory(
     state: StateMachine, wanted: DeadFilter, after: PagePosition | None, limit: int
-) -> DeadPage:
+) -> LetterPage:
     pair = None if after is None else (after[0], after[1])
     page = state.list_dead(after=pair, limit=limit, wanted=wanted)
     letters = [Letter(one, (one.finished_ms, one.token)) for one in page.items]
-    return DeadPage(letters, page.next_after)
+    return LetterPage(letters, page.next_after)
 
 
 async def _from_archive(
     call: ScopedCall, wanted: DeadFilter, after: PagePosition, limit: int, newer: list[Letter]
-) -> DeadPage:
+) -> LetterPage:
     last_ms, token, position = after
     older = archive_filter(call, wanted, last_ms + 1)
     page = await call.services.archive.search(older, position or None, limit)
@@ -159,11 +153,11 @@ async def _from_archive(
         Letter(execution, (last_ms, token, one.position), one)
         for one, execution in zip(page.items, executions_in(call, page.items), strict=True)
         if (execution.finished_ms, execution.token) < (last_ms, token)
-        and may_see(call, execution.job)
+        and call.may_see(execution.job)
         and not _is_listed_from_memory(call, execution, last_ms)
     ]
     next_after = None if page.next_after is None else (last_ms, token, page.next_after)
-    return DeadPage(letters, next_after, history_status(call))
+    return LetterPage(letters, next_after, history_status(call))
 
 
 def _is_listed_from_memory(call: ScopedCall, archived: Execution, last_ms: int) -> bool:

@@ -16,7 +16,6 @@ from timeball.cluster.archive.interface import Archived, ArchiveUnavailable
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.queries import is_visible
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 
 T = TypeVar("T")
@@ -35,16 +34,6 @@ def history_status(call: ScopedCall, problem: str = "", from_ms: int = 0) -> mes
     ):
         return messages.HistoryStatus(state="incomplete", detail=status.detail)
     return messages.HistoryStatus(state=status.state, detail=status.detail)
-
-
-def scope_of(call: ScopedCall) -> tuple[str, ...] | None:
-    """Return the queue patterns that the caller's key is limited to, as the archive takes them."""
-    return None if call.scope is None else tuple(call.scope.patterns)
-
-
-def may_see(call: ScopedCall, job: Job) -> bool:
-    """Return whether the caller's key may use a job's queue."""
-    return call.scope is None or is_visible(job, call.scope.allows)
 
 
 async def required(read: Awaitable[T]) -> T:
@@ -87,7 +76,7 @@ async def find_execution(call: ScopedCall, job_id: int, nominal_ms: int) -> Exec
         execution = services.state.execution(job_id, nominal_ms)
         if execution is None and archived is not None:
             execution = executions_in(call, [archived])[0]
-    return execution if execution is not None and may_see(call, execution.job) else None
+    return execution if execution is not None and call.may_see(execution.job) else None
 
 
 async def find_job(call: ScopedCall, job_id: int) -> Job | None:
@@ -97,7 +86,7 @@ async def find_job(call: ScopedCall, job_id: int) -> Job | None:
     if job is None and may_be_archived(call, job_id):
         archived = await required(call.services.archive.job(job_id))
         job = state.job(job_id) or archived
-    return job if job is not None and may_see(call, job) else None
+    return job if job is not None and call.may_see(job) else None
 
 
 async def with_archived(

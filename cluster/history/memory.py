@@ -19,7 +19,7 @@ from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.model.events import error_type_of
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.queries import MAX_SCANNED, is_visible
+from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.wire.ids import has_state
 from timeball.cluster.wire.query import PagePosition
 
@@ -45,8 +45,7 @@ async def in_chunks(
     await time_slice.begin()
     while chunk := list(islice(rest, _CHUNK)):
         yield chunk
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        await time_slice.begin()
 
 
 def by_finish(execution: Execution) -> PagePosition:
@@ -121,8 +120,7 @@ async def _indexed_jobs(call: ScopedCall, wanted: Filter) -> set[int] | None:
             spent += cost
             if spent > MAX_INDEXED:
                 break
-            if time_slice.clock() >= time_slice.ends_s:
-                await time_slice.yield_now()
+            await time_slice.begin()
         return index.candidates(query)
     except Exception as error:  # noqa: BLE001 — a scan gives the same result
         call.services.views.failed(SEARCH, error, index.clear)
@@ -167,8 +165,7 @@ async def _first_matches(
         last = by_job(execution)
         if admits(execution) and matches(execution):
             found.append(execution)
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        await time_slice.begin()
     return found, None
 
 
@@ -216,8 +213,7 @@ async def _scan_jobs(
         if position is None or len(found) == limit:
             break
         budget -= _CHUNK if len(page.items) == _CHUNK else MAX_SCANNED
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        await time_slice.begin()
     return found, position
 
 
@@ -236,8 +232,8 @@ async def _newest(
     async for chunk in in_chunks(call, candidates):
         for execution in filter(admits, chunk):
             position = key(execution)
-            if wanted.content and time_slice.clock() >= time_slice.ends_s:
-                await time_slice.yield_now()
+            if wanted.content:
+                await time_slice.begin()
             if (after is None or position < after) and matches(execution):
                 heapq.heappush(highest, (position, id(execution), execution))
                 if len(highest) > limit + 1:
@@ -259,7 +255,7 @@ def matches_filter(call: ScopedCall, wanted: Filter, execution: Execution) -> bo
         and (wanted.error_type is None or wanted.error_type == error_type_of(execution))
         and (wanted.worker is None or any(a.worker == wanted.worker for a in execution.attempts))
         and (wanted.label is None or wanted.label == _label_of(call, execution))
-        and (call.scope is None or is_visible(job, call.scope.allows))
+        and call.may_see(job)
     )
 
 

@@ -9,7 +9,7 @@ from timeball.client.errors import Unavailable
 from timeball.cluster.archive.interface import Archived
 from timeball.cluster.history.dead_pages import Letter
 from timeball.cluster.history.letter_records import may_replay_run, record_of
-from timeball.cluster.history.lookups import may_see, may_see_workflow, required
+from timeball.cluster.history.lookups import may_see_workflow, required
 from timeball.cluster.services.scope import NO_JOB, ScopedCall
 from timeball.cluster.state.archived_letters import PART_BYTES
 from timeball.cluster.state.model.records import Execution, ExecutionState
@@ -93,7 +93,7 @@ async def operation_for(
 def _unless_hidden(call: ScopedCall, target: Target) -> Target:
     if target.dead is None:
         return Target(call.accessible_id(target.job_id), target.nominal_ms)
-    return target if may_see(call, target.dead.job) else Target(NO_JOB, target.nominal_ms)
+    return target if call.may_see(target.dead.job) else Target(NO_JOB, target.nominal_ms)
 
 
 async def without_refused_runs(
@@ -129,14 +129,14 @@ async def _may_use_queues(call: ScopedCall, dead: Execution) -> bool:
     """
     if call.scope is None:
         return True
-    if not may_see(call, dead.job):
+    if not call.may_see(dead.job):
         return False
     services = call.services
     run = services.state.workflows.get(workflow_id_of(dead))
     if run is not None and not may_see_workflow(call, run):
         return False
     job = services.state.job(dead.job.id) or await required(services.archive.job(dead.job.id))
-    return may_see(call, job or dead.job)
+    return call.may_see(job or dead.job)
 
 
 def require_complete(call: ScopedCall) -> None:

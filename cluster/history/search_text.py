@@ -19,7 +19,6 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import SearchState
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.archive.rows import workflow_label
-from timeball.cluster.history.lookups import scope_of
 from timeball.cluster.search.terms import Place, Query, Term, text_of, words_of
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.wire.ids import (
@@ -29,13 +28,7 @@ from timeball.cluster.wire.ids import (
     decode_workflow_id,
     id_hint,
 )
-from timeball.cluster.wire.parameters import ERROR_TYPE, TASK_OR_EMPTY, parse_text, text_filter
-from timeball.cluster.wire.query import (
-    parse_job_filter,
-    parse_queue_filter,
-    parse_tag_filter,
-    parse_time_range,
-)
+from timeball.cluster.wire.query import ERROR_TYPE, TASK_OR_EMPTY, QueryString, text_filter
 
 MAX_TEXT: Final = 2_000
 MAX_TERMS: Final = 32
@@ -97,14 +90,14 @@ class _Token(NamedTuple):
 class Parsed(NamedTuple):
     """The parameters of a search, with the filters in `q` among them, and its terms."""
 
-    parameters: dict[str, str]
+    parameters: QueryString
     content: Query
 
 
-def parse_search(query: dict[str, str]) -> Parsed:
+def parse_search(given: dict[str, str]) -> Parsed:
     """Parse `PARAMETERS`. Raises InvalidRequest."""
-    parameters, terms, loose = dict(query), [], []
-    for token in _tokens("q", parse_text(query, Q)):
+    query, parameters, terms, loose = QueryString(given), QueryString(given), [], []
+    for token in _tokens("q", query.text(Q)):
         if token.field in _FILTERS:
             if parameters.setdefault(token.field, token.value) != token.value:
                 raise InvalidRequest.at("q", f"`{token.field}` is given two different values")
@@ -114,12 +107,12 @@ def parse_search(query: dict[str, str]) -> Parsed:
             terms.append(_argument_term(token))
         else:
             loose.append(token.value)
-    for token in _tokens("text", parse_text(query, TEXT)):
+    for token in _tokens("text", query.text(TEXT)):
         if token.name:  # an argument, or part of an error such as "status=500"
             terms.append(replace(_argument_term(token), words=_words(token.text)))
         else:
             loose.append(token.text if token.field else token.value)
-    for token in _tokens("arg", parse_text(query, ARG)):
+    for token in _tokens("arg", query.text(ARG)):
         if not token.name:
             raise InvalidRequest.at(
                 "arg",
@@ -127,7 +120,7 @@ def parse_search(query: dict[str, str]) -> Parsed:
                 " double quotes",
             )
         terms.append(_argument_term(token))
-    keys = {one.name: parse_text(query, one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
+    keys = {one.name: query.text(one) for one in (PARTITION_KEY, CONCURRENCY_KEY)}
     terms += [_field_term(name, key) for name, key in keys.items() if key is not None]
     if any(parameter.name in query for parameter in PARAMETERS):
         parameters.setdefault("state", "any")
@@ -216,27 +209,27 @@ def _field_term(field: str, value: str) -> Term:
     return term
 
 
-def parse_filter(call: ScopedCall, query: dict[str, str], state: str, content: Query) -> Filter:
+def parse_filter(call: ScopedCall, query: QueryString, state: str, content: Query) -> Filter:
     """Parse the parameters of a search. Raises InvalidRequest."""
-    finished = parse_time_range(query, "finished")
+    finished = query.time_range("finished")
     return Filter(
-        queue=parse_queue_filter(query),
-        task=parse_text(query, TASK_OR_EMPTY),
-        job=parse_job_filter(query),
+        queue=query.queue(),
+        task=query.text(TASK_OR_EMPTY),
+        job=query.job(),
         states=(EXECUTION_STATES[state],) if state in messages.ENDED else None,
-        tag=parse_tag_filter(query),
-        worker=parse_text(query, WORKER),
-        error_type=parse_text(query, ERROR_TYPE),
-        idempotency_key=parse_text(query, IDEMPOTENCY_KEY),
+        tag=query.tag(),
+        worker=query.text(WORKER),
+        error_type=query.text(ERROR_TYPE),
+        idempotency_key=query.text(IDEMPOTENCY_KEY),
         label=_parse_workflow(query),
         content=content,
         from_ms=finished.from_ms,
         before_ms=finished.before_ms,
-        scope=scope_of(call),
+        scope=call.patterns,
     )
 
 
-def _parse_workflow(query: dict[str, str]) -> str | None:
+def _parse_workflow(query: QueryString) -> str | None:
     text = query.get("workflow")
     if text is not None and decode_workflow_id(text) < 0:
         detail = id_hint(text, f"expected an id such as wf-4096, got {text[:50]!r}")

@@ -14,8 +14,8 @@ class TimeSlice:
     """The time that all requests together may use in one loop iteration.
 
     Many connections may each deliver a batch in the same iteration, so they share one limit. Call
-    `await time_slice.begin()` before the work. After each slow item, or every few fast ones, call
-    `await time_slice.yield_now()` if `time_slice.clock() >= time_slice.ends_s`.
+    `await time_slice.begin()` before the work and between its items. A loop over very fast items
+    saves that coroutine: it calls `yield_now` only if `time_slice.clock() >= time_slice.ends_s`.
     """
 
     __slots__ = ("_active", "clock", "ends_s")

@@ -22,6 +22,7 @@ from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.api_keys import in_scope
 from timeball.cluster.state.schema.durable import Checkpoint
 from timeball.cluster.state.schema.operations import AnyOperation, Scoped
+from timeball.cluster.wire.ids import decode_execution_id
 
 NO_JOB: Final = 0
 """No job has this id, because ids derive from log indexes, which start at 1."""
@@ -91,10 +92,23 @@ class ScopedCall:
         """The filter to apply to lists; None if the caller may see every queue."""
         return None if self.scope is None else self.scope.allows
 
-    def require_access(self, queue: str | None) -> None:
-        """Raise PermissionDenied if the request names a queue that the caller may not use."""
+    @property
+    def patterns(self) -> tuple[str, ...] | None:
+        """The queue patterns that the caller's key is limited to; None if it is not limited."""
+        return None if self.scope is None else self.scope.patterns
+
+    def may_use(self, queue: str) -> bool:
+        """Return whether the caller may use a queue."""
+        return self.scope is None or self.scope.allows(queue)
+
+    def may_see(self, job: Job) -> bool:
+        """Return whether the caller may use a job's queues."""
+        return self.scope is None or is_visible(job, self.scope.allows)
+
+    def require_access(self, queue: str | None, prefix: str = "") -> None:
+        """Raise PermissionDenied if the field `{prefix}queue` names a queue that it may not use."""
         if self.scope is not None and queue is not None:
-            self.scope.require(queue)
+            self.scope.require(queue, prefix)
 
     def job(self, job_id: int) -> Job | None:
         """Return a job, or None if it does not exist or is hidden from the caller."""
@@ -105,9 +119,7 @@ class ScopedCall:
         return self._unless_hidden(self.services.state.named(name))
 
     def _unless_hidden(self, job: Job | None) -> Job | None:
-        if job is None or self.scope is None or is_visible(job, self.scope.allows):
-            return job
-        return None
+        return job if job is not None and self.may_see(job) else None
 
     def may_see_relative(self, table: Table, job_id: int) -> bool:
         """Return whether the caller may see the parent or a child of the execution with `table`."""
@@ -140,3 +152,11 @@ class ScopedCall:
         is unknown now is replaced too: it may be another queue's when the operation is applied.
         """
         return job_id if self.scope is None or self.job(job_id) is not None else NO_JOB
+
+    def identity(self, execution_id: str) -> tuple[int, int]:
+        """Return the job and nominal time. A malformed or hidden id is like an unknown one."""
+        try:
+            job, nominal_ms = decode_execution_id(execution_id)
+        except ValueError:
+            return NO_JOB, 0
+        return self.accessible_id(job), nominal_ms

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Final
+from collections.abc import Iterable
+from enum import Enum
+from typing import Any, Final, TypeVar, get_args
 
 from mypy_extensions import i64
 
@@ -18,6 +20,8 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.workflows import ID_PREFIX
+
+T = TypeVar("T", bound=Enum)
 
 MAX_DIGITS: Final = 16
 """The longest number within an id."""
@@ -32,15 +36,16 @@ _ROW_ID: Final = (
 EXECUTION_STATES: Final[dict[str, ExecutionState]] = {
     state.name.lower(): state for state in ExecutionState
 } | {"retry": ExecutionState.SCHEDULED, "suspended": ExecutionState.SCHEDULED}
-EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = {
-    ExecutionState.SCHEDULED: "scheduled",
-    ExecutionState.LEASED: "leased",
-    ExecutionState.RUNNING: "running",
-    ExecutionState.SUCCEEDED: "succeeded",
-    ExecutionState.DEAD: "dead",
-    ExecutionState.CANCELLED: "cancelled",
-    ExecutionState.SKIPPED: "skipped",
-}
+
+
+def api_names(members: Iterable[T], literal: Any) -> dict[T, Any]:
+    """Map the members of an enum to their names in lower case, if the API's `literal` has them."""
+    return {one: one.name.lower() for one in members if one.name.lower() in get_args(literal)}
+
+
+EXECUTION_STATE_NAMES: Final[dict[ExecutionState, messages.ExecutionStateName]] = api_names(
+    ExecutionState, messages.ExecutionStateName
+)
 
 
 def encode_execution_id(job_id: str, nominal_ms: int) -> str:

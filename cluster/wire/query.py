@@ -1,9 +1,7 @@
-"""Parsers for the query string, and for the filters, page sizes and cursors that lists share.
+"""The query parameters that lists, searches and bulk filters share, their parsers, and pages.
 
-Each raises InvalidRequest, naming the parameter. A parameter that is absent gives None.
+Each parser raises InvalidRequest, naming the parameter. A cursor is opaque to clients.
 """
-
-# Compiled with mypyc.
 
 from __future__ import annotations
 
@@ -11,13 +9,14 @@ import base64
 import binascii
 import re
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import Annotated, Any, Final, Literal, get_args
 from urllib.parse import parse_qsl
 
 import msgspec
+from msgspec import Meta
 
+from timeball.client import messages
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import MAX_BATCH, MAX_TAG, MAX_TASK_NAME
 from timeball.client.messages.warnings import EPOCH_SECONDS, INSTANT_FIELDS, epoch_seconds_hint
 from timeball.cluster.state.queries import ALWAYS, Span
 from timeball.cluster.wire.ids import check_queue_name, decode_job_id, id_hint
@@ -37,11 +36,149 @@ PagePosition = tuple[int, ...]
 
 _cursors = msgspec.msgpack.Decoder(tuple[str, list[int]])
 
+Location = Literal["path", "query", "header"]
+Identifier = Annotated[str, Meta(min_length=1)]
 
-def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
+
+class Parameter(msgspec.Struct, frozen=True):
+    """A path, query or header parameter. `kind` is its msgspec type."""
+
+    name: str
+    kind: Any
+    description: str
+    location: Location = "query"
+    default: Any = None
+
+
+def number_parameter(
+    name: str, allowed: range, description: str, default: int | None = None
+) -> Parameter:
+    """Declare an integer, for `QueryString.number`."""
+    kind = Annotated[int, Meta(ge=allowed[0], le=allowed[-1])]
+    return Parameter(name, kind, description, default=default)
+
+
+def text_filter(name: str, shortest: int, longest: int, description: str) -> Parameter:
+    """Declare a parameter that is compared exactly, for `QueryString.text`."""
+    kind = Annotated[str, Meta(min_length=shortest, max_length=longest)]
+    return Parameter(name, kind, description)
+
+
+QUEUE = Parameter("queue", messages.QueueName, "Filter by queue name.")
+JOB = Parameter("job", Identifier, "Filter by job id.")
+TAG = Parameter("tag", messages.Tag, "Only jobs that have this tag.")
+TASK = Parameter("task", messages.TaskName, "Only jobs of this task.")
+LIMIT = Parameter("limit", messages.Limit, "Maximum number of items.", default=DEFAULT_LIMIT)
+CURSOR = Parameter(
+    "cursor",
+    Annotated[str, Meta(min_length=1, max_length=MAX_CURSOR)],
+    "The `cursor` of the previous page, to get the next one.",
+)
+
+
+TASK_OR_EMPTY: Final = text_filter(
+    "task", 0, messages.MAX_TASK_NAME, "Filter by task name. Empty matches jobs without one."
+)
+ERROR_TYPE: Final = text_filter(
+    "error_type",
+    0,
+    messages.MAX_ERROR_TYPE,
+    "Filter by the exact error type of the last attempt. Empty matches those without one.",
+)
+
+
+class QueryString(dict[str, str]):
+    """The parameters that were given. Each method parses one, and gives None if it is absent."""
+
+    def number(self, parameter: Parameter) -> int:
+        """Parse an integer within its declared bounds; if absent, give its default or 0."""
+        text, bounds = self.get(parameter.name), get_args(parameter.kind)[1]
+        if text is None:
+            return parameter.default or 0
+        is_number = text.isascii() and text.isdigit() and len(text) <= 19
+        if is_number and bounds.ge <= int(text) <= bounds.le:
+            return int(text)
+        detail = f"expected an integer from {bounds.ge} to {bounds.le}, got {text[:50]!r}"
+        raise InvalidRequest.at(parameter.name, detail)
+
+    def text(self, parameter: Parameter) -> str | None:
+        """Parse a parameter that `text_filter` declared."""
+        text, limits = self.get(parameter.name), get_args(parameter.kind)[1]
+        if text is not None and len(text) > limits.max_length:
+            raise InvalidRequest.at(parameter.name, f"longer than {limits.max_length} characters")
+        if text == "" and limits.min_length:
+            raise InvalidRequest.at(parameter.name, "empty: give a value, or leave the filter out")
+        return text
+
+    def choice(self, name: str, choices: Collection[str]) -> str | None:
+        """Parse a parameter that must be one of `choices`."""
+        value = self.get(name)
+        if value is None or value in choices:
+            return value
+        raise InvalidRequest.at(name, f"expected one of {', '.join(choices)}, got {value[:50]!r}")
+
+    def queue(self) -> str | None:
+        """Parse `queue`, a queue name."""
+        if (queue := self.get("queue")) is not None:
+            check_queue_name(queue)
+        return queue
+
+    def job(self) -> int | None:
+        """Parse `job`, a job id."""
+        return parse_job_field(self.get("job"), "job")
+
+    def tag(self) -> str | None:
+        """Parse `tag`, a job tag."""
+        return self._name("tag", messages.MAX_TAG)
+
+    def task(self) -> str | None:
+        """Parse `task`, a task name."""
+        return self._name("task", messages.MAX_TASK_NAME)
+
+    def _name(self, name: str, max_length: int) -> str | None:
+        text = self.get(name)
+        if text is not None and not 0 < len(text) <= max_length:
+            raise InvalidRequest.at(name, f"expected 1 to {max_length} characters, got {len(text)}")
+        return text
+
+    def timestamp(self, name: str) -> int | None:
+        """Parse a timestamp, given as text or as epoch milliseconds."""
+        text = self.get(name)
+        if text is None:
+            return None
+        digits = text.isascii() and text.isdigit() and len(text) <= 16
+        # A query string turns the unescaped + of an offset into a space.
+        return parse_timestamp(int(text) if digits else _LOST_PLUS.sub("+", text), name)
+
+    def time_range(self, what: str) -> Span:
+        """Parse the range between `{what}_after` and `{what}_before`."""
+        after, before = self.timestamp(f"{what}_after"), self.timestamp(f"{what}_before")
+        return Span(
+            ALWAYS.from_ms if after is None else after,
+            ALWAYS.before_ms if before is None else before,
+        )
+
+    def warnings(self) -> list[str]:
+        """Warn about timestamps that look like epoch seconds. Call it after they were parsed."""
+        return [
+            f"{name}: {epoch_seconds_hint(int(text))}"
+            for name, text in self.items()
+            if name in INSTANT_FIELDS and text.isdigit() and int(text) in EPOCH_SECONDS
+        ]
+
+    def cursor(self, kind: str, length: int) -> PagePosition | None:
+        """Parse the `cursor` parameter; see `decode_cursor`."""
+        return decode_cursor(self.get("cursor"), kind, length)
+
+    def name_cursor(self, pattern: str = messages.QUEUE_NAME) -> str:
+        """Parse the `cursor` of a list by name, which is the last name; "" for the first page."""
+        if "cursor" in self and not re.fullmatch(pattern, self["cursor"], re.ASCII):
+            raise invalid_cursor()
+        return self.get("cursor", "")
+
+
+def parse_query(query: str, known: Collection[str]) -> QueryString:
     """Split a query string into its parameters. Rejects unknown and repeated names."""
-    if not query:
-        return {}
     try:
         pairs = parse_qsl(
             query,
@@ -54,7 +191,7 @@ def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
         raise InvalidRequest.at(
             "query", f"expected at most {MAX_PARAMETERS} name=value pairs in percent-encoded UTF-8"
         ) from error
-    found: dict[str, str] = {}
+    found = QueryString()
     for name, value in pairs:
         if name not in known:
             expected = ", ".join(sorted(known)) or "none"
@@ -67,31 +204,6 @@ def parse_query(query: str, known: Collection[str]) -> dict[str, str]:
     return found
 
 
-def parse_number(query: dict[str, str], name: str, allowed: range, default: int) -> int:
-    """Parse an integer in the range `allowed`."""
-    text = query.get(name)
-    if text is None:
-        return default
-    if text.isascii() and text.isdigit() and len(text) <= 19 and int(text) in allowed:
-        return int(text)
-    raise InvalidRequest.at(
-        name, f"expected an integer from {allowed[0]} to {allowed[-1]}, got {text[:50]!r}"
-    )
-
-
-def parse_queue_filter(query: dict[str, str]) -> str | None:
-    """Parse `queue`, a queue name."""
-    queue = query.get("queue")
-    if queue is not None:
-        check_queue_name(queue)
-    return queue
-
-
-def parse_job_filter(query: dict[str, str]) -> int | None:
-    """Parse `job`, a job id."""
-    return parse_job_field(query.get("job"), "job")
-
-
 def parse_job_field(text: str | None, field: str) -> int | None:
     """Parse the job id in a query parameter or body field."""
     if text is None:
@@ -100,68 +212,6 @@ def parse_job_field(text: str | None, field: str) -> int | None:
         return decode_job_id(text)
     except ValueError as error:
         raise InvalidRequest.at(field, id_hint(text, str(error))) from error
-
-
-def parse_tag_filter(query: dict[str, str]) -> str | None:
-    """Parse `tag`, a job tag."""
-    tag = query.get("tag")
-    if tag is not None and not 0 < len(tag) <= MAX_TAG:
-        raise InvalidRequest.at("tag", f"expected 1 to {MAX_TAG} characters, got {len(tag)}")
-    return tag
-
-
-def parse_task_filter(query: dict[str, str]) -> str | None:
-    """Parse `task`, a task name."""
-    task = query.get("task")
-    if task is not None and not 0 < len(task) <= MAX_TASK_NAME:
-        detail = f"expected 1 to {MAX_TASK_NAME} characters, got {len(task)}"
-        raise InvalidRequest.at("task", detail)
-    return task
-
-
-def parse_choice(query: dict[str, str], name: str, choices: Collection[str]) -> str | None:
-    """Parse a parameter that must be one of `choices`."""
-    value = query.get(name)
-    if value is None or value in choices:
-        return value
-    raise InvalidRequest.at(name, f"expected one of {', '.join(choices)}, got {value[:50]!r}")
-
-
-def parse_timestamp_parameter(query: dict[str, str], name: str) -> int | None:
-    """Parse a timestamp, given as text or as epoch milliseconds."""
-    text = query.get(name)
-    if text is None:
-        return None
-    digits = text.isascii() and text.isdigit() and len(text) <= 16
-    # A query string turns the unescaped + of an offset into a space.
-    return parse_timestamp(int(text) if digits else _LOST_PLUS.sub("+", text), name)
-
-
-def query_warnings(query: dict[str, str]) -> list[str]:
-    """Warn about timestamps that look like epoch seconds. Call it after they were parsed."""
-    return [
-        f"{name}: {epoch_seconds_hint(int(text))}"
-        for name, text in query.items()
-        if name in INSTANT_FIELDS and text.isdigit() and int(text) in EPOCH_SECONDS
-    ]
-
-
-def parse_time_range(query: dict[str, str], what: str) -> Span:
-    """Parse the range between `{what}_after` and `{what}_before`."""
-    after = parse_timestamp_parameter(query, f"{what}_after")
-    before = parse_timestamp_parameter(query, f"{what}_before")
-    return Span(
-        ALWAYS.from_ms if after is None else after,
-        ALWAYS.before_ms if before is None else before,
-    )
-
-
-# --- pages -------------------------------------------------------------------------------------
-
-
-def parse_limit(query: dict[str, str]) -> int:
-    """Parse `limit`, the maximum number of items in a page."""
-    return parse_number(query, "limit", range(1, MAX_BATCH + 1), DEFAULT_LIMIT)
 
 
 def count_fitting(sizes: Iterable[int]) -> int:
@@ -179,11 +229,6 @@ def encode_cursor(kind: str, position: PagePosition) -> str:
     """Encode the end of a page. `kind` names the list, so that no other list accepts it."""
     packed = msgspec.msgpack.encode((kind, position))
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
-
-
-def parse_cursor(query: dict[str, str], kind: str, length: int) -> PagePosition | None:
-    """Parse the `cursor` parameter; see `decode_cursor`."""
-    return decode_cursor(query.get("cursor"), kind, length)
 
 
 def decode_cursor(text: str | None, kind: str, length: int) -> PagePosition | None:

@@ -25,7 +25,6 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.declarations.reconcile import (
     Reconciler,
-    is_permitted,
     owner_of,
     recurring_jobs,
     result_for,
@@ -126,7 +125,7 @@ class CodeReconciler:
 
     def _obstacle(self, job: Job | None) -> str:
         """Return why the caller may not put the job, or ""."""
-        if not is_permitted(self._call, permissions.SUBMIT):
+        if not self._call.may(permissions.SUBMIT):
             return "this API key needs the role `submit` to create or change a job"
         if job is not None and not (self._body.force or owner_of(job)):
             return "a job of this name exists that was not declared in code"
@@ -173,11 +172,11 @@ class CodeReconciler:
 
     def plan_undeclared(self, module: str) -> list[Step]:
         """Plan the jobs that a module declared before and does not declare now."""
-        steps, visible = [], self._call.visible
+        steps = []
         if module.endswith(f"/{ANY_MODULE}"):
             return self._list_app(module.removesuffix(ANY_MODULE))
         declarations = self._state.declarations.of_module(module)
-        declarations = [each for each in declarations if visible is None or visible(each.queue)]
+        declarations = [each for each in declarations if self._call.may_use(each.queue)]
         own = self._own_queues(declarations)
         for known in declarations:
             if known.name in self._names:
@@ -200,13 +199,12 @@ class CodeReconciler:
 
     def _list_app(self, prefix: str) -> list[Step]:
         """Name one declaration of each module of an app. The caller knows which modules exist."""
-        visible = self._call.visible
         names = {
             known.module: known.name
             for known in self._state.declarations
             if known.module.startswith(prefix)
             and known.name not in self._names
-            and (visible is None or visible(known.queue))
+            and self._call.may_use(known.queue)
         }
         return [Step(DeclarationResult(names[m], "undeclared", module=m)) for m in sorted(names)]
 

@@ -5,22 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PermissionDenied
+from timeball.client.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.declarations.code import CodeReconciler, Step
-from timeball.cluster.api.declarations.reconcile import Reconciler, is_permitted
-from timeball.cluster.api.handler import HandlerResult
+from timeball.cluster.api.declarations.reconcile import Reconciler
 from timeball.cluster.api.parsing.job_changes import require_name_prefix
-from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.workflows.repeated_names import require_unique_names
 from timeball.cluster.state.schema import feature_levels
 
 endpoints = Endpoints("timetables")
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/schedules/check",
     id="checkSchedules",
     summary="Find out what putting up to 1,000 named jobs would do",
@@ -29,7 +27,7 @@ endpoints = Endpoints("timetables")
     body=messages.ScheduleCheck,
     replies={200: Reply(messages.ScheduleChecked, "One result per job, in order.")},
 )
-async def check_schedules(call: Call) -> HandlerResult:
+async def check_schedules(call: Call) -> messages.ScheduleChecked:
     """Predict each put, regardless of who owns its job."""
     body: messages.ScheduleCheck = call.body()
     for named in body.jobs:
@@ -37,11 +35,10 @@ async def check_schedules(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
     applied_index, reconciler = call.services.applied_index, Reconciler(call, body.reserved)
     results = [(await reconciler.plan(named)).checked for named in body.jobs]
-    return HandlerResult(messages.ScheduleChecked(results, applied_index))
+    return messages.ScheduleChecked(results, applied_index)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/schedules/apply",
     id="applySchedules",
     summary="Put up to 1,000 named jobs, and prune the other jobs of an owner",
@@ -49,7 +46,7 @@ async def check_schedules(call: Call) -> HandlerResult:
     body=messages.ScheduleApply,
     replies={200: Reply(messages.SchedulesApplied, "What happened to each job.")},
 )
-async def apply_schedules(call: Call) -> HandlerResult:
+async def apply_schedules(call: Call) -> messages.SchedulesApplied:
     """Reconcile the jobs of a schedule file or a crontab, or a part of them."""
     body: messages.ScheduleApply = call.body()
     _check_jobs(call, body.jobs)
@@ -57,32 +54,31 @@ async def apply_schedules(call: Call) -> HandlerResult:
         require_unique_names(call)
     if body.prune is not None:
         call.require_access(body.prune.queue)
-        if not is_permitted(call, permissions.READ):
+        if not call.may(permissions.READ):
             raise PermissionDenied("`prune` lists jobs, so it also needs the role `read`")
     if body.jobs and not body.dry_run:
         call.services.require_capacity()
     await call.services.confirm_current()
-    return HandlerResult(await Reconciler(call, body.reserved).apply(body))
+    return await Reconciler(call, body.reserved).apply(body)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/schedules/declare",
     id="declareSchedules",
     summary="Declare the recurring jobs of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.ScheduleDeclaration,
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each job.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def declare_schedules(call: Call) -> HandlerResult:
+async def declare_schedules(call: Call) -> messages.SchedulesDeclared:
     """Plan every job before changing any, so that an invalid one leaves all unchanged."""
     services = call.services
     body: messages.ScheduleDeclaration = call.body()
     _check_jobs(call, body.jobs)
     for declared in body.jobs:
         require_name_prefix(call, declared.name, declared.job.queue)
-    if (body.force or body.prune or body.submit) and not is_permitted(call, permissions.SUBMIT):
+    if (body.force or body.prune or body.submit) and not call.may(permissions.SUBMIT):
         raise PermissionDenied(
             "`force`, `prune` and `submit` need an API key with the role `submit`"
         )
@@ -102,7 +98,7 @@ async def declare_schedules(call: Call) -> HandlerResult:
     if body.submit:
         for index, declared in enumerate(body.jobs):
             results[index] = reconciler.with_job(results[index], declared.job.queue)
-    return HandlerResult(messages.SchedulesDeclared(results))
+    return messages.SchedulesDeclared(results)
 
 
 def _check_jobs(call: Call, jobs: Sequence[messages.NamedJob | messages.DeclaredJob]) -> None:

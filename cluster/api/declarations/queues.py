@@ -8,13 +8,11 @@ from __future__ import annotations
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages import DeclarationResult
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.declarations.reconcile import is_permitted
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.services.node import HOLD_S
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.declarations import QueueDeclaration
@@ -39,17 +37,16 @@ _REFUSALS = {
 }
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/queues",
     id="declareQueues",
     summary="Declare the queue limits of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.QueueDeclarations,
     replies={200: Reply(messages.SchedulesDeclared, "What happened to each queue.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def declare_queues(call: Call) -> HandlerResult:
+async def declare_queues(call: Call) -> messages.SchedulesDeclared:
     """Any of these roles may confirm a declaration. Only `admin` may change a queue."""
     services = call.services
     body: messages.QueueDeclarations = call.body()
@@ -72,7 +69,7 @@ async def declare_queues(call: Call) -> HandlerResult:
         else:
             detail = f"app {known.app!r} no longer declares it, but its limits still apply"
             results.append(DeclarationResult(queue, "undeclared", detail=detail))
-    return HandlerResult(messages.SchedulesDeclared(results))
+    return messages.SchedulesDeclared(results)
 
 
 def _parse(limits: messages.QueueSettings) -> QueueSettings:
@@ -123,7 +120,7 @@ def _obstacle(call: Call) -> str:
     """Return why the caller cannot change a declaration now, or ""."""
     if call.services.state.level < feature_levels.DECLARED_QUEUES:
         return "its limits are not applied until all nodes run release 0.12 or later"
-    if not is_permitted(call, permissions.ADMIN):
+    if not call.may(permissions.ADMIN):
         return (
             "its limits are not applied, because this API key lacks the role `admin`; run "
             "`timeball schedule declare MODULE` with a key that has it"

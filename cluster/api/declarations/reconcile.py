@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from timeball.client import messages, schedule_rules
 from timeball.client.errors import PreconditionFailed, QueueDraining, TimeballError
 from timeball.client.messages import CheckedJob, DeclarationResult, DeclarationStatus
-from timeball.cluster.api.auth.permissions import Permission
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import change_error, no_capacity, no_room, too_many_requirements
 from timeball.cluster.api.parsing.job_changes import (
@@ -208,11 +207,6 @@ class Reconciler:
         if not counts.can_add_requirements(requires, state.level):
             raise too_many_requirements("")
         counts.count_options(Options(requires=requires), 1)
-
-
-def is_permitted(call: Call, permission: Permission) -> bool:
-    """Whether the caller's API key has a permission beyond the one that its endpoint requires."""
-    return call.principal is None or not call.principal.roles.isdisjoint(permission.roles)
 
 
 def owner_of(job: Job | None) -> str:

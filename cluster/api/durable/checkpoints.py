@@ -32,13 +32,11 @@ from timeball.cluster.api.errors import (
     refusal_error,
     require_durable_tasks,
 )
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.jobs import JobParser, weight_of
-from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.durable import KIND_NAMES, worker_checkpoint
 from timeball.cluster.api.workflows.graphs import parse_one_shot
 from timeball.cluster.services.node import all_results
-from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import checkpoint_bytes
 from timeball.cluster.state.model.records import Execution, definition_of
@@ -52,7 +50,6 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
 from timeball.cluster.state.schema.workflows import WorkflowResult
-from timeball.cluster.wire.ids import decode_execution_id
 from timeball.cluster.wire.query import count_fitting
 
 endpoints = Endpoints("durable tasks")
@@ -77,40 +74,38 @@ _VERDICTS: Final[dict[WriteStatus, tuple[messages.ReportVerdict, int]]] = {
 }
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/executions/checkpoint",
     id="checkpointExecutions",
     summary="Create checkpoints, or get the stored ones (batch)",
     permission=permissions.WORK,
     body=messages.CheckpointWrites,
     replies={200: Reply(messages.CheckpointResults, "One result per item, in order.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def write_checkpoints(call: Call) -> HandlerResult:
+async def write_checkpoints(call: Call) -> messages.CheckpointResults:
     items: list[messages.CheckpointWrite] = call.body().items
     outcomes = await _propose(call, items, _parse_write, operations.WriteCheckpoints)
     count = count_fitting(map(_echoed_bytes, outcomes))
     results = [_render_write(call, *pair) for pair in zip(items[:count], outcomes, strict=False)]
-    return HandlerResult(messages.CheckpointResults(results))
+    return messages.CheckpointResults(results)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/executions/suspend",
     id="suspendExecutions",
     summary="End leases without using an attempt, to resume later (batch)",
     permission=permissions.WORK,
     body=messages.Suspensions,
     replies={200: Reply(messages.Reports, "One verdict per item, in order.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def suspend(call: Call) -> HandlerResult:
+async def suspend(call: Call) -> messages.Reports:
     items: list[messages.Suspension] = call.body().items
     annotate(call, [(item.execution_id, item) for item in items])
     outcomes = await _propose(call, items, _parse_suspension, operations.Suspend)
     results = [_render_suspension(call, *pair) for pair in zip(items, outcomes, strict=True)]
-    return HandlerResult(messages.Reports(results))
+    return messages.Reports(results)
 
 
 async def _propose(
@@ -136,20 +131,11 @@ async def _propose(
                 free_bytes = MAX_OPERATION_BYTES
             parts[-1].append(parsed)
             free_bytes -= size
-        if call.is_large and time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        if call.is_large:
+            await time_slice.begin()
     applied = await all_results([services.propose(operation(part)) for part in parts])
     results = (result for part in applied for result in part)
     return [errors[place] if place in errors else next(results) for place in range(len(items))]
-
-
-def _identity(call: Call, execution_id: str) -> tuple[int, int]:
-    """Return the job and nominal time. A malformed or hidden id is like an unknown one."""
-    try:
-        job, nominal_ms = decode_execution_id(execution_id)
-    except ValueError:
-        return NO_JOB, 0
-    return call.accessible_id(job), nominal_ms
 
 
 def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[CheckpointWrite, int]:
@@ -159,7 +145,7 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     if item.inherit and item.kind != "call":
         raise InvalidRequest.at("inherit", "allowed only for the kind 'call'")
     kind = _KINDS[item.kind]
-    head = (*_identity(call, item.execution_id), item.token, item.name, kind)
+    head = (*call.identity(item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
     call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
@@ -201,7 +187,7 @@ def _parse_drop(call: Call, item: Item) -> tuple[str, ...]:
         return ()
     if not _has_facts(call):
         raise conflict_at("drop", "dropping a wait needs feature level 10: upgrade every node")
-    execution = call.services.state.execution(*_identity(call, item.execution_id))
+    execution = call.services.state.execution(*call.identity(item.execution_id))
     if execution is not None and execution.table is not None:
         for stored in map(execution.table.checkpoints.get, item.drop):
             if stored is not None and not call.may_resume(execution, stored):
@@ -220,8 +206,7 @@ def _parse_child(call: Call, job: messages.NewJob | None) -> operations.NewJob:
     """Convert the job of a call, which the caller must be allowed to submit."""
     if job is None:
         raise InvalidRequest.at("job", "required for the kind 'call'")
-    if call.principal is not None:
-        call.principal.require(permissions.SUBMIT)
+    call.require(permissions.SUBMIT)
     for field in ("idempotency_key", "debounce"):
         if getattr(job, field) is not None:
             detail = "not allowed for a child, which its call creates exactly once"
@@ -252,7 +237,7 @@ def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension
         raise InvalidRequest.at("drop", "allowed only with `delay_ms`")
     drop = _parse_drop(call, item) if _has_facts(call) else ()  # a snooze must not fail for it
     names_bytes = _names_bytes("waiting_for", names) + _names_bytes("drop", drop)
-    job, nominal_ms = _identity(call, item.execution_id)
+    job, nominal_ms = call.identity(item.execution_id)
     head = job, nominal_ms, item.token, names, item.delay_ms or 0
     suspension = Suspension(*head, value, item.started_ms or 0, output, drop, item.cleaned_up)
     return suspension, _OVERHEAD_BYTES + names_bytes + len(value or b"") + len(output)
@@ -277,7 +262,7 @@ def _render_write(
     if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
         outcome = write_error(call.services.state, outcome, _queue_of(call, item))
     elif isinstance(outcome, Written) and outcome.checkpoint and outcome.checkpoint.child:
-        execution = call.services.state.execution(*_identity(call, item.execution_id))
+        execution = call.services.state.execution(*call.identity(item.execution_id))
         if execution and not call.may_resume(execution, outcome.checkpoint):
             outcome = PermissionDenied(_OTHER_QUEUE)  # another request has just made the call
     if isinstance(outcome, TimeballError):
@@ -298,7 +283,7 @@ def _render_write(
 
 def _queue_of(call: Call, item: messages.CheckpointWrite) -> str:
     """Return the queue that a write adds to."""
-    job = item.job or call.job(_identity(call, item.execution_id)[0])
+    job = item.job or call.job(call.identity(item.execution_id)[0])
     return "" if job is None else job.queue
 
 

@@ -25,21 +25,13 @@ from timeball.cluster.api.durable.checkpoints import write_error
 from timeball.cluster.api.encoding.payloads import pack_value
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.errors import MAY_BE_GONE, conflict_at, require_durable_tasks
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    REQUEST_ID_HEADER,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.durable import checkpoint_view, message_view
 from timeball.cluster.api.writes import Write, record_action
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory
-from timeball.cluster.history.lookups import find_execution, not_found, required, scope_of
+from timeball.cluster.history.lookups import find_execution, not_found, required
 from timeball.cluster.state.model.durable import Table, checkpoint_bytes, message_bytes
 from timeball.cluster.state.model.records import Execution, Origin, origin_of
 from timeball.cluster.state.model.sizes import kept_bytes
@@ -48,14 +40,7 @@ from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.durable import WriteStatus
 from timeball.cluster.state.schema.results import ChangeStatus, Written
 from timeball.cluster.wire.ids import check_queue_name, encode_execution_id, execution_state
-from timeball.cluster.wire.parameters import CURSOR, LIMIT, Parameter
-from timeball.cluster.wire.query import (
-    count_fitting,
-    encode_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_limit,
-)
+from timeball.cluster.wire.query import CURSOR, LIMIT, Parameter, count_fitting, encode_cursor
 
 endpoints = Endpoints("durable tasks")
 
@@ -69,8 +54,7 @@ _ORDER = Parameter("order", Literal["oldest", "newest"], "Which come first.", de
 _CONTAINS = Parameter("contains", str, "Only those whose name contains this text, in any case.")
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/messages",
     id="sendMessage",
     summary="Send a message to an execution",
@@ -78,9 +62,9 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
     body=messages.NewMessage,
     parameters=(REQUEST_ID_HEADER,),  # accepted, but the message id identifies a repeat
     replies={200: Reply(messages.MessageSent, "The message is stored.")},
-    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+    problems=(NotFound, Conflict, LIMIT_REACHED),
 )
-async def send_message(call: Call) -> HandlerResult:
+async def send_message(call: Call) -> messages.MessageSent:
     services = call.services
     body: messages.NewMessage = call.body()
     require_durable_tasks(services)
@@ -123,14 +107,14 @@ async def send_message(call: Call) -> HandlerResult:
     return _sent(call, execution_id, message_id, duplicate=status is WriteStatus.DUPLICATE)
 
 
-def _sent(call: Call, execution_id: str, message_id: str, *, duplicate: bool) -> HandlerResult:
-    return HandlerResult(
-        messages.MessageSent(
-            execution_id=execution_id,
-            message_id=message_id,
-            duplicate=duplicate,
-            applied_index=call.services.applied_index,
-        )
+def _sent(
+    call: Call, execution_id: str, message_id: str, *, duplicate: bool
+) -> messages.MessageSent:
+    return messages.MessageSent(
+        execution_id=execution_id,
+        message_id=message_id,
+        duplicate=duplicate,
+        applied_index=call.services.applied_index,
     )
 
 
@@ -170,7 +154,7 @@ async def _earlier_recipient(call: Call, body: messages.NewMessage) -> Execution
     key, message_id = body.idempotency_key, body.message_id
     if key is None or message_id is None or message_id.startswith(RANDOM_ID_PREFIX):
         return None
-    wanted = Filter(queue=body.queue, idempotency_key=key, scope=scope_of(call))
+    wanted = Filter(queue=body.queue, idempotency_key=key, scope=call.patterns)
     for search in (_unfinished, _finished):
         for execution in await search(call, wanted):
             if execution.table is not None and execution.table.has_message(message_id):
@@ -244,7 +228,7 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
 
     A durable execution may run for much longer than its key is held.
     """
-    wanted = Filter(queue=queue, idempotency_key=key, scope=scope_of(call))
+    wanted = Filter(queue=queue, idempotency_key=key, scope=call.patterns)
     found = await _unfinished(call, wanted)
     if len(queues := sorted({one.job.queue for one in found})) > 1:
         detail = f"jobs in {queues[0]!r} and {queues[1]!r} have this key: name the queue"
@@ -257,8 +241,7 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
     return found[0] if found else None
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/executions/{execution_id}/end-sleep",
     id="endSleep",
     summary="End an execution's sleep or snooze now",
@@ -267,9 +250,9 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
     body=messages.EndSleep,
     body_required=False,
     replies={200: Reply(messages.SleepEnded, "The sleep has ended.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def end_sleep(call: Call) -> HandlerResult:
+async def end_sleep(call: Call) -> messages.SleepEnded:
     services, text = call.services, call.request.parameters["execution_id"]
     name: str = call.body().name or ""
     require_durable_tasks(services)
@@ -288,9 +271,7 @@ async def end_sleep(call: Call) -> HandlerResult:
         raise Conflict(f"sleep {name!r} has already ended" if name else f"{text} is not sleeping")
     if status is not ChangeStatus.CHANGED:
         raise _ended(await require_execution(call, text), "it is not sleeping")
-    return HandlerResult(
-        messages.SleepEnded(execution_id=text, applied_index=services.applied_index)
-    )
+    return messages.SleepEnded(execution_id=text, applied_index=services.applied_index)
 
 
 def _id_of(execution: Execution) -> str:
@@ -302,19 +283,18 @@ def _ended(execution: Execution, consequence: str) -> Conflict:
     return Conflict(f"execution {_id_of(execution)} has ended{how}: {consequence}")
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/executions/{execution_id}/checkpoints",
     id="listCheckpoints",
     summary="List an execution's checkpoints",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(_ORDER, _CONTAINS, LIMIT, CURSOR),
     replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_checkpoints(call: Call) -> HandlerResult:
+async def list_checkpoints(call: Call) -> messages.CheckpointList:
     form = call.request.response_format
-    order = parse_choice(call.query, "order", ("oldest", "newest")) or "oldest"
+    order = call.query.choice("order", ("oldest", "newest")) or "oldest"
     table = await _table(call)
     matches = list(table.checkpoints.values())
     if text := call.query.get("contains", "").casefold():
@@ -322,39 +302,34 @@ async def list_checkpoints(call: Call) -> HandlerResult:
     found, cursor = _page(
         call, f"checkpoints {order}", matches, checkpoint_bytes, order == "newest"
     )
-    return HandlerResult(
-        messages.CheckpointList(
-            checkpoints=[checkpoint_view(call, table, one, form) for one in found],
-            total=len(table.checkpoints),
-            generation=table.generation,
-            cursor=cursor,
-            applied_index=call.services.applied_index,
-        )
+    return messages.CheckpointList(
+        checkpoints=[checkpoint_view(call, table, one, form) for one in found],
+        total=len(table.checkpoints),
+        generation=table.generation,
+        cursor=cursor,
+        applied_index=call.services.applied_index,
     )
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/executions/{execution_id}/messages",
     id="listMessages",
     summary="List an execution's unread messages, oldest first",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.MessageList, "One page of messages.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_messages(call: Call) -> HandlerResult:
+async def list_messages(call: Call) -> messages.MessageList:
     # A message that a replay has returned has a later time than those behind it, so do not sort.
     by_name = groupby((await _table(call)).messages, attrgetter("name"))
     unread = list(merge(*(list(of_name) for _, of_name in by_name), key=attrgetter("sent_ms")))
     found, cursor = _page(call, "messages", unread, message_bytes)
-    return HandlerResult(
-        messages.MessageList(
-            messages=[message_view(one, call.request.response_format) for one in found],
-            total=len(unread),
-            cursor=cursor,
-            applied_index=call.services.applied_index,
-        )
+    return messages.MessageList(
+        messages=[message_view(one, call.request.response_format) for one in found],
+        total=len(unread),
+        cursor=cursor,
+        applied_index=call.services.applied_index,
     )
 
 
@@ -372,9 +347,9 @@ def _page(
     backwards: bool = False,
 ) -> tuple[list[T], str | None]:
     """Return the requested page, and the cursor of the next, which is a position."""
-    (start,) = parse_cursor(call.query, kind, 1) or (len(records) if backwards else 0,)
+    (start,) = call.query.cursor(kind, 1) or (len(records) if backwards else 0,)
     rest = records[:start][::-1] if backwards else records[start:]
-    found = list(rest[: parse_limit(call.query)])
+    found = list(rest[: call.query.number(LIMIT)])
     found = found[: count_fitting(map(size_of, found))]
     end = len(rest) - len(found) if backwards else start + len(found)
     return found, encode_cursor(kind, (end,)) if len(found) < len(rest) else None

@@ -14,22 +14,20 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import conflict_at
 from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.operations import CreateApiKey, RevokeApiKey
 from timeball.cluster.state.schema.results import ApiKeyChanged, ChangeStatus
-from timeball.cluster.wire.parameters import CURSOR, LIMIT
-from timeball.cluster.wire.query import invalid_cursor, parse_limit
+from timeball.cluster.wire.query import CURSOR, LIMIT
 from timeball.cluster.wire.timestamps import parse_timestamp, render_optional
 
 endpoints = Endpoints("apikeys")
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/apikeys",
     id="createApiKey",
     summary="Create an API key",
@@ -37,13 +35,13 @@ endpoints = Endpoints("apikeys")
     idempotent=True,
     body=messages.NewApiKey,
     replies={201: Reply(messages.ApiKeyCreated, "The key. Its secret is shown only this once.")},
-    problems=(CONFLICT, LIMIT_REACHED),
+    problems=(Conflict, LIMIT_REACHED),
 )
 async def create_api_key(call: Call) -> HandlerResult:
     """A retry gets the first attempt's record without the secret, which no node has kept."""
     services = call.services
     body: messages.NewApiKey = call.body()
-    _require_level(services)
+    services.require_level(feature_levels.API_KEYS, "managing API keys")
     secret = generate_key() if body.sha256 is None else None
     digest = _parse_digest(body.sha256 or "") if secret is None else key_digest(secret)
     write = Write(call, ApiKeyChanged)
@@ -70,8 +68,7 @@ async def create_api_key(call: Call) -> HandlerResult:
     return HandlerResult(created, 201, {"Cache-Control": "no-store"})
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/apikeys",
     id="listApiKeys",
     summary="List API keys by name, without their secrets",
@@ -79,11 +76,9 @@ async def create_api_key(call: Call) -> HandlerResult:
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ApiKeyList, "One page of keys.")},
 )
-async def list_api_keys(call: Call) -> HandlerResult:
-    services, limit = call.services, parse_limit(call.query)
-    after = call.query.get("cursor", "")
-    if "cursor" in call.query and re.match(messages.QUEUE_NAME, after) is None:
-        raise invalid_cursor()
+async def list_api_keys(call: Call) -> messages.ApiKeyList:
+    services, limit = call.services, call.query.number(LIMIT)
+    after = call.query.name_cursor()
     await call.wait_until_fresh()
     keys = [key for key in _static_keys(services) if key.name > after]
     keys += services.state.list_api_keys(after, limit + 1)
@@ -92,11 +87,10 @@ async def list_api_keys(call: Call) -> HandlerResult:
     last = names[limit - 1] if len(names) > limit else None
     page = sorted((key for key in keys if not last or key.name <= last), key=lambda key: key.name)
     views = [_render(key, services.now_ms()) for key in page]
-    return HandlerResult(messages.ApiKeyList(views, last, services.applied_index))
+    return messages.ApiKeyList(views, last, services.applied_index)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/identity",
     id="getIdentity",
     summary="Get the name, roles and queues of the caller's API key",
@@ -104,32 +98,29 @@ async def list_api_keys(call: Call) -> HandlerResult:
     permission=permissions.ANY_KEY,
     replies={200: Reply(messages.Identity, "What the caller may do.")},
 )
-async def get_identity(call: Call) -> HandlerResult:
+async def get_identity(call: Call) -> messages.Identity:
     principal = call.principal
-    return HandlerResult(
-        messages.Identity(
-            key_name=call.key_name or None,
-            roles=("admin",) if principal is None else tuple(sorted(principal.roles)),
-            queues=() if call.scope is None else tuple(call.scope.patterns),
-        )
+    return messages.Identity(
+        key_name=call.key_name or None,
+        roles=("admin",) if principal is None else tuple(sorted(principal.roles)),
+        queues=call.patterns or (),
     )
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/apikeys/{name}/revoke",
     id="revokeApiKey",
     summary="Revoke an API key permanently",
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
     replies={200: Reply(messages.ApiKeyView, "The key is revoked.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def revoke_api_key(call: Call) -> HandlerResult:
+async def revoke_api_key(call: Call) -> messages.ApiKeyView:
     services, name = call.services, call.request.parameters["name"]
     if re.match(messages.QUEUE_NAME, name) is None or _looks_like_secret(name):
         raise InvalidRequest.at("name", "expected the key's name, as `timeball apikey list` shows")
-    _require_level(services)
+    services.require_level(feature_levels.API_KEYS, "managing API keys")
     result = await Write(call, ApiKeyChanged).propose(RevokeApiKey(name))
     if any(static.name == name for static in _static_keys(services)):
         also = "" if result.key is None else "the stored key with this name was revoked, but "
@@ -139,11 +130,7 @@ async def revoke_api_key(call: Call) -> HandlerResult:
         )
     if result.key is None:
         raise NotFound.at("name", f"no API key is named {name!r}; see `timeball apikey list`")
-    return HandlerResult(_render(result.key, services.now_ms()))
-
-
-def _require_level(services: Services) -> None:
-    services.require_level(feature_levels.API_KEYS, "managing API keys")
+    return _render(result.key, services.now_ms())
 
 
 def _static_keys(services: Services) -> list[ApiKey]:

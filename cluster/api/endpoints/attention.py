@@ -23,14 +23,11 @@ from timeball.cluster.api.endpoints.dead_letters import group_dead, group_of
 from timeball.cluster.api.endpoints.notifications import list_rules
 from timeball.cluster.api.endpoints.queues import list_queues
 from timeball.cluster.api.endpoints.schedules import list_schedules
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.history.children import handled_among
-from timeball.cluster.history.lookups import may_see
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.services.queues import wait_reason
-from timeball.cluster.wire.parameters import Parameter
-from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.query import Parameter, QueryString
 
 endpoints = Endpoints("cluster")
 
@@ -57,8 +54,7 @@ _PROBLEM_TITLES = {
 }
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/attention",
     id="listFindings",
     summary="List what needs attention in the cluster, its queues, schedules and dead letters",
@@ -67,9 +63,9 @@ _PROBLEM_TITLES = {
     parameters=(Parameter("subject", Literal["cluster"], "Check only the cluster and its nodes."),),
     replies={200: Reply(FindingList, "The findings, the most severe first.")},
 )
-async def list_findings(call: Call) -> HandlerResult:
+async def list_findings(call: Call) -> FindingList:
     """Needs no leader: a node that has just started reports on the cluster alone."""
-    only_cluster = parse_choice(call.query, "subject", ("cluster",)) is not None
+    only_cluster = call.query.choice("subject", ("cluster",)) is not None
     await wait_until_fresh(call.query, call.services.replica)
     found = list(check_cluster(await node_statuses(call)))
     try:
@@ -77,7 +73,7 @@ async def list_findings(call: Call) -> HandlerResult:
     except Unavailable as error:
         found.append(unchecked("queues, schedules and dead letters", error.detail))
     found.sort(key=lambda finding: get_args(Severity).index(finding.severity))
-    return HandlerResult(FindingList(found[:MAX_FINDINGS], len(found)))
+    return FindingList(found[:MAX_FINDINGS], len(found))
 
 
 async def _check_jobs(call: Call) -> list[Finding]:
@@ -85,8 +81,8 @@ async def _check_jobs(call: Call) -> list[Finding]:
 
     async def read(handler: Any, **query: int | str) -> Any:
         await services.time_slice.wait_for_turn()
-        as_text = {name: str(value) for name, value in query.items()}
-        return (await handler(Call(services, call.request, as_text, None))).message
+        as_text = QueryString({name: str(value) for name, value in query.items()})
+        return await handler(Call(services, call.request, as_text, None))
 
     queues = await read(list_queues, limit=CHECKED_QUEUES)
     now_ms = services.now_ms()
@@ -107,7 +103,7 @@ async def _count_handled(call: Call, since_ms: int) -> Counter[tuple[str, str, s
     """Count the recent dead children in memory whose parents have handled their failure."""
     newest = islice(reversed(call.services.state.dead), _CHECKED_LETTERS)
     recent = takewhile(lambda one: one.finished_ms >= since_ms, newest)
-    children = [one for one in recent if one.table is not None and may_see(call, one.job)]
+    children = [one for one in recent if one.table is not None and call.may_see(one.job)]
     groups = map(group_of, await handled_among(call, children, use_archive=False))
     return Counter((group.queue, group.task, group.error_type) for group in groups)
 

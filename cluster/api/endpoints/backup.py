@@ -8,21 +8,20 @@ from collections.abc import AsyncGenerator
 from contextlib import closing
 from typing import Literal
 
-from timeball.client.errors import Conflict, Overloaded, Unavailable
+from timeball.client.errors import Conflict, NotCaughtUp, Overloaded, Unavailable
 from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import CONFLICT, NOT_CAUGHT_UP, UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
 from timeball.cluster.services.node import Services
-from timeball.cluster.wire.parameters import Parameter
-from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.query import Parameter
 
 _log = logging.getLogger(__name__)
 
@@ -35,8 +34,7 @@ PAUSE_FACTOR = 3
 """After each part the backup pauses this many times as long, leaving the event loop to requests."""
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/cluster/backup",
     id="takeBackup",
     summary="Download a backup that contains every acknowledged write",
@@ -50,11 +48,11 @@ PAUSE_FACTOR = 3
         ),
     ),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
-    problems=(CONFLICT, NOT_CAUGHT_UP, UNAVAILABLE),
+    problems=(Conflict, NotCaughtUp, Unavailable),
 )
 async def take_backup(call: Call) -> Response:
     services = call.services
-    choice = parse_choice(call.query, "archive", ("true", "false"))
+    choice = call.query.choice("archive", ("true", "false"))
     with_archive = choice == "true" if choice else services.archive.status().state != "off"
     await services.confirm_current()
     if with_archive:

@@ -6,10 +6,9 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Annotated, Any, Final, cast, get_args
+from typing import Any, Final, cast, get_args
 
 import msgspec
-from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest, NotFound, Overloaded, QueueDraining
@@ -17,7 +16,7 @@ from timeball.client.messages.warnings import epoch_seconds_hint
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, QUEUE_DRAINING, Endpoints, Reply
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.background.selection import Selection
 from timeball.cluster.history.search_text import parse_filter, parse_search
@@ -29,8 +28,7 @@ from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY, StartBu
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.settings import DRAINING
 from timeball.cluster.wire.ids import decode_job_id
-from timeball.cluster.wire.parameters import Parameter
-from timeball.cluster.wire.query import PagePosition, decode_cursor, encode_cursor, parse_number
+from timeball.cluster.wire.query import PagePosition, decode_cursor, encode_cursor, number_parameter
 from timeball.cluster.wire.timestamps import parse_timestamp, render_optional, render_timestamp
 
 endpoints = Endpoints("bulk actions")
@@ -38,7 +36,6 @@ endpoints = Endpoints("bulk actions")
 PREVIEW_PAGES: Final = 200
 PREVIEW_DEAD_PAGES: Final = 20
 """What one request of a preview examines. A page of dead letters may come from the archive."""
-_MAX_WAIT_MS: Final = 5_000
 _POLL_S: Final = 0.05
 _CURSOR: Final = "bulk"
 _ACTION: Final = Reply(messages.BulkAction, "The action and its progress.")
@@ -71,10 +68,10 @@ _STATES: Final = {
     bulk.RETRY: ("dead",),
 }
 """The states that each action's filter may name. The first is its default."""
+_WAIT = number_parameter("wait_ms", range(5_001), "Wait up to this long for the action to end.", 0)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/bulk/preview",
     id="previewBulk",
     summary="Count what a bulk action would change, one part per request",
@@ -82,9 +79,9 @@ _STATES: Final = {
     kind="leader",
     body=messages.PreviewBulk,
     replies={200: Reply(messages.BulkPreview, "The counts of this part.")},
-    problems=(NOT_FOUND, QUEUE_DRAINING),
+    problems=(NotFound, QueueDraining),
 )
-async def preview_bulk(call: Call) -> HandlerResult:
+async def preview_bulk(call: Call) -> messages.BulkPreview:
     services = call.services
     body: messages.PreviewBulk = call.body()
     request = _parse_request(call, body)
@@ -97,20 +94,18 @@ async def preview_bulk(call: Call) -> HandlerResult:
     for _ in range(PREVIEW_DEAD_PAGES if request.kind == bulk.RETRY else PREVIEW_PAGES):
         if position is None:
             break
-        found, position = await selection.page(position)
+        found, position, _ = await selection.page(position)
         now_ms = services.now_ms()
         for match in found:
             reason = selection.obstacle(match, now_ms)
             reasons[reason] += 1
             running += not reason and match.execution.state in _HELD
-    return HandlerResult(
-        messages.BulkPreview(
-            matched=reasons.total(),
-            changed=reasons.pop("", 0),
-            asked_to_stop=running,
-            left_alone=_left_alone(sorted(reasons.items())),
-            cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
-        )
+    return messages.BulkPreview(
+        matched=reasons.total(),
+        changed=reasons.pop("", 0),
+        asked_to_stop=running,
+        left_alone=_left_alone(sorted(reasons.items())),
+        cursor=None if position is None else encode_cursor(_CURSOR, (before, *position)),
     )
 
 
@@ -129,8 +124,7 @@ def _require_open(call: Call, queue: str) -> None:
         raise QueueDraining.at("to_queue", f"queue {queue!r} is draining: resume it first")
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/bulk",
     id="startBulk",
     summary="Start to cancel, run, retry or move the executions that match a filter",
@@ -138,7 +132,7 @@ def _require_open(call: Call, queue: str) -> None:
     idempotent=True,
     body=messages.StartBulk,
     replies={202: _ACTION},
-    problems=(LIMIT_REACHED, NOT_FOUND, QUEUE_DRAINING),
+    problems=(LIMIT_REACHED, NotFound, QueueDraining),
 )
 async def start_bulk(call: Call) -> HandlerResult:
     body: messages.StartBulk = call.body()
@@ -157,65 +151,53 @@ async def start_bulk(call: Call) -> HandlerResult:
     return HandlerResult(_view(_find(call, action_id)), status=202)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/bulk",
     id="listBulk",
     summary="List the running and the latest bulk actions, newest first",
     permission=permissions.READ,
     replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
 )
-async def list_bulk(call: Call) -> HandlerResult:
+async def list_bulk(call: Call) -> messages.BulkActionList:
     await call.wait_until_fresh()
     actions = [_view(one) for one in call.services.state.bulk_actions if _may_see(call, one)]
-    return HandlerResult(
-        messages.BulkActionList(actions=actions[::-1], applied_index=call.services.applied_index)
-    )
+    return messages.BulkActionList(actions=actions[::-1], applied_index=call.services.applied_index)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/bulk/{bulk_id}",
     id="getBulk",
     summary="Get a bulk action's progress",
     permission=permissions.READ,
-    parameters=(
-        Parameter(
-            "wait_ms",
-            Annotated[int, Meta(ge=0, le=_MAX_WAIT_MS)],
-            "Wait up to this long for the action to end.",
-            default=0,
-        ),
-    ),
+    parameters=(_WAIT,),
     replies={200: _ACTION},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def get_bulk(call: Call) -> HandlerResult:
-    wait_ms = parse_number(call.query, "wait_ms", range(_MAX_WAIT_MS + 1), 0)
+async def get_bulk(call: Call) -> messages.BulkAction:
+    wait_ms = call.query.number(_WAIT)
     await call.wait_until_fresh()
     action_id, clock = _parse_id(call), asyncio.get_running_loop().time
     deadline_s = clock() + wait_ms / 1000
     while (action := _find(call, action_id)).state == bulk.RUNNING and clock() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
-    return HandlerResult(_view(action))
+    return _view(action)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/bulk/{bulk_id}/stop",
     id="stopBulk",
     summary="Stop a bulk action; what it has done stays done",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={200: _ACTION},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def stop_bulk(call: Call) -> HandlerResult:
+async def stop_bulk(call: Call) -> messages.BulkAction:
     await call.services.confirm_current()
     action = _find(call, _parse_id(call))
     detail = f"stopped by {call.key_name}" if call.key_name else ""
     await Write(call, ChangeStatus).propose(StopBulk(action.id, detail))
-    return HandlerResult(_view(call.services.state.bulk_actions.get(action.id) or action))
+    return _view(call.services.state.bulk_actions.get(action.id) or action)
 
 
 def _parse_id(call: Call) -> int:
@@ -298,8 +280,7 @@ def _parse_request(
     if (kind == bulk.MOVE) is (body.to_queue is None):
         raise InvalidRequest.at("to_queue", "the action `move` needs it, and no other accepts it")
     if body.to_queue is not None:
-        if call.scope is not None:
-            call.scope.require(body.to_queue, "to_")
+        call.require_access(body.to_queue, "to_")
         call.services.require_queue(body.to_queue, "to_")
         if body.to_queue == queue:
             raise InvalidRequest.at("to_queue", "it is the filter's queue: name another one")
@@ -313,7 +294,7 @@ def _parse_request(
         body.to_queue or "",
         kind == bulk.CANCEL and (state == "unfinished" or state not in _WAITING),
         call.key_name,
-        () if call.scope is None else tuple(call.scope.patterns),
+        call.patterns or (),
         -1 if expected is None else expected,
     )
 

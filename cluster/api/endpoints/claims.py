@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from timeball.client import messages
-from timeball.client.errors import OutcomeUnknown
+from timeball.client.errors import KeyReused, NotFound, OutcomeUnknown
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.endpoints.reports import render_report, report_all
@@ -23,14 +23,7 @@ from timeball.cluster.api.handler import (
 )
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import (
-    KEY_REUSED,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    REQUEST_ID_HEADER,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
@@ -39,7 +32,7 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.services.node import PARTLY_APPLIED, Services
 from timeball.cluster.state.schema import operations
 from timeball.cluster.wire.ids import encode_execution_id
-from timeball.cluster.wire.parameters import Parameter
+from timeball.cluster.wire.query import Parameter
 from timeball.wheel import NOTHING
 
 endpoints: Final = Endpoints("workers")
@@ -100,8 +93,7 @@ class _PendingClaim(Deferred):
         )
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/claims",
     id="claimExecutions",
     summary="Lease due executions, waiting for some if necessary",
@@ -122,7 +114,7 @@ class _PendingClaim(Deferred):
     replies={
         200: Reply(messages.Claimed, "The leased executions; none if nothing was due in time.")
     },
-    problems=(NOT_FOUND, KEY_REUSED, LIMIT_REACHED),
+    problems=(NotFound, KeyReused, LIMIT_REACHED),
 )
 def claim_executions(call: Call) -> Deferred:
     """Leases whose response cannot be delivered are released immediately."""
@@ -153,8 +145,7 @@ def claim_executions(call: Call) -> Deferred:
         raise cluster_full(str(error)) from error
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/claims/{request_id}/withdraw",
     id="withdrawClaim",
     summary="Release the leases that a claim still holds",
@@ -165,8 +156,7 @@ async def withdraw_claim(call: Call) -> HandlerResult:
     return await _withdraw(call, [call.request.parameters["request_id"]])
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/claims/withdraw",
     id="withdrawClaims",
     summary="Release the leases that claims still hold (batch)",

@@ -18,7 +18,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
@@ -29,8 +29,7 @@ from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import describe_shortage, memory_warning, queue_details
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import new_digest
-from timeball.cluster.wire.parameters import Parameter
-from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.query import Parameter
 from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("cluster")
@@ -39,8 +38,7 @@ MAX_QUEUES_SHOWN = 1_000
 """The status shows this many queues, by name; the state's own limit is higher."""
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/cluster",
     id="getCluster",
     summary="Get the cluster's status as this node sees it",
@@ -55,18 +53,18 @@ MAX_QUEUES_SHOWN = 1_000
     ),
     replies={200: Reply(messages.ClusterView, "Members, roles, log indexes, queues and totals.")},
 )
-async def get_cluster(call: Call) -> HandlerResult:
+async def get_cluster(call: Call) -> messages.ClusterView:
     services = call.services
-    with_digest = parse_choice(call.query, "digest", ("true", "false")) == "true"
-    if with_digest and call.principal is not None:
-        call.principal.require(permissions.READ_CLUSTER)
+    with_digest = call.query.choice("digest", ("true", "false")) == "true"
+    if with_digest:
+        call.require(permissions.READ_CLUSTER)
     await wait_until_fresh(call.query, services.replica)  # a starting node shows its status too
     if not with_digest:
-        return HandlerResult(_cluster_view(call))
+        return _cluster_view(call)
     async with services.digest_lock:
         view = _cluster_view(call)
         digest = await _state_digest(services.state)
-    return HandlerResult(msgspec.structs.replace(view, state_digest=digest))
+    return msgspec.structs.replace(view, state_digest=digest)
 
 
 async def _state_digest(state: StateMachine) -> str:
@@ -87,7 +85,7 @@ async def _state_digest(state: StateMachine) -> str:
 def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterView:
     services = call.services
     replica, state = services.replica, services.state
-    whole = _may(call, permissions.READ_CLUSTER)
+    whole = call.may(permissions.READ_CLUSTER)
     return messages.ClusterView(
         cluster=services.settings.name,
         node=services.me.name,
@@ -102,7 +100,7 @@ def _cluster_view(call: Call, *, with_queues: bool = True) -> messages.ClusterVi
         log_time_ms=state.log_time_ms,
         feature_level=state.level,
         nodes=_node_views(services),
-        queues=_queue_views(call) if with_queues and _may(call, permissions.READ) else [],
+        queues=_queue_views(call) if with_queues and call.may(permissions.READ) else [],
         totals=asdict(state.counters) if whole else {},
         obstacle=replica.obstacle or services.log_time.problem,
         log_time_ahead_ms=services.log_time.ahead_ms,
@@ -136,7 +134,7 @@ def _memory_problem(services: Services) -> str | None:
 
 def _archive_view(call: Call) -> messages.ArchiveView:
     status = call.services.archive.status()
-    if not _may(call, permissions.READ_CLUSTER):  # the figures cover all queues
+    if not call.may(permissions.READ_CLUSTER):  # the figures cover all queues
         return messages.ArchiveView(state=status.state, detail=status.detail)
     return messages.ArchiveView(
         state=status.state,
@@ -147,10 +145,6 @@ def _archive_view(call: Call) -> messages.ArchiveView:
         oldest_at=render_optional(status.oldest_ms),
         complete_since_at=render_optional(status.complete_since_ms),
     )
-
-
-def _may(call: Call, permission: permissions.Permission) -> bool:
-    return call.principal is None or call.principal.has(permission)
 
 
 def _node_views(services: Services) -> list[messages.NodeView]:
@@ -213,8 +207,7 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     return views
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/cluster/nodes",
     id="listNodes",
     summary="Get every node's own status: its version, disk and view of the cluster",
@@ -222,14 +215,14 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
     kind="local",
     replies={200: Reply(messages.NodeStatusList, "Every node, whether it responded or not.")},
 )
-async def list_nodes(call: Call) -> HandlerResult:
-    return HandlerResult(await node_statuses(call))
+async def list_nodes(call: Call) -> messages.NodeStatusList:
+    return await node_statuses(call)
 
 
 async def node_statuses(call: Call) -> messages.NodeStatusList:
     """Return every node's status, or only this node's if the key is limited to some queues."""
     services = call.services
-    nodes = services.roster.nodes if _may(call, permissions.READ_CLUSTER) else [services.me]
+    nodes = services.roster.nodes if call.may(permissions.READ_CLUSTER) else [services.me]
     statuses = await asyncio.gather(*(_status_of(node, call) for node in nodes))
     return messages.NodeStatusList(services.me.name, statuses)
 
@@ -263,17 +256,16 @@ async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
     return status(view=msgspec.structs.replace(view, queues=[]))
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/cluster/nodes/{name}",
     id="getNode",
     summary="Get a node's replication progress, for example after replacing its disk",
     permission=permissions.READ_CLUSTER,
     kind="leader",
     replies={200: Reply(messages.Replacement, "The leader's view of the node.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def get_node(call: Call) -> HandlerResult:
+async def get_node(call: Call) -> messages.Replacement:
     services, name = call.services, call.request.parameters["name"]
     replica, me = services.replica, services.me.name
     nodes = services.roster.nodes
@@ -284,18 +276,16 @@ async def get_node(call: Call) -> HandlerResult:
     status = peers.get(name) or _own_status(me, replica)
     voters = [me, *(peer.name for peer in peers.values() if is_live_voter(services, peer))]
     share = status.snapshot_share
-    return HandlerResult(
-        messages.Replacement(
-            node=name,
-            connected=status.connected,
-            standing=status.standing,
-            incarnation=status.incarnation,
-            match_index=status.match_index or 0,
-            commit_index=replica.commit_index,
-            snapshot_percent=None if share is None else int(100 * share),
-            quorum=replica.members.quorum,
-            voters=sorted(voter for voter in voters if voter != name),
-        )
+    return messages.Replacement(
+        node=name,
+        connected=status.connected,
+        standing=status.standing,
+        incarnation=status.incarnation,
+        match_index=status.match_index or 0,
+        commit_index=replica.commit_index,
+        snapshot_percent=None if share is None else int(100 * share),
+        quorum=replica.members.quorum,
+        voters=sorted(voter for voter in voters if voter != name),
     )
 
 
@@ -311,15 +301,14 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     return peer.connected and votes and age_s is not None and age_s < IN_TOUCH_S
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/cluster/snapshot",
     id="takeSnapshot",
     summary="Start a snapshot on the node that receives the request",
     permission=permissions.ADMIN_CLUSTER,
     kind="local",
     replies={202: Reply(messages.SnapshotBegun, "The snapshot has started.")},
-    problems=(CONFLICT, UNAVAILABLE),
+    problems=(Conflict, Unavailable),
 )
 async def take_snapshot(call: Call) -> HandlerResult:
     index = call.services.take_snapshot()
@@ -327,16 +316,15 @@ async def take_snapshot(call: Call) -> HandlerResult:
     return HandlerResult(messages.SnapshotBegun(node=call.services.me.name, index=index), 202)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/cluster/repair-time",
     id="repairTime",
     summary="Set log time back to the present, if wrong clocks have moved it ahead",
     permission=permissions.ADMIN_CLUSTER,
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def repair_time(call: Call) -> HandlerResult:
+async def repair_time(call: Call) -> messages.TimeRepaired:
     services = call.services
     try:
         rewound_ms = await services.log_time.repair()
@@ -347,4 +335,4 @@ async def repair_time(call: Call) -> HandlerResult:
         ) from None
     if rewound_ms:
         await record_action(call)
-    return HandlerResult(messages.TimeRepaired(rewound_ms, services.state.log_time_ms))
+    return messages.TimeRepaired(rewound_ms, services.state.log_time_ms)

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar, get_args
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
 from timeball.client import messages
+from timeball.client.errors import Conflict, NotFound
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.dead_moves import move_by_id, move_matching
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
 from timeball.cluster.api.errors import MAX_ID_SHOWN, require_durable_tasks
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    PREFER_DEFERRING,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import LIMIT_REACHED, PREFER_DEFERRING, Endpoints, Reply
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.queries import DeadGroup, DeadGroups
 from timeball.cluster.history.dead_pages import (
@@ -42,25 +36,16 @@ from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.operations import PurgeDead, Replay
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.wire.ids import check_queue_name, decode_execution_id, encode_execution_id
-from timeball.cluster.wire.parameters import (
+from timeball.cluster.wire.query import (
     CURSOR,
     ERROR_TYPE,
     JOB,
     LIMIT,
     QUEUE,
     TASK_OR_EMPTY,
-    Parameter,
-    parse_text,
-)
-from timeball.cluster.wire.query import (
     PagePosition,
-    parse_choice,
+    Parameter,
     parse_job_field,
-    parse_job_filter,
-    parse_limit,
-    parse_queue_filter,
-    parse_timestamp_parameter,
-    query_warnings,
 )
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
@@ -75,8 +60,20 @@ DEAD_FILTERS: Final = (
 )
 
 endpoints = Endpoints("dead letters")
-
-T = TypeVar("T")
+_REPLAYED: dict[ItemResult, tuple[Any, ...]] = {
+    ItemResult.ACCEPTED: ("replayed",),
+    ItemResult.UNKNOWN: ("unknown",),
+    ItemResult.EXPIRED: ("expired",),
+    ItemResult.KEY_TAKEN: ("key_taken",),
+    ItemResult.IN_WORKFLOW: ("not_dead", "it is a run or a step of a workflow: retry the workflow"),
+    ItemResult.UNKNOWN_CHECKPOINT: (
+        "not_dead",
+        "it has no checkpoint of that name, or a call from there on has a child in a queue"
+        " that this API key may not use",
+    ),
+}
+"""The status and detail of a result. Any other is not dead, or its job has been cancelled."""
+_PURGED: dict[ItemResult, Any] = {ItemResult.ACCEPTED: "purged", ItemResult.UNKNOWN: "unknown"}
 _MOVED = Reply(messages.DeadMoved, "How many dead letters matched, and how many were affected.")
 
 _Key = tuple[str, str, str]
@@ -87,15 +84,15 @@ def parse_dead_filter(call: Call) -> DeadFilter:
     """Parse `DEAD_FILTERS`."""
     query = call.query
     return DeadFilter(
-        queue=parse_queue_filter(query),
-        task=parse_text(query, TASK_OR_EMPTY),
-        job=parse_job_filter(query),
-        error_type=parse_text(query, ERROR_TYPE),
-        reason=parse_choice(query, "reason", get_args(messages.DeadReason)),
+        queue=query.queue(),
+        task=query.text(TASK_OR_EMPTY),
+        job=query.job(),
+        error_type=query.text(ERROR_TYPE),
+        reason=query.choice("reason", get_args(messages.DeadReason)),
         visible=call.visible,
         **parse_death_range(
-            parse_timestamp_parameter(query, "died_after"),
-            parse_timestamp_parameter(query, "died_before"),
+            query.timestamp("died_after"),
+            query.timestamp("died_before"),
         ),
     )
 
@@ -110,18 +107,17 @@ def parse_death_range(after: str | int | None, before: str | int | None) -> dict
     return bounds
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/dead",
     id="listDead",
     summary="List dead letters, most recent first",
     permission=permissions.READ,
     parameters=(*DEAD_FILTERS, LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of dead executions.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_dead(call: Call) -> HandlerResult:
-    limit = parse_limit(call.query)
+async def list_dead(call: Call) -> messages.ExecutionList:
+    limit = call.query.number(LIMIT)
     wanted = parse_dead_filter(call)
     after = parse_dead_cursor(call.query.get("cursor"))
     call.require_access(wanted.queue)
@@ -135,8 +131,7 @@ async def list_dead(call: Call) -> HandlerResult:
     return render_page(call, found, page.first(len(found)).cursor, page.history)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/dead/replay",
     id="replayDead",
     summary="Replay dead letters by id, with a fresh set of attempts",
@@ -144,18 +139,18 @@ async def list_dead(call: Call) -> HandlerResult:
     idempotent=True,
     body=messages.Replay,
     replies={200: Reply(messages.ReplayAnswers, "One result per execution, in order.")},
-    problems=(CONFLICT, LIMIT_REACHED),
+    problems=(Conflict, LIMIT_REACHED),
 )
-async def replay_dead(call: Call) -> HandlerResult:
+async def replay_dead(call: Call) -> messages.ReplayAnswers:
     body: messages.Replay = call.body()
     if checkpoint := body.from_checkpoint or "":
         require_durable_tasks(call.services)
-    results = await _act_on_ids(call, Replay, body.execution_ids, _render_replayed, checkpoint)
-    return HandlerResult(messages.ReplayAnswers(results, list(call.warnings)))
+    verdicts = await _act_on_ids(call, Replay, body.execution_ids, checkpoint)
+    results = [messages.Replayed(one, *_REPLAYED.get(why, ("not_dead",))) for one, why in verdicts]
+    return messages.ReplayAnswers(results, list(call.warnings))
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/dead/purge",
     id="purgeDead",
     summary="Delete dead letters by id",
@@ -164,14 +159,14 @@ async def replay_dead(call: Call) -> HandlerResult:
     body=messages.Purge,
     replies={200: Reply(messages.PurgeAnswers, "One result per execution, in order.")},
 )
-async def purge_dead(call: Call) -> HandlerResult:
+async def purge_dead(call: Call) -> messages.PurgeAnswers:
     body: messages.Purge = call.body()
-    results = await _act_on_ids(call, PurgeDead, body.execution_ids, _render_purged)
-    return HandlerResult(messages.PurgeAnswers(results=results))
+    verdicts = await _act_on_ids(call, PurgeDead, body.execution_ids)
+    results = [messages.Purged(one, _PURGED.get(why, "not_dead")) for one, why in verdicts]
+    return messages.PurgeAnswers(results=results)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/dead/replay-matching",
     id="replayMatchingDead",
     summary="Replay the dead letters that match a filter, one page per request",
@@ -180,14 +175,13 @@ async def purge_dead(call: Call) -> HandlerResult:
     parameters=(PREFER_DEFERRING,),
     body=messages.DeadSelection,
     replies={200: _MOVED},
-    problems=(LIMIT_REACHED, NOT_FOUND),
+    problems=(LIMIT_REACHED, NotFound),
 )
-async def replay_matching(call: Call) -> HandlerResult:
+async def replay_matching(call: Call) -> messages.DeadMoved:
     return await _act_on_matching(call, Replay)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/dead/purge-matching",
     id="purgeMatchingDead",
     summary="Delete the dead letters that match a filter, one page per request",
@@ -195,54 +189,39 @@ async def replay_matching(call: Call) -> HandlerResult:
     idempotent=True,
     body=messages.DeadSelection,
     replies={200: _MOVED},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def purge_matching(call: Call) -> HandlerResult:
+async def purge_matching(call: Call) -> messages.DeadMoved:
     return await _act_on_matching(call, PurgeDead)
 
 
 async def _act_on_ids(
-    call: Call,
-    action: Action,
-    ids: Sequence[str],
-    render: Callable[[str, ItemResult], T],
-    from_checkpoint: str = "",
-) -> list[T]:
-    verdicts = [ItemResult.UNKNOWN] * len(ids)
-    named: list[tuple[int, tuple[int, int]]] = []
+    call: Call, action: Action, ids: Sequence[str], from_checkpoint: str = ""
+) -> list[tuple[str, ItemResult]]:
+    named: dict[int, tuple[int, int]] = {}
     for place, text in enumerate(ids):
-        try:
-            named.append((place, decode_execution_id(text)))
-        except ValueError:
-            continue  # a malformed id stays unknown
-    if named:
-        results = await move_by_id(
-            call, action, [identity for _, identity in named], from_checkpoint
-        )
-        for (place, _), verdict in zip(named, results, strict=True):
-            verdicts[place] = verdict
-    return [
-        render(text[:MAX_ID_SHOWN], verdict) for text, verdict in zip(ids, verdicts, strict=True)
-    ]
+        with suppress(ValueError):  # a malformed id stays unknown
+            named[place] = decode_execution_id(text)
+    results = await move_by_id(call, action, list(named.values()), from_checkpoint)
+    found = dict(zip(named, results, strict=True))
+    return [(text[:MAX_ID_SHOWN], found.get(at, ItemResult.UNKNOWN)) for at, text in enumerate(ids)]
 
 
-async def _act_on_matching(call: Call, action: Action) -> HandlerResult:
+async def _act_on_matching(call: Call, action: Action) -> messages.DeadMoved:
     """Select a page from the leader's state, and propose the action for each execution in it."""
     services = call.services
     body: messages.DeadSelection = call.body()
     wanted, position = _parse_selection(call, body)
     call.require_access(wanted.queue)
     verdicts, cursor, deferred = await move_matching(call, action, wanted, position, body.limit)
-    return HandlerResult(
-        messages.DeadMoved(
-            matched=len(verdicts),
-            moved=verdicts.count(ItemResult.ACCEPTED),
-            cursor=cursor,
-            applied_index=services.applied_index,
-            warnings=[*warnings_for(body), *call.warnings],
-            history=history_status(call) if some_left_memory(services.state) else None,
-            deferred=deferred,
-        )
+    return messages.DeadMoved(
+        matched=len(verdicts),
+        moved=verdicts.count(ItemResult.ACCEPTED),
+        cursor=cursor,
+        applied_index=services.applied_index,
+        warnings=[*warnings_for(body), *call.warnings],
+        history=history_status(call) if some_left_memory(services.state) else None,
+        deferred=deferred,
     )
 
 
@@ -263,41 +242,7 @@ def _parse_selection(
     return wanted, parse_dead_cursor(body.cursor)
 
 
-def _render_replayed(execution_id: str, verdict: ItemResult) -> messages.Replayed:
-    match verdict:
-        case ItemResult.ACCEPTED:
-            return messages.Replayed(execution_id, "replayed")
-        case ItemResult.UNKNOWN:
-            return messages.Replayed(execution_id, "unknown")
-        case ItemResult.EXPIRED:
-            return messages.Replayed(execution_id, "expired")
-        case ItemResult.IN_WORKFLOW:
-            reason = "it is a run or a step of a workflow: retry the workflow"
-            return messages.Replayed(execution_id, "not_dead", reason)
-        case ItemResult.UNKNOWN_CHECKPOINT:
-            detail = (
-                "it has no checkpoint of that name, or a call from there on has a child in a queue"
-                " that this API key may not use"
-            )
-            return messages.Replayed(execution_id, "not_dead", detail)
-        case ItemResult.KEY_TAKEN:
-            return messages.Replayed(execution_id, "key_taken")
-        case _:  # not dead, or its job has been cancelled
-            return messages.Replayed(execution_id, "not_dead")
-
-
-def _render_purged(execution_id: str, verdict: ItemResult) -> messages.Purged:
-    match verdict:
-        case ItemResult.ACCEPTED:
-            return messages.Purged(execution_id, "purged")
-        case ItemResult.UNKNOWN:
-            return messages.Purged(execution_id, "unknown")
-        case _:
-            return messages.Purged(execution_id, "not_dead")
-
-
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/dead/groups",
     id="groupDead",
     summary="Count dead letters by queue, task and error type",
@@ -305,22 +250,20 @@ def _render_purged(execution_id: str, verdict: ItemResult) -> messages.Purged:
     parameters=(*DEAD_FILTERS, LIMIT),
     replies={200: Reply(messages.DeadGroups, "The largest groups, and the total count.")},
 )
-async def group_dead(call: Call) -> HandlerResult:
-    limit = parse_limit(call.query)
+async def group_dead(call: Call) -> messages.DeadGroups:
+    limit = call.query.number(LIMIT)
     wanted = parse_dead_filter(call)
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
     found, status = await _count(call, wanted, limit)
     if found.truncated:
         status = messages.HistoryStatus(state="incomplete", detail=_TRUNCATED)
-    return HandlerResult(
-        messages.DeadGroups(
-            groups=[_group_view(group) for group in found.groups[:limit]],
-            total=found.total,
-            history=status,
-            applied_index=call.services.applied_index,
-            warnings=query_warnings(call.query),
-        )
+    return messages.DeadGroups(
+        groups=[_group_view(group) for group in found.groups[:limit]],
+        total=found.total,
+        history=status,
+        applied_index=call.services.applied_index,
+        warnings=call.query.warnings(),
     )
 
 

@@ -21,6 +21,7 @@ from timeball.client.errors import (
     EventsGone,
     InvalidRequest,
     NotAcceptable,
+    NotCaughtUp,
     Overloaded,
     TimeballError,
     Unavailable,
@@ -31,22 +32,16 @@ from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.spec import EVENTS_GONE, NOT_ACCEPTABLE, NOT_CAUGHT_UP, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.event_log import LoggedEvent, Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
-from timeball.cluster.raft.errors import NotCaughtUp, TooManyReads
+from timeball.cluster.raft import errors as consensus
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.bulk.steps import AUDITED_AS
 from timeball.cluster.state.model.events import RETRY, EventKind, RawEvent
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
-from timeball.cluster.wire.parameters import JOB, QUEUE, TASK, Parameter
-from timeball.cluster.wire.query import (
-    parse_choice,
-    parse_job_filter,
-    parse_queue_filter,
-    parse_task_filter,
-)
+from timeball.cluster.wire.query import JOB, QUEUE, TASK, Parameter, QueryString
 from timeball.cluster.wire.timestamps import render_timestamp
 
 TYPES: dict[int, messages.EventType] = dict(
@@ -123,19 +118,19 @@ class EventFilter(msgspec.Struct, frozen=True):
         )
 
 
-def parse_event_filter(parameters: dict[str, str]) -> EventFilter:
+def parse_event_filter(parameters: QueryString) -> EventFilter:
     """Parse the filter in a query. Raises InvalidRequest, naming the parameter."""
     return EventFilter(
-        parse_queue_filter(parameters),
-        parse_job_filter(parameters),
+        parameters.queue(),
+        parameters.job(),
         _parse_names(parameters, "type", _TYPES_MEANT),
         _parse_names(parameters, "state", _STATES_MEANT),
-        parse_task_filter(parameters),
+        parameters.task(),
     )
 
 
 def _parse_names(
-    parameters: dict[str, str], name: str, known: dict[str, frozenset[int]]
+    parameters: QueryString, name: str, known: dict[str, frozenset[int]]
 ) -> frozenset[int] | None:
     """Parse a comma-separated list of names into the union of their values."""
     text = parameters.get(name)
@@ -165,8 +160,7 @@ def _is_number(text: str, digits: int) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= digits
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/events",
     id="followEvents",
     summary="Stream changes to executions and jobs as Server-Sent Events",
@@ -205,7 +199,7 @@ def _is_number(text: str, digits: int) -> bool:
         ),
     ),
     replies={200: Reply(messages.Event, "One event per frame.", media_type=EVENT_STREAM)},
-    problems=(NOT_ACCEPTABLE, EVENTS_GONE, NOT_CAUGHT_UP),
+    problems=(NotAcceptable, EventsGone, NotCaughtUp),
 )
 async def follow_events(call: Call) -> Response:
     request = call.request
@@ -213,11 +207,11 @@ async def follow_events(call: Call) -> Response:
         raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
     wanted = parse_event_filter(call.query)
     call.require_access(wanted.queue)
-    follow = parse_choice(call.query, "follow", ("true", "false")) != "false"
+    follow = call.query.choice("follow", ("true", "false")) != "false"
     request.long_poll = follow
     try:
         return _open(call, await _start_position(call), wanted, follow)
-    except (Overloaded, Unavailable, NotCaughtUp, TooManyReads) as error:
+    except (Overloaded, Unavailable, consensus.NotCaughtUp, consensus.TooManyReads) as error:
         if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
             raise
         return _reconnect_later(call, as_timeball_error(error))

@@ -15,7 +15,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.handler import APPLIED, HandlerResult, preferred_wait_s
-from timeball.cluster.api.spec import NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.executions import execution_view, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.lookups import (
@@ -38,26 +38,22 @@ from timeball.cluster.wire.ids import (
     encode_workflow_id,
     has_state,
 )
-from timeball.cluster.wire.parameters import CURSOR, JOB, LIMIT, QUEUE, TAG, TASK, Parameter
 from timeball.cluster.wire.query import (
+    CURSOR,
+    JOB,
+    LIMIT,
+    QUEUE,
+    TAG,
+    TASK,
+    Parameter,
     count_fitting,
     encode_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_job_filter,
-    parse_limit,
-    parse_queue_filter,
-    parse_tag_filter,
-    parse_task_filter,
-    parse_time_range,
-    query_warnings,
 )
 
 endpoints: Final = Endpoints("executions")
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/executions",
     id="listExecutions",
     summary="List executions, those of the newest jobs first",
@@ -74,17 +70,17 @@ endpoints: Final = Endpoints("executions")
         CURSOR,
     ),
     replies={200: Reply(messages.ExecutionList, "One page of executions.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_executions(call: Call) -> HandlerResult:
+async def list_executions(call: Call) -> messages.ExecutionList:
     services, query = call.services, call.query
-    limit = parse_limit(query)
-    queue = parse_queue_filter(query)
-    job_id = parse_job_filter(query)
-    state = parse_choice(query, "state", EXECUTION_STATES)
-    tag, task = parse_tag_filter(query), parse_task_filter(query)
-    due = parse_time_range(query, "due")
-    position = parse_cursor(query, "executions", 2)
+    limit = query.number(LIMIT)
+    queue = query.queue()
+    job_id = query.job()
+    state = query.choice("state", EXECUTION_STATES)
+    tag, task = query.tag(), query.task()
+    due = query.time_range("due")
+    position = query.cursor("executions", 2)
     await call.wait_until_fresh()
     call.require_access(queue)
     job = None if job_id is None else await find_job(call, job_id)
@@ -160,7 +156,7 @@ def render_page(
     found: Sequence[Execution],
     cursor: str | None,
     history: messages.HistoryStatus | None,
-) -> HandlerResult:
+) -> messages.ExecutionList:
     """Render one page of executions."""
     services = call.services
     now_ms = services.wall_clock_ms()
@@ -168,19 +164,16 @@ def render_page(
         replace(render_execution(call, one, now_ms), summary=summarize(payload_of(one)))
         for one in found
     ]
-    return HandlerResult(
-        messages.ExecutionList(
-            executions=views,
-            cursor=cursor,
-            applied_index=services.applied_index,
-            warnings=query_warnings(call.query),
-            history=history,
-        )
+    return messages.ExecutionList(
+        executions=views,
+        cursor=cursor,
+        applied_index=services.applied_index,
+        warnings=call.query.warnings(),
+        history=history,
     )
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/executions/{execution_id}",
     id="getExecution",
     summary="Get an execution and its attempts",
@@ -194,7 +187,7 @@ def render_page(
         ),
     ),
     replies={200: Reply(messages.ExecutionView, "The execution.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
 async def get_execution(call: Call) -> HandlerResult:
     services, request = call.services, call.request

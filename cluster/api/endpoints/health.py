@@ -8,7 +8,7 @@ from timeball.client.errors import Unavailable
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import UNAVAILABLE, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.http.messages import Response
 from timeball.cluster.node_health.probes import INSTANCE_PATH, instance_text
 
@@ -18,8 +18,7 @@ _TEXT = "text/plain"
 _UTF8_TEXT = "text/plain; charset=utf-8"
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/healthz",
     id="getHealth",
     summary="Liveness probe",
@@ -32,15 +31,14 @@ async def get_health(_call: Call) -> Response:
     return Response(200, b"ok\n", _UTF8_TEXT)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/readyz",
     id="getReadiness",
     summary="Readiness probe",
     permission=permissions.PUBLIC,
     kind="local",
     replies={200: Reply(None, "The node has caught up and reaches the leader.", media_type=_TEXT)},
-    problems=(UNAVAILABLE,),
+    problems=(Unavailable,),
 )
 async def get_readiness(call: Call) -> Response:
     services = call.services
@@ -56,8 +54,7 @@ async def get_readiness(call: Call) -> Response:
     return Response(200, b"ready\n", _UTF8_TEXT)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     INSTANCE_PATH,
     id="getInstance",
     summary="Get the random id by which other nodes recognise this node at its address",
@@ -69,8 +66,7 @@ async def get_instance(call: Call) -> Response:
     return Response(200, instance_text(call.services.replica.incarnation), _UTF8_TEXT)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/metrics",
     id="getMetrics",
     summary="Get this node's metrics",
@@ -83,8 +79,7 @@ async def get_metrics(call: Call) -> Response:
     return Response(200, await call.services.scrape_metrics(), CONTENT_TYPE_LATEST)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/openapi.json",
     id="getDescription",
     summary="Get this OpenAPI document",

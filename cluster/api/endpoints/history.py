@@ -6,10 +6,9 @@ import heapq
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Annotated, Final, NamedTuple, get_args
+from typing import Final, NamedTuple, get_args
 
 import msgspec
-from msgspec import Meta
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
@@ -17,23 +16,16 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.executions import rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable, Scan
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory, search_text
-from timeball.cluster.history.lookups import (
-    executions_in,
-    history_status,
-    may_see,
-    required,
-    scope_of,
-)
+from timeball.cluster.history.lookups import executions_in, history_status, required
 from timeball.cluster.history.search_text import IDEMPOTENCY_KEY, WORKER, parse_filter
 from timeball.cluster.search.arguments import masked_payload, summarize
 from timeball.cluster.state.model.records import Execution, payload_of
-from timeball.cluster.wire.parameters import (
+from timeball.cluster.wire.query import (
     CURSOR,
     ERROR_TYPE,
     JOB,
@@ -42,20 +34,13 @@ from timeball.cluster.wire.parameters import (
     TAG,
     TASK_OR_EMPTY,
     Identifier,
-    Parameter,
-    parse_text,
-    text_filter,
-)
-from timeball.cluster.wire.query import (
     PagePosition,
+    Parameter,
+    QueryString,
     count_fitting,
     encode_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_limit,
-    parse_number,
-    parse_queue_filter,
-    query_warnings,
+    number_parameter,
+    text_filter,
 )
 from timeball.cluster.wire.timestamps import render_optional
 
@@ -67,14 +52,12 @@ _START: Final = (2**62,)
 """In the archived list, the position before the first."""
 _COMPLETE: Final = messages.HistoryStatus(state="complete")
 _FINISHED: Final = messages.ENDED | {"finished"}
-
-_MAX_NAMES: Final = 100
-_DEFAULT_NAMES: Final = 10
 _MAX_SCANNED: Final = 20_000
 """Queues, and tasks, that one request examines in memory."""
 _TEXT: Final = text_filter(
     "text", 0, messages.MAX_TASK_NAME, "Part of a name, in any case. Default: every name."
 )
+_NAMES = number_parameter("limit", range(1, 101), "Maximum number of tasks, and of queues.", 10)
 
 
 class _Part(NamedTuple):
@@ -89,8 +72,7 @@ class _Part(NamedTuple):
     indexing: bool = False
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/history/executions",
     id="searchExecutions",
     summary="Search executions in any state, by content or by filters",
@@ -117,10 +99,10 @@ class _Part(NamedTuple):
     ),
     replies={200: Reply(messages.SearchPage, "One page of executions.")},
 )
-async def search_executions(call: Call) -> HandlerResult:
+async def search_executions(call: Call) -> messages.SearchPage:
     query, content = search_text.parse_search(call.query)
-    limit = parse_limit(query)
-    state = parse_choice(query, "state", get_args(messages.SearchState)) or "finished"
+    limit = query.number(LIMIT)
+    state = query.choice("state", get_args(messages.SearchState)) or "finished"
     wanted = parse_filter(call, query, state, content)
     call.require_access(wanted.queue)
     await call.wait_until_fresh()
@@ -129,7 +111,7 @@ async def search_executions(call: Call) -> HandlerResult:
         return await _respond(call, [await _search_finished(call, wanted, limit, query)])
     if bounds:
         raise InvalidRequest.at(bounds[0], f"executions in the state {state!r} have not finished")
-    after = parse_cursor(query, _UNFINISHED, 2)
+    after = query.cursor(_UNFINISHED, 2)
     among = "unfinished" if state == "any" else state
     found, next_after = await memory.search_unfinished(call, wanted, among, after, limit)
     parts = [_Part(_UNFINISHED, found, [memory.by_job(one) for one in found], next_after)]
@@ -137,28 +119,28 @@ async def search_executions(call: Call) -> HandlerResult:
         # In this order, an execution that finishes meanwhile is in both lists, not in neither.
         room = limit - len(found)
         parts.append(
-            await _search_finished(call, wanted, room, {})
+            await _search_finished(call, wanted, room, QueryString())
             if room
             else _Part(_ARCHIVED, [], [], _START)
         )
     return await _respond(call, parts)
 
 
-def _is_past_unfinished(query: dict[str, str]) -> bool:
+def _is_past_unfinished(query: QueryString) -> bool:
     try:
-        parse_cursor(query, _UNFINISHED, 2)
+        query.cursor(_UNFINISHED, 2)
     except InvalidRequest:
         return True
     return False
 
 
-async def _search_finished(call: Call, wanted: Filter, limit: int, query: dict[str, str]) -> _Part:
+async def _search_finished(call: Call, wanted: Filter, limit: int, query: QueryString) -> _Part:
     """Search the archive, or memory if that fails. A list continues where it has begun."""
     archive, after, problem = call.services.archive, None, ""
     with suppress(InvalidRequest):
-        after = parse_cursor(query, _RECENT, 3)
+        after = query.cursor(_RECENT, 3)
     if after is None:
-        position = parse_cursor(query, _ARCHIVED, 1)
+        position = query.cursor(_ARCHIVED, 1)
         if position is not None and position != _START:
             scan = await required(archive.scan(wanted, position[0], limit))
             return _archived_part(call, wanted, scan)
@@ -174,14 +156,14 @@ async def _search_finished(call: Call, wanted: Filter, limit: int, query: dict[s
 
 def _archived_part(call: Call, wanted: Filter, scan: Scan) -> _Part:
     page = scan.page
-    items = [one for one in page.items if may_see(call, one.execution.job)]
+    items = [one for one in page.items if call.may_see(one.execution.job)]
     found, positions = executions_in(call, items), [(one.position,) for one in items]
     next_after = None if page.next_after is None else (page.next_after,)
     status = history_status(call, from_ms=wanted.from_ms)
     return _Part(_ARCHIVED, found, positions, next_after, status, scan.reached_ms, scan.indexing)
 
 
-async def _respond(call: Call, parts: list[_Part]) -> HandlerResult:
+async def _respond(call: Call, parts: list[_Part]) -> messages.SearchPage:
     services, end = call.services, parts[-1]
     rows = [(part, *one) for part in parts for one in zip(part.found, part.positions, strict=True)]
     count = count_fitting(rendered_size(one) + len(payload_of(one)) for _, one, _ in rows)
@@ -194,16 +176,14 @@ async def _respond(call: Call, parts: list[_Part]) -> HandlerResult:
     views: list[messages.FoundExecution] = []
     async for chunk in memory.in_chunks(call, found.values()):
         views += [_found_view(call, one, now_ms) for one in chunk]
-    return HandlerResult(
-        messages.SearchPage(
-            executions=views,
-            cursor=None if end.next_after is None else encode_cursor(end.kind, end.next_after),
-            history=parts[-1].status,
-            applied_index=services.applied_index,
-            warnings=query_warnings(call.query),
-            progress=_progress(call, end),
-            suggestion=None if views else search_text.suggest(call.query.get("q", "")),
-        )
+    return messages.SearchPage(
+        executions=views,
+        cursor=None if end.next_after is None else encode_cursor(end.kind, end.next_after),
+        history=parts[-1].status,
+        applied_index=services.applied_index,
+        warnings=call.query.warnings(),
+        progress=_progress(call, end),
+        suggestion=None if views else search_text.suggest(call.query.get("q", "")),
     )
 
 
@@ -237,8 +217,7 @@ def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.Found
     )
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/history/names",
     id="completeNames",
     summary="Complete the name of a task or queue",
@@ -246,39 +225,32 @@ def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.Found
     parameters=(
         _TEXT,
         QUEUE,
-        Parameter(
-            "limit",
-            Annotated[int, Meta(ge=1, le=_MAX_NAMES)],
-            "Maximum number of tasks, and of queues.",
-            default=_DEFAULT_NAMES,
-        ),
+        _NAMES,
     ),
     replies={200: Reply(messages.Names, "The names that contain the text.")},
 )
-async def complete_names(call: Call) -> HandlerResult:
+async def complete_names(call: Call) -> messages.Names:
     """Merge the names in memory with those in the statistics of the latest days."""
-    text = (parse_text(call.query, _TEXT) or "").lower()
-    queue = parse_queue_filter(call.query)
-    limit = parse_number(call.query, "limit", range(1, _MAX_NAMES + 1), _DEFAULT_NAMES)
+    text = (call.query.text(_TEXT) or "").lower()
+    queue = call.query.queue()
+    limit = call.query.number(_NAMES)
     call.require_access(queue)
     await call.wait_until_fresh()
     tasks, queues, whole = await _in_memory(call, text, queue)
     problem = ""
     try:
-        archived = await call.services.archive.names(text, queue, scope_of(call))
+        archived = await call.services.archive.names(text, queue, call.patterns)
     except ArchiveUnavailable as error:
         problem = str(error)
     else:
         tasks.update(archived.tasks)
         queues.update(archived.queues)
-    return HandlerResult(
-        messages.Names(
-            tasks=_best(tasks, text, limit),
-            queues=_best(queues, text, limit),
-            truncated=not whole or max(len(tasks), len(queues)) > limit,
-            history=history_status(call, problem),
-            applied_index=call.services.applied_index,
-        )
+    return messages.Names(
+        tasks=_best(tasks, text, limit),
+        queues=_best(queues, text, limit),
+        truncated=not whole or max(len(tasks), len(queues)) > limit,
+        history=history_status(call, problem),
+        applied_index=call.services.applied_index,
     )
 
 
@@ -297,8 +269,7 @@ async def _in_memory(call: Call, text: str, queue: str | None) -> tuple[set[str]
         if counts is not None:
             tasks.update([task for task in islice(counts.tasks, room) if text in task.lower()])
             room = max(0, room - len(counts.tasks))
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        await time_slice.begin()
     return tasks, queues, room > 0 and len(names) < _MAX_SCANNED
 
 

@@ -8,7 +8,14 @@ from contextlib import suppress
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PreconditionFailed, Unavailable
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    NotFound,
+    PreconditionFailed,
+    QueueDraining,
+    Unavailable,
+)
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
@@ -35,13 +42,9 @@ from timeball.cluster.api.parsing.preconditions import (
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.parsing.tasks import task_after_update
 from timeball.cluster.api.spec import (
-    CONFLICT,
     IF_MATCH_HEADER,
     IF_NONE_MATCH_HEADER,
     LIMIT_REACHED,
-    NOT_FOUND,
-    PRECONDITION_FAILED,
-    QUEUE_DRAINING,
     Endpoints,
     Reply,
 )
@@ -59,6 +62,7 @@ from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY
 from timeball.cluster.state.schema.results import CancelStatus, Changed, ChangeStatus
+from timeball.cluster.wire.ids import api_names
 
 endpoints = Endpoints("jobs")
 
@@ -68,15 +72,10 @@ _CANCELLED = Reply(
     "The job was cancelled, its worker was asked to stop, or it had already finished.",
 )
 _CANCELS_PER_OPERATION = 500
-_CANCEL_STATUSES: dict[CancelStatus, messages.CancelStatusName] = {
-    CancelStatus.CANCELLED: "cancelled",
-    CancelStatus.REQUESTED: "requested",
-    CancelStatus.FINISHED: "finished",
-}
+_CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
 
 
-@endpoints.declare(
-    "PUT",
+@endpoints.put(
     "/v1/jobs/by-name/{name}",
     id="putJob",
     summary="Create or replace a named recurring job",
@@ -88,7 +87,7 @@ _CANCEL_STATUSES: dict[CancelStatus, messages.CancelStatusName] = {
         201: Reply(messages.JobChanged, "The job was created.", ("ETag", "Location")),
         200: _CHANGED,
     },
-    problems=(NOT_FOUND, CONFLICT, QUEUE_DRAINING, PRECONDITION_FAILED, LIMIT_REACHED),
+    problems=(NotFound, Conflict, QueueDraining, PreconditionFailed, LIMIT_REACHED),
 )
 async def put_job(call: Call) -> HandlerResult:
     call.services.require_capacity()
@@ -148,8 +147,7 @@ def _parse_name(request: Request) -> str:
     return name
 
 
-@endpoints.declare(
-    "PATCH",
+@endpoints.patch(
     "/v1/jobs/{job_id}",
     id="updateJob",
     summary="Change some fields of a job",
@@ -158,7 +156,7 @@ def _parse_name(request: Request) -> str:
     body=messages.JobUpdate,
     parameters=(IF_MATCH_HEADER,),
     replies={200: _CHANGED},
-    problems=(NOT_FOUND, CONFLICT, PRECONDITION_FAILED),
+    problems=(NotFound, Conflict, PreconditionFailed),
 )
 async def update_job(call: Call) -> HandlerResult:
     services, request = call.services, call.request
@@ -204,18 +202,16 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     return operations.Change(**given)  # type: ignore[arg-type]
 
 
-@endpoints.declare(
-    "DELETE",
+@endpoints.delete(
     "/v1/jobs/{job_id}",
     id="deleteJob",
     summary="Cancel a job (the same as POST /v1/jobs/{job_id}/cancel)",
     permission=permissions.SUBMIT,
     idempotent=True,
     replies={200: _CANCELLED},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/cancel",
     id="cancelJob",
     summary="Cancel a job",
@@ -224,9 +220,9 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     body=messages.JobCancel,
     body_required=False,
     replies={200: _CANCELLED},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def cancel_job(call: Call) -> HandlerResult:
+async def cancel_job(call: Call) -> messages.JobCancelled:
     reject_conditions(call.request)
     job_id = parse_job_id(call.request)
     body: messages.JobCancel = (
@@ -246,7 +242,7 @@ async def cancel_job(call: Call) -> HandlerResult:
             part = children[start : start + _CANCELS_PER_OPERATION]
             await call.propose(operations.CancelJobs(part, force))
     name = _CANCEL_STATUSES.get(status, "finished")
-    return HandlerResult(messages.JobCancelled(str(job_id), name, len(children), cleans_up))
+    return messages.JobCancelled(str(job_id), name, len(children), cleans_up)
 
 
 async def _executions_of(call: Call, job_id: int) -> list[Execution]:
@@ -259,8 +255,7 @@ async def _executions_of(call: Call, job_id: int) -> list[Execution]:
     return []
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/pause",
     id="pauseJob",
     summary="Pause a recurring job",
@@ -270,7 +265,7 @@ async def _executions_of(call: Call, job_id: int) -> list[Execution]:
     body=messages.PauseRequest,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
 async def pause_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
@@ -279,8 +274,7 @@ async def pause_job(call: Call) -> HandlerResult:
     return _render_change(call, await Write(call, Changed).propose(operation), body)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/resume",
     id="resumeJob",
     summary="Resume a paused or parked recurring job",
@@ -290,7 +284,7 @@ async def pause_job(call: Call) -> HandlerResult:
     body=messages.ResumeRequest,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
 async def resume_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)

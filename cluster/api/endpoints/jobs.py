@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import DuplicateJob, InvalidRequest, KeyReused, NotFound, QueueDraining
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
@@ -26,13 +26,9 @@ from timeball.cluster.api.handler import (
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, parse_job_id
 from timeball.cluster.api.parsing.preconditions import etag_of, named_etag_of, with_etag
 from timeball.cluster.api.spec import (
-    DUPLICATE_JOB,
     IDEMPOTENCY_KEY_HEADER,
-    KEY_REUSED,
     LIMIT_REACHED,
-    NOT_FOUND,
     PREFER_MINIMAL,
-    QUEUE_DRAINING,
     REQUEST_ID_HEADER,
     Endpoints,
     Reply,
@@ -49,18 +45,15 @@ from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.results import JobsCreated
 from timeball.cluster.wire.ids import encode_execution_id
-from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, TAG, TASK, Parameter
 from timeball.cluster.wire.query import (
+    CURSOR,
+    LIMIT,
+    QUEUE,
+    TAG,
+    TASK,
+    Parameter,
     count_fitting,
     encode_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_limit,
-    parse_queue_filter,
-    parse_tag_filter,
-    parse_task_filter,
-    parse_time_range,
-    query_warnings,
 )
 from timeball.cluster.wire.timestamps import render_timestamp
 
@@ -118,8 +111,7 @@ class PendingCreate(Deferred):
         return HandlerResult(message, 201 if is_new else 200, headers)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs",
     id="createJob",
     summary="Create a job",
@@ -135,7 +127,7 @@ class PendingCreate(Deferred):
             ("Location",),
         ),
     },
-    problems=(NOT_FOUND, QUEUE_DRAINING, DUPLICATE_JOB, KEY_REUSED, LIMIT_REACHED),
+    problems=(NotFound, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
 )
 def create_job(call: Call) -> Deferred:
     services, request = call.services, call.request
@@ -150,8 +142,7 @@ def create_job(call: Call) -> Deferred:
     return PendingCreate(services, request_id, parsed, parser.checksum)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/batch",
     id="createJobs",
     summary="Create up to 1,000 jobs",
@@ -159,7 +150,7 @@ def create_job(call: Call) -> Deferred:
     body=messages.NewJobs,
     parameters=(REQUEST_ID_HEADER, PREFER_MINIMAL),
     replies={200: Reply(messages.JobsCreated, "One result per job, in order (see `Prefer`).")},
-    problems=(NOT_FOUND, KEY_REUSED),
+    problems=(NotFound, KeyReused),
 )
 async def create_jobs(call: Call) -> HandlerResult:
     services = call.services
@@ -329,8 +320,7 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
     yield part
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/jobs",
     id="listJobs",
     summary="List jobs, newest first",
@@ -346,16 +336,16 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
         CURSOR,
     ),
     replies={200: Reply(messages.JobList, "One page of jobs.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_jobs(call: Call) -> HandlerResult:
+async def list_jobs(call: Call) -> messages.JobList:
     services, query = call.services, call.query
-    limit = parse_limit(query)
-    queue = parse_queue_filter(query)
-    state = parse_choice(query, "state", JOB_STATES)
-    tag, task = parse_tag_filter(query), parse_task_filter(query)
-    created = parse_time_range(query, "created")
-    after = parse_cursor(query, "jobs", 1)
+    limit = query.number(LIMIT)
+    queue = query.queue()
+    state = query.choice("state", JOB_STATES)
+    tag, task = query.tag(), query.task()
+    created = query.time_range("created")
+    after = query.cursor("jobs", 1)
     await call.wait_until_fresh()
     call.require_access(queue)
     services.require_known_queue(queue)
@@ -385,24 +375,21 @@ async def list_jobs(call: Call) -> HandlerResult:
         )
         for job in jobs
     ]
-    return HandlerResult(
-        messages.JobList(
-            jobs=views,
-            cursor=None if next_after is None else encode_cursor("jobs", (next_after,)),
-            applied_index=services.applied_index,
-            warnings=query_warnings(query),
-        )
+    return messages.JobList(
+        jobs=views,
+        cursor=None if next_after is None else encode_cursor("jobs", (next_after,)),
+        applied_index=services.applied_index,
+        warnings=query.warnings(),
     )
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/jobs/{job_id}",
     id="getJob",
     summary="Get a job",
     permission=permissions.READ_OR_SUBMIT,
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
 async def get_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
@@ -415,8 +402,7 @@ async def get_job(call: Call) -> HandlerResult:
     return _render_job(call, job, executions, etag_of(job.version))
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/jobs/by-name/{name}",
     id="getNamedJob",
     summary="Get a recurring job by its name",
@@ -424,7 +410,7 @@ async def get_job(call: Call) -> HandlerResult:
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
 async def get_named_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()

@@ -21,8 +21,7 @@ from timeball.client.messages import ArchiveView, ClusterView
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.endpoints.cluster import is_live_voter, node_statuses
-from timeball.cluster.api.handler import HandlerResult
-from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.config import Address
 from timeball.cluster.config.address import parse_address
@@ -31,8 +30,7 @@ from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.raft.members import ClusterMember
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.wire.parameters import Parameter
-from timeball.cluster.wire.query import parse_choice
+from timeball.cluster.wire.query import Parameter
 
 _log = logging.getLogger(__name__)
 
@@ -46,8 +44,7 @@ MAX_LAG = 1_000
 """A node that lacks more entries may get a snapshot instead, and then needs its peers' archives."""
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/cluster/members",
     id="listMembers",
     summary="List the members, with the progress of those that are catching up",
@@ -55,21 +52,20 @@ MAX_LAG = 1_000
     kind="leader",
     replies={200: Reply(messages.Membership, "The members, as the leader has them.")},
 )
-async def list_members(call: Call) -> HandlerResult:
-    return HandlerResult(_membership(call.services))
+async def list_members(call: Call) -> messages.Membership:
+    return _membership(call.services)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/cluster/members",
     id="addMember",
     summary="Add a node, which gets its vote once it has caught up",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.NewMember,
     replies={200: Reply(messages.Membership, "The node is a member.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def add_member(call: Call) -> HandlerResult:
+async def add_member(call: Call) -> messages.Membership:
     services = call.services
     new: messages.NewMember = call.body()
     raft, http = _parse("raft", new.raft), _parse("http", new.http)
@@ -80,17 +76,16 @@ async def add_member(call: Call) -> HandlerResult:
     return await _changed(call, new.name)
 
 
-@endpoints.declare(
-    "PATCH",
+@endpoints.patch(
     "/v1/cluster/members/{name}",
     id="moveMember",
     summary="Change a node's addresses",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.MemberMove,
     replies={200: Reply(messages.Membership, "The other nodes use the new addresses.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def move_member(call: Call) -> HandlerResult | Response:
+async def move_member(call: Call) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
     move: messages.MemberMove = call.body()
     if move.raft is None and move.http is None:
@@ -111,8 +106,7 @@ async def move_member(call: Call) -> HandlerResult | Response:
     return await (_ask_new_leader(call) if successor else _changed(call, name))
 
 
-@endpoints.declare(
-    "DELETE",
+@endpoints.delete(
     "/v1/cluster/members/{name}",
     id="removeMember",
     summary="Remove a node, whether it is running, dead or the leader",
@@ -126,11 +120,11 @@ async def move_member(call: Call) -> HandlerResult | Response:
         ),
     ),
     replies={200: Reply(messages.Membership, "The node is no longer a member.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def remove_member(call: Call) -> HandlerResult | Response:
+async def remove_member(call: Call) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
-    lose_history = parse_choice(call.query, "lose_history", ("true", "false")) == "true"
+    lose_history = call.query.choice("lose_history", ("true", "false")) == "true"
     async with _changing(services):
         if services.replica.members.removal(name) is None:
             _require_member(services, name)
@@ -143,17 +137,16 @@ async def remove_member(call: Call) -> HandlerResult | Response:
     return await (_changed(call, name, warnings) if removed else _ask_new_leader(call))
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/cluster/transfer",
     id="transferLeadership",
     summary="Make a node the leader",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.LeadershipTransfer,
     replies={200: Reply(messages.Membership, "The node is the leader.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def transfer_leadership(call: Call) -> HandlerResult | Response:
+async def transfer_leadership(call: Call) -> messages.Membership | Response:
     services = call.services
     transfer: messages.LeadershipTransfer = call.body()
     async with _changing(services):
@@ -177,10 +170,10 @@ async def _changing(services: Services) -> AsyncIterator[None]:
         yield
 
 
-async def _changed(call: Call, name: str, warnings: tuple[str, ...] = ()) -> HandlerResult:
+async def _changed(call: Call, name: str, warnings: tuple[str, ...] = ()) -> messages.Membership:
     _log.info("%s succeeded for node %s", call.action, name)
     await record_action(call, name)
-    return HandlerResult(_membership(call.services, warnings))
+    return _membership(call.services, warnings)
 
 
 def _successor(services: Services) -> str:

@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, NotFound
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import pack_value
@@ -18,7 +18,7 @@ from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.job_options import as_set
 from timeball.cluster.api.parsing.jobs import parse_retry_policy
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import CONFLICT, LIMIT_REACHED, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.background.notifications import Composer, latest_error
 from timeball.cluster.log_time import format_duration
@@ -69,8 +69,7 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
     sender: str = ""
 
 
-@endpoints.declare(
-    "PUT",
+@endpoints.put(
     "/v1/notification-rules/{name}",
     id="putNotificationRule",
     summary="Create or replace a notification rule",
@@ -81,7 +80,7 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
         200: Reply(messages.NotificationRuleChanged, "The rule existed."),
         201: Reply(messages.NotificationRuleChanged, "The rule was created."),
     },
-    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+    problems=(NotFound, Conflict, LIMIT_REACHED),
 )
 async def put_rule(call: Call) -> HandlerResult:
     body: messages.NotificationRulePut = call.body()
@@ -101,49 +100,46 @@ async def put_rule(call: Call) -> HandlerResult:
     return HandlerResult(changed, 201 if status is ChangeStatus.CREATED else 200)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/notification-rules",
     id="listNotificationRules",
     summary="List notification rules, with their state and their last notification",
     permission=permissions.READ,
     replies={200: Reply(messages.NotificationRuleList, "All rules, by name.")},
 )
-async def list_rules(call: Call) -> HandlerResult:
+async def list_rules(call: Call) -> messages.NotificationRuleList:
     await call.wait_until_fresh()
-    services, scope = call.services, _scope_of(call)
+    services, scope = call.services, call.patterns or ()
     rules = [rule for _, rule in sorted(services.state.notification_rules.items())]
     views = [rule_view(services, rule) for rule in rules if rule.definition.is_within(scope)]
-    return HandlerResult(messages.NotificationRuleList(views, services.applied_index))
+    return messages.NotificationRuleList(views, services.applied_index)
 
 
-@endpoints.declare(
-    "DELETE",
+@endpoints.delete(
     "/v1/notification-rules/{name}",
     id="deleteNotificationRule",
     summary="Delete a notification rule, and cancel its undelivered notifications",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={200: Reply(messages.NotificationRuleChanged, "The rule is deleted.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def delete_rule(call: Call) -> HandlerResult:
+async def delete_rule(call: Call) -> messages.NotificationRuleChanged:
     name = _parse_name(call)
-    operation = operations.DeleteNotificationRule(name, _scope_of(call))
+    operation = operations.DeleteNotificationRule(name, call.patterns or ())
     if await Write(call, ChangeStatus).propose(operation) is ChangeStatus.UNKNOWN:
         raise _no_such_rule(name)
-    return HandlerResult(messages.NotificationRuleChanged(name, "deleted"))
+    return messages.NotificationRuleChanged(name, "deleted")
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/notification-rules/{name}/test",
     id="testNotificationRule",
     summary="Create a rule's job with a test notification",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={201: Reply(messages.NotificationTestSent, "The job was created.")},
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
 async def send_test(call: Call) -> HandlerResult:
     name, write = _parse_name(call), Write(call, Changed)
@@ -153,7 +149,9 @@ async def send_test(call: Call) -> HandlerResult:
         if rule is None:
             raise _no_such_rule(name)
         payload = Composer(call.services, rule).test()
-        return await write.propose(operations.SendTestNotification(name, _scope_of(call), payload))
+        return await write.propose(
+            operations.SendTestNotification(name, call.patterns or (), payload)
+        )
 
     result = await write.run(attempt)
     if result.status is not ChangeStatus.CREATED:
@@ -166,10 +164,6 @@ def _no_such_rule(name: str) -> NotFound:
     return NotFound.at(
         "name", f"no notification rule is named {name!r}; see `timeball notify list`"
     )
-
-
-def _scope_of(call: Call) -> tuple[str, ...]:
-    return () if call.scope is None else tuple(call.scope.patterns)
 
 
 def _parse_name(call: Call) -> str:
@@ -196,7 +190,7 @@ def _parse_rule(call: Call, name: str, body: messages.NotificationRulePut) -> Ru
         body.include_output,
         body.ui_url,
         body.owner,
-        _scope_of(call),
+        call.patterns or (),
     )
 
 
@@ -213,8 +207,8 @@ def _parse_condition(call: Call, given: messages.NotificationCondition) -> Condi
             if "*" in pattern[:-1] or not is_queue:
                 detail = f"expected a name, or a prefix followed by *, got {pattern!r}"
                 raise InvalidRequest.at(f"condition.{field}", detail)
-    if kind == notifications.CLUSTER_NEAR_LIMIT and call.principal is not None:
-        call.principal.require(permissions.ADMIN_CLUSTER)
+    if kind == notifications.CLUSTER_NEAR_LIMIT:
+        call.require(permissions.ADMIN_CLUSTER)
     for pattern in given.queues:
         call.require_access(pattern)
     pack_value(
@@ -224,8 +218,7 @@ def _parse_condition(call: Call, given: messages.NotificationCondition) -> Condi
 
 
 def _parse_job(call: Call, job: messages.NotificationJob) -> NewJob:
-    if call.scope is not None:
-        call.scope.require(job.queue, "job.")
+    call.require_access(job.queue, "job.")
     call.services.require_queue(job.queue, "job.")
     reserved = ("notification",) if job.task else ("notification", "task")
     for name in reserved:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, PreconditionFailed
+from timeball.client.errors import InvalidRequest, NotFound, PreconditionFailed
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import BEYOND_LIMITS
@@ -21,22 +20,14 @@ from timeball.cluster.api.parsing.preconditions import (
     with_etag,
 )
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import (
-    IF_MATCH_HEADER,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    PRECONDITION_FAILED,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import IF_MATCH_HEADER, LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.services.queues import queue_details, queue_view, settings_of
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.operations import ConfigureQueue
 from timeball.cluster.state.schema.results import ChangeStatus, QueueConfigured
 from timeball.cluster.state.schema.settings import ACTIVE, DRAINING, PAUSED, QueueChange, RateLimit
-from timeball.cluster.wire.parameters import CURSOR, LIMIT
-from timeball.cluster.wire.query import count_fitting, invalid_cursor, parse_limit
+from timeball.cluster.wire.query import CURSOR, LIMIT, count_fitting
 
 endpoints = Endpoints("queues")
 
@@ -54,13 +45,12 @@ _CONFIGURES: dict[str, Any] = {
             messages.QueueDetails, "The updated queue. The ETag versions its settings.", ("ETag",)
         )
     },
-    "problems": (NOT_FOUND, PRECONDITION_FAILED, LIMIT_REACHED),
+    "problems": (NotFound, PreconditionFailed, LIMIT_REACHED),
 }
 """What all endpoints that change settings declare."""
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/queues",
     id="listQueues",
     summary="List queues by name",
@@ -69,13 +59,11 @@ _CONFIGURES: dict[str, Any] = {
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.QueueList, "One page of queues.")},
 )
-async def list_queues(call: Call) -> HandlerResult:
+async def list_queues(call: Call) -> messages.QueueList:
     """A queue is listed if it holds jobs, has settings, or is named in the configuration file."""
     services = call.services
-    limit = parse_limit(call.query)
-    after = call.query.get("cursor", "")
-    if "cursor" in call.query and re.match(messages.QUEUE_NAME, after) is None:
-        raise invalid_cursor()
+    limit = call.query.number(LIMIT)
+    after = call.query.name_cursor()
     await call.wait_until_fresh()
     state = services.state
     page = call.queue_names(after, limit + 1, state.queue_names, state.configured_names)
@@ -83,11 +71,10 @@ async def list_queues(call: Call) -> HandlerResult:
     views = [queue_details(services, name) for name in shown]
     del views[count_fitting(sum(map(len, one.waiting_for_worker or ())) for one in views) :]
     cursor = views[-1].name if len(views) < len(page) else None
-    return HandlerResult(messages.QueueList(views, cursor, services.applied_index))
+    return messages.QueueList(views, cursor, services.applied_index)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/queues/{queue}",
     id="getQueue",
     summary="Get a queue's settings and counts",
@@ -96,7 +83,7 @@ async def list_queues(call: Call) -> HandlerResult:
     replies={
         200: Reply(messages.QueueDetails, "The queue. The ETag versions its settings.", ("ETag",))
     },
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
 async def get_queue(call: Call) -> HandlerResult:
     """A name that no job has used yet is an empty queue."""
@@ -108,8 +95,7 @@ async def get_queue(call: Call) -> HandlerResult:
     return with_etag(call.request, view, etag_of(version), services.state.level)
 
 
-@endpoints.declare(
-    "PUT",
+@endpoints.put(
     "/v1/queues/{queue}",
     id="putQueue",
     summary="Replace a queue's settings; omitted ones get their defaults",
@@ -134,8 +120,7 @@ async def put_queue(call: Call) -> HandlerResult:
     return await _configure(call, change)
 
 
-@endpoints.declare(
-    "PATCH",
+@endpoints.patch(
     "/v1/queues/{queue}",
     id="updateQueue",
     summary="Change some of a queue's settings",
@@ -160,8 +145,7 @@ async def update_queue(call: Call) -> HandlerResult:
 
 
 def _declare_state_change(verb: str, state: str, summary: str) -> None:
-    @endpoints.declare(
-        "POST",
+    @endpoints.post(
         f"/v1/queues/{{queue}}/{verb}",
         id=f"{verb}Queue",
         summary=summary,

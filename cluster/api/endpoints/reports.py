@@ -19,6 +19,7 @@ from timeball.client.errors import (
     Conflict,
     InvalidRequest,
     LeaseLost,
+    NotFound,
     OutcomeUnknown,
     TimeballError,
 )
@@ -28,14 +29,7 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_value
 from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    LEASE_LOST,
-    NOT_FOUND,
-    PREFER_MINIMAL,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import PREFER_MINIMAL, Endpoints, Reply
 from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
@@ -114,8 +108,7 @@ def _declare_report(
         (verdict,) = await reporter(call, [text], [call.body()], "")
         return _single_result(render_report(text, verdict))
 
-    endpoints.declare(
-        "POST",
+    endpoints.post(
         f"/v1/executions/{verb}",
         id=f"{verb}Executions",
         summary=f"{summary} (batch)",
@@ -124,15 +117,14 @@ def _declare_report(
         parameters=(PREFER_MINIMAL,),
         replies={200: Reply(messages.Reports, "One verdict per item, in order (see `Prefer`).")},
     )(handle_batch)
-    endpoints.declare(
-        "POST",
+    endpoints.post(
         "/v1/executions/{execution_id}/" + verb,
         id=f"{verb}Execution",
         summary=summary,
         permission=permissions.WORK,
         body=single,
         replies={200: Reply(messages.Report, "The report was accepted.")},
-        problems=(NOT_FOUND, CONFLICT, LEASE_LOST),
+        problems=(NotFound, Conflict, LeaseLost),
     )(handle_single)
 
 
@@ -143,8 +135,7 @@ async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None
         if isinstance(value, UndecodedValue):
             with contextlib.suppress(TimeballError):
                 pack_value(value, "", "", max_bytes)
-            if time_slice.clock() >= time_slice.ends_s:
-                await time_slice.yield_now()
+            await time_slice.begin()
 
 
 def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
@@ -245,8 +236,7 @@ _declare_report(
 )
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/executions/heartbeat",
     id="heartbeatExecutions",
     summary="Extend leases (batch)",
@@ -262,15 +252,14 @@ async def heartbeat_batch(call: Call) -> HandlerResult:
     return HandlerResult(messages.HeartbeatAnswers(results))
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/executions/{execution_id}/heartbeat",
     id="heartbeatExecution",
     summary="Extend a lease",
     permission=permissions.WORK,
     body=messages.SingleBeat,
     replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
-    problems=(NOT_FOUND, CONFLICT, LEASE_LOST),
+    problems=(NotFound, Conflict, LeaseLost),
 )
 async def heartbeat(call: Call) -> HandlerResult:
     (result,) = _heartbeat(call, [call.request.parameters["execution_id"]], [call.body()], "")

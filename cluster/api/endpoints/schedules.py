@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
-from typing import Annotated, get_args
+from typing import get_args
 
 import msgspec
-from msgspec import Meta
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import no_such_job, not_recurring
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
-from timeball.cluster.api.spec import CONFLICT, NOT_FOUND, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.jobs import job_size, job_state, job_view, timetable_view
 from timeball.cluster.api.views.schedules import (
     NEXT_FIRES,
@@ -34,37 +31,36 @@ from timeball.cluster.schedule.explain import Fire, explain_fires
 from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.model.records import Execution, Job, JobState
-from timeball.cluster.state.queries import MAX_SCANNED, is_visible
+from timeball.cluster.state.queries import MAX_SCANNED
 from timeball.cluster.state.schema.definitions import Timetable
-from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, TAG, Parameter
 from timeball.cluster.wire.query import (
+    CURSOR,
+    LIMIT,
     MAX_PAGE_BYTES,
-    invalid_cursor,
-    parse_choice,
-    parse_limit,
-    parse_number,
-    parse_queue_filter,
-    parse_tag_filter,
-    parse_timestamp_parameter,
+    QUEUE,
+    TAG,
+    Parameter,
+    number_parameter,
 )
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
-
-FIRES = range(101)
-"""How many upcoming runs one request may ask for."""
 
 endpoints = Endpoints("timetables")
 
 _COUNTS = range(101)
-_Count = Annotated[int, Meta(ge=_COUNTS[0], le=_COUNTS[-1])]
+"""How many upcoming runs, or outcomes, one request may ask for."""
 _STATES = get_args(messages.ScheduleState)
-_CURSOR = re.compile(r"[\w.~-]{1,64}", re.ASCII)
+_CURSOR = r"[\w.~-]{1,64}"
 _SCANNED_AT_ONCE = 200
 _ENTRY_BYTES = 100
 """About the size of an upcoming run or a recent outcome."""
+_FIRES = number_parameter("fires", _COUNTS, "Number of upcoming runs to return.", NEXT_FIRES)
+_LISTED_FIRES = number_parameter(
+    "fires", _COUNTS, "Number of upcoming runs in each job's `next_fires`.", 1
+)
+_OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `recent`.", 1)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/jobs/{job_id}/explain",
     id="explainJob",
     summary="Explain a recurring job's past and upcoming runs",
@@ -73,23 +69,18 @@ _ENTRY_BYTES = 100
     parameters=(
         LIMIT,
         Parameter("before", messages.Instant, "Only the outcomes of times before this one."),
-        Parameter(
-            "fires",
-            Annotated[int, Meta(ge=FIRES[0], le=FIRES[-1])],
-            "Number of upcoming runs to return.",
-            default=NEXT_FIRES,
-        ),
+        _FIRES,
     ),
     replies={
         200: Reply(messages.JobExplained, "Past outcomes, newest first, and the upcoming runs.")
     },
-    problems=(NOT_FOUND, CONFLICT),
+    problems=(NotFound, Conflict),
 )
-async def explain_job(call: Call) -> HandlerResult:
+async def explain_job(call: Call) -> messages.JobExplained:
     services, request = call.services, call.request
-    limit = parse_limit(call.query)
-    fires = parse_number(call.query, "fires", FIRES, NEXT_FIRES)
-    before_ms = parse_timestamp_parameter(call.query, "before")
+    limit = call.query.number(LIMIT)
+    fires = call.query.number(_FIRES)
+    before_ms = call.query.timestamp("before")
     job_id = parse_job_id(request)
     await call.wait_until_fresh()
     job = await find_job(call, job_id)
@@ -116,25 +107,22 @@ async def explain_job(call: Call) -> HandlerResult:
         except TimetableError as error:
             # The job is about to be parked, or this node's time zone data is not the leader's.
             timetable = msgspec.structs.replace(timetable, parked=str(error))
-    return HandlerResult(
-        messages.JobExplained(
-            job_id=str(job.id),
-            state=job_state(job),
-            version=job.version,
-            schedule=render_timetable(recurrence.timetable),
-            timetable=timetable,
-            past=history_views(call, recurrence, executions, limit, now_ms, archived, before_ms),
-            next=upcoming,
-            applied_index=services.applied_index,
-            history=history,
-            description=describe_timetable(recurrence.timetable),
-            health=health,
-        )
+    return messages.JobExplained(
+        job_id=str(job.id),
+        state=job_state(job),
+        version=job.version,
+        schedule=render_timetable(recurrence.timetable),
+        timetable=timetable,
+        past=history_views(call, recurrence, executions, limit, now_ms, archived, before_ms),
+        next=upcoming,
+        applied_index=services.applied_index,
+        history=history,
+        description=describe_timetable(recurrence.timetable),
+        health=health,
     )
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/schedules/preview",
     id="previewSchedule",
     summary="Preview a schedule without creating a job",
@@ -143,7 +131,7 @@ async def explain_job(call: Call) -> HandlerResult:
     body=messages.SchedulePreview,
     replies={200: Reply(messages.SchedulePreviewed, "The parsed schedule and its next runs.")},
 )
-async def preview_schedule(call: Call) -> HandlerResult:
+async def preview_schedule(call: Call) -> messages.SchedulePreviewed:
     body: messages.SchedulePreview = call.body()
     now_ms = call.services.now_ms()
     after_ms = now_ms if body.after is None else parse_timestamp(body.after, "after")
@@ -155,7 +143,7 @@ async def preview_schedule(call: Call) -> HandlerResult:
         message = messages.SchedulePreviewed(
             render_timetable(plan.timetable), fires, description=describe_timetable(plan.timetable)
         )
-    return HandlerResult(msgspec.structs.replace(message, warnings=warnings_for(body)))
+    return msgspec.structs.replace(message, warnings=warnings_for(body))
 
 
 def _preview_fires(timetable: Timetable, after_ms: int, count: int) -> list[messages.FireView]:
@@ -183,8 +171,7 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
     )
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/schedules",
     id="listSchedules",
     summary="List the recurring jobs that have not ended, by name",
@@ -196,23 +183,19 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
         Parameter("state", messages.ScheduleState, "Filter by state."),
         Parameter("health", messages.HealthFilter, "`unhealthy` is late, failing or blocked."),
         Parameter("search", str, "Only jobs whose name contains this text, in any letter case."),
-        Parameter(
-            "fires", _Count, "Number of upcoming runs in each job's `next_fires`.", default=1
-        ),
-        Parameter("outcomes", _Count, "Number of outcomes in each `recent`.", default=1),
+        _LISTED_FIRES,
+        _OUTCOMES,
         LIMIT,
         CURSOR,
     ),
     replies={200: Reply(messages.ScheduleList, "One page of recurring jobs.")},
 )
-async def list_schedules(call: Call) -> HandlerResult:
+async def list_schedules(call: Call) -> messages.ScheduleList:
     services, query = call.services, call.query
-    limit, wanted = parse_limit(query), _parse_filter(call)
-    fires = parse_number(query, "fires", _COUNTS, 1)
-    outcomes = parse_number(query, "outcomes", _COUNTS, 1)
-    after = query.get("cursor", "")
-    if "cursor" in query and not _CURSOR.fullmatch(after):
-        raise invalid_cursor()
+    limit, wanted = query.number(LIMIT), _parse_filter(call)
+    fires = query.number(_LISTED_FIRES)
+    outcomes = query.number(_OUTCOMES)
+    after = query.name_cursor(_CURSOR)
     await call.wait_until_fresh()
     applied_index, time_slice = services.applied_index, services.time_slice
     views: list[messages.ScheduleView] = []
@@ -222,28 +205,27 @@ async def list_schedules(call: Call) -> HandlerResult:
     while jobs := services.state.recurring.after(after, _SCANNED_AT_ONCE):
         for job in jobs:
             if len(views) == limit or size > MAX_PAGE_BYTES:
-                return HandlerResult(messages.ScheduleList(views, after, applied_index))
+                return messages.ScheduleList(views, after, applied_index)
             after, scanned = listing_key(job), scanned + 1
-            if call.scope is not None and not is_visible(job, call.scope.allows):
+            if not call.may_see(job):
                 continue
             if wanted(job):
                 views.append(_schedule_view(call, job, fires, outcomes))
                 size += job_size(job) + _ENTRY_BYTES * (fires + len(views[-1].recent))
             # A cursor is a name, so a page may end only at a job that the caller can see.
             if scanned >= MAX_SCANNED:
-                return HandlerResult(messages.ScheduleList(views, after, applied_index))
+                return messages.ScheduleList(views, after, applied_index)
             if time_slice.clock() >= time_slice.ends_s:
                 break
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
-    return HandlerResult(messages.ScheduleList(views, None, applied_index))
+        await time_slice.begin()
+    return messages.ScheduleList(views, None, applied_index)
 
 
 def _parse_filter(call: Call) -> Callable[[Job], bool]:
-    queue, tag = parse_queue_filter(call.query), parse_tag_filter(call.query)
-    state = parse_choice(call.query, "state", _STATES)
+    queue, tag = call.query.queue(), call.query.tag()
+    state = call.query.choice("state", _STATES)
     search = call.query.get("search", "").lower()
-    health = parse_choice(call.query, "health", get_args(messages.HealthFilter))
+    health = call.query.choice("health", get_args(messages.HealthFilter))
     statuses = UNHEALTHY if health == "unhealthy" else (health,)
     call.require_access(queue)
 

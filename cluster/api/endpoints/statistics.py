@@ -5,24 +5,17 @@ from __future__ import annotations
 from typing import Annotated, Final, cast, get_args
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.archive import queries
 from timeball.cluster.archive.interface import ArchiveUnavailable
-from timeball.cluster.history.lookups import history_status, scope_of
-from timeball.cluster.wire.parameters import QUEUE, TASK_OR_EMPTY, Parameter, parse_text
-from timeball.cluster.wire.query import (
-    parse_choice,
-    parse_number,
-    parse_queue_filter,
-    parse_timestamp_parameter,
-    query_warnings,
-)
+from timeball.cluster.history.lookups import history_status
+from timeball.cluster.wire.query import QUEUE, TASK_OR_EMPTY, Parameter, number_parameter
 from timeball.cluster.wire.timestamps import render_timestamp
 
 endpoints = Endpoints("history")
@@ -36,16 +29,18 @@ STEPS_MS: Final = (
 )
 """The steps to choose from if the request names none."""
 DEFAULT_BUCKETS: Final = 180
-DEFAULT_SERIES: Final = 20
-SERIES: Final = range(1, 101)
 MAX_CELLS: Final = 20_000
 """The most buckets in a response, over all series."""
-_STEPS: Final = range(1_000, 10 * _DAY_MS + 1)
+_STEP: Final = Parameter(
+    "step_ms",
+    Annotated[int, Meta(ge=1_000, le=10 * _DAY_MS, multiple_of=1_000)],
+    f"The length of a bucket. Default: one that gives about {DEFAULT_BUCKETS} or fewer.",
+)
 _TRUNCATED: Final = "the oldest buckets were left out: ask for a longer step, or for one queue"
+_SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 20)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/history/statistics",
     id="getStatistics",
     summary="Get counts by outcome, fire lag, duration and backlog over time",
@@ -53,24 +48,15 @@ _TRUNCATED: Final = "the oldest buckets were left out: ask for a longer step, or
     parameters=(
         Parameter("after", messages.Instant, "The range's start. Default: an hour before its end."),
         Parameter("before", messages.Instant, "The range's end. Default: now."),
-        Parameter(
-            "step_ms",
-            Annotated[int, Meta(ge=_STEPS[0], le=_STEPS[-1], multiple_of=1_000)],
-            f"The length of a bucket. Default: one that gives about {DEFAULT_BUCKETS} or fewer.",
-        ),
+        _STEP,
         QUEUE,
         TASK_OR_EMPTY,
         Parameter("group_by", messages.StatisticsGroup, "Return a series per queue or per task."),
-        Parameter(
-            "limit",
-            Annotated[int, Meta(ge=SERIES[0], le=SERIES[-1])],
-            "Maximum number of series.",
-            default=DEFAULT_SERIES,
-        ),
+        _SERIES,
     ),
     replies={200: Reply(messages.Statistics, "The series, the busiest first.")},
 )
-async def get_statistics(call: Call) -> HandlerResult:
+async def get_statistics(call: Call) -> messages.Statistics:
     services = call.services
     await call.wait_until_fresh()
     now_ms = services.now_ms()
@@ -88,35 +74,33 @@ async def get_statistics(call: Call) -> HandlerResult:
         kept = f"{_kept_ms(query.step_ms) // _HOUR_MS:,} hours"
         detail = f"statistics in steps of {query.step_ms} ms reach back {kept}; older are empty"
         status = messages.HistoryStatus(state="incomplete", detail=detail)
-    return HandlerResult(
-        messages.Statistics(
-            start_at=render_timestamp(found.from_ms),
-            end_at=render_timestamp(min(found.before_ms, messages.MAX_INSTANT_MS)),
-            step_ms=query.step_ms,
-            series=[await _series_view(call, series) for series in found.series],
-            history=status,
-            applied_index=services.applied_index,
-            warnings=query_warnings(call.query),
-        )
+    return messages.Statistics(
+        start_at=render_timestamp(found.from_ms),
+        end_at=render_timestamp(min(found.before_ms, messages.MAX_INSTANT_MS)),
+        step_ms=query.step_ms,
+        series=[await _series_view(call, series) for series in found.series],
+        history=status,
+        applied_index=services.applied_index,
+        warnings=call.query.warnings(),
     )
 
 
 def _parse(call: Call, now_ms: int) -> queries.StatisticsQuery:
     query = call.query
-    before_ms = parse_timestamp_parameter(query, "before")
-    after_ms = parse_timestamp_parameter(query, "after")
+    before_ms = query.timestamp("before")
+    after_ms = query.timestamp("after")
     if before_ms is None:
         before_ms = max(now_ms, after_ms or 0) + 1
     if after_ms is None:
         after_ms = max(before_ms - _HOUR_MS, 0)
     if after_ms >= before_ms:
         raise InvalidRequest.at("after", "the range is empty: it must be earlier than `before`")
-    step_ms = parse_number(query, "step_ms", _STEPS, 0) or _step_ms(after_ms, before_ms, now_ms)
+    step_ms = query.number(_STEP) or _step_ms(after_ms, before_ms, now_ms)
     if step_ms % 1_000:
         raise InvalidRequest.at("step_ms", f"expected whole seconds, got {step_ms} ms")
     from_ms, before_ms = after_ms - after_ms % step_ms, before_ms + -before_ms % step_ms
-    group_by = parse_choice(query, "group_by", get_args(messages.StatisticsGroup))
-    limit = parse_number(query, "limit", SERIES, DEFAULT_SERIES)
+    group_by = query.choice("group_by", get_args(messages.StatisticsGroup))
+    limit = query.number(_SERIES)
     buckets = (before_ms - from_ms) // step_ms
     most = min(queries.MAX_BUCKETS, MAX_CELLS // (limit if group_by else 1))
     if buckets > most:
@@ -127,9 +111,9 @@ def _parse(call: Call, now_ms: int) -> queries.StatisticsQuery:
         from_ms=from_ms,
         before_ms=before_ms,
         step_ms=step_ms,
-        queue=parse_queue_filter(query),
-        task=parse_text(query, TASK_OR_EMPTY),
-        scope=scope_of(call),
+        queue=query.queue(),
+        task=query.text(TASK_OR_EMPTY),
+        scope=call.patterns,
         group_by=cast("messages.StatisticsGroup | None", group_by),
         limit=limit,
     )
@@ -160,24 +144,9 @@ async def _series_view(call: Call, series: queries.Series) -> messages.Statistic
 
 
 def _bucket_view(bucket: queries.Bucket) -> messages.StatisticsBucket:
-    return messages.StatisticsBucket(
-        start_at=render_timestamp(bucket.start_ms),
-        succeeded=bucket.succeeded,
-        dead=bucket.dead,
-        cancelled=bucket.cancelled,
-        skipped=bucket.skipped,
-        replayed=bucket.replayed,
-        failed_attempts=bucket.failed_attempts,
-        fire_lag_ms=_percentiles_view(bucket.fire_lag_ms),
-        duration_ms=_percentiles_view(bucket.duration_ms),
-        scheduled=bucket.scheduled,
-        leased=bucket.leased,
-        suspended=bucket.suspended,
-        backlog=bucket.scheduled if bucket.backlog is None else bucket.backlog,
-    )
-
-
-def _percentiles_view(times: queries.Percentiles | None) -> messages.Percentiles | None:
-    return (
-        None if times is None else messages.Percentiles(times.p50, times.p95, times.p99, times.max)
-    )
+    fields = asdict(bucket)
+    fields["start_at"] = render_timestamp(fields.pop("start_ms"))
+    fields["backlog"] = bucket.scheduled if bucket.backlog is None else bucket.backlog
+    for name in ("fire_lag_ms", "duration_ms"):
+        fields[name] = fields[name] and messages.Percentiles(**asdict(fields[name]))
+    return messages.StatisticsBucket(**fields)

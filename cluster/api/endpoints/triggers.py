@@ -10,7 +10,15 @@ import msgspec
 from msgspec.structs import replace
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, Overloaded, Unavailable
+from timeball.client.errors import (
+    Conflict,
+    InvalidRequest,
+    KeyReused,
+    NotFound,
+    Overloaded,
+    QueueDraining,
+    Unavailable,
+)
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
@@ -31,16 +39,7 @@ from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    KEY_REUSED,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    QUEUE_DRAINING,
-    REQUEST_ID_HEADER,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.api.writes import Write
 from timeball.cluster.history.lookups import find_execution, find_job, not_found, required
@@ -58,7 +57,7 @@ from timeball.cluster.state.schema.results import (
     Triggered,
     TriggerStatus,
 )
-from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import parse_timestamp, render_timestamp
 
 endpoints = Endpoints("timetables")
@@ -69,18 +68,15 @@ BACKFILL_TRIES = 5
 """How often a backfill is computed before giving up on a job that keeps being changed."""
 
 _SKIPPED_BY_OVERLAP = f"skipped:{OVERLAP}"
-_STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = {
-    TriggerStatus.CREATED: "created",
-    TriggerStatus.DUPLICATE: "duplicate",
-    TriggerStatus.SKIPPED: "skipped",
-}
+_STATUSES: dict[TriggerStatus, messages.TriggerStatusName] = api_names(
+    TriggerStatus, messages.TriggerStatusName
+)
 
 _OWN_TAGS = (OWNER_TAG, "django:")
 """These belong to the original alone: the owner of a schedule, and the id of a Django result."""
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/trigger",
     id="triggerJob",
     summary="Run a recurring job now",
@@ -95,7 +91,7 @@ _OWN_TAGS = (OWNER_TAG, "django:")
             "The request id was used before, or the job's overlap policy skipped the run.",
         ),
     },
-    problems=(NOT_FOUND, CONFLICT, KEY_REUSED, LIMIT_REACHED),
+    problems=(NotFound, Conflict, KeyReused, LIMIT_REACHED),
 )
 async def trigger_job(call: Call) -> HandlerResult:
     services, request = call.services, call.request
@@ -136,8 +132,7 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
             return no_room(ChangeStatus[status.name], "" if job is None else job.queue)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/backfill",
     id="backfillJob",
     summary="Run a recurring job's occurrences in a past time range",
@@ -149,9 +144,9 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
             messages.JobBackfilled, "The executions created, and those that already existed."
         )
     },
-    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+    problems=(NotFound, Conflict, LIMIT_REACHED),
 )
-async def backfill_job(call: Call) -> HandlerResult:
+async def backfill_job(call: Call) -> messages.JobBackfilled:
     services, request = call.services, call.request
     services.require_capacity()
     reject_conditions(request)
@@ -167,13 +162,11 @@ async def backfill_job(call: Call) -> HandlerResult:
     job_id = parse_job_id(request)
     if filled.status not in (ChangeStatus.CHANGED, ChangeStatus.UNCHANGED):
         raise change_error(Changed(filled.status), request, call.job(job_id))
-    return HandlerResult(
-        messages.JobBackfilled(
-            job_id=str(job_id),
-            created=_execution_ids(job_id, filled.created),
-            existing=_execution_ids(job_id, filled.existing),
-            warnings=warnings_for(body),
-        )
+    return messages.JobBackfilled(
+        job_id=str(job_id),
+        created=_execution_ids(job_id, filled.created),
+        existing=_execution_ids(job_id, filled.existing),
+        warnings=warnings_for(body),
     )
 
 
@@ -232,8 +225,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
     return [encode_execution_id(str(job_id), nominal_ms) for nominal_ms in nominals]
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/jobs/{job_id}/rerun",
     id="rerunJob",
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
@@ -246,7 +238,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
         201: Reply(messages.JobCreated, "The copy, which is due immediately.", ("Location",)),
         200: Reply(messages.JobCreated, "The copy that this request id created.", ("Location",)),
     },
-    problems=(NOT_FOUND, CONFLICT, QUEUE_DRAINING, KEY_REUSED, LIMIT_REACHED),
+    problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
 async def rerun_job(call: Call) -> HandlerResult:
     services = call.services

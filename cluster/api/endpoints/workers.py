@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Annotated, cast
+from typing import cast
 
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest
+from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.messages.validation import explain
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.endpoints.executions import limit_page_by_size, render_page
-from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import LIMIT_REACHED, NOT_FOUND, Endpoints, Index, Reply
+from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.writes import Write
 from timeball.cluster.dispatch.worker_registry import LISTED_MS, Presence
 from timeball.cluster.http.messages import Request
@@ -27,20 +26,19 @@ from timeball.cluster.search.arguments import summarize
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Attempt, Execution, payload_of
-from timeball.cluster.state.queries import QueuePredicate
 from timeball.cluster.state.schema import feature_levels
 from timeball.cluster.state.schema.limits import MAX_SERVED_QUEUES
 from timeball.cluster.state.schema.operations import QUIET, TERMINATE, InstructWorker, ServeQueues
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.wire.ids import encode_execution_id
-from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, Parameter
 from timeball.cluster.wire.query import (
+    CURSOR,
+    LIMIT,
+    QUEUE,
+    Parameter,
     count_fitting,
     encode_cursor,
-    parse_cursor,
-    parse_limit,
-    parse_number,
-    parse_queue_filter,
+    number_parameter,
 )
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
@@ -58,10 +56,13 @@ EXECUTIONS_SHOWN = 10
 _LEASES_PER_STEP = 1_000
 
 Held = tuple[Execution, Attempt]
+_AFTER = number_parameter(
+    "after", range(messages.MAX_INDEX + 1), "The `applied_index` of the previous response.", 0
+)
+_WAIT = number_parameter("wait_ms", range(60_001), "How long to wait.", 0)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workers",
     id="listWorkers",
     summary="List workers by name",
@@ -75,13 +76,13 @@ Held = tuple[Execution, Attempt]
     ),
     replies={200: Reply(messages.WorkerList, "One page of workers.")},
 )
-async def list_workers(call: Call) -> HandlerResult:
+async def list_workers(call: Call) -> messages.WorkerList:
     """A worker is listed if the leader has heard from it recently, or if it holds a lease."""
     services, query = call.services, call.query
-    limit, queue = parse_limit(query), parse_queue_filter(query)
+    limit, queue = query.number(LIMIT), query.queue()
     only, after = _parse_query_name(call, "name"), _parse_query_name(call, "cursor")
     call.require_access(queue)
-    leases = await leases_by_worker(call.services.state, call.visible)
+    leases = await leases_by_worker(call)
     registry = services.dispatcher.workers()
     views: list[messages.WorkerView] = []
     cursor = None
@@ -101,11 +102,10 @@ async def list_workers(call: Call) -> HandlerResult:
     fitting = count_fitting(sum(map(len, (*one.tasks, *one.queues))) for one in views)
     if fitting < len(views):
         cursor = views[fitting - 1].name
-    return HandlerResult(messages.WorkerList(views[:fitting], cursor))
+    return messages.WorkerList(views[:fitting], cursor)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workers/{worker}/executions",
     id="listWorkerExecutions",
     summary="List the executions that a worker holds, in the order of their claims",
@@ -113,15 +113,13 @@ async def list_workers(call: Call) -> HandlerResult:
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.ExecutionList, "One page of executions. Any name is accepted.")},
 )
-async def list_worker_executions(call: Call) -> HandlerResult:
-    name, limit = _parse_name(call.request), parse_limit(call.query)
-    (after,) = parse_cursor(call.query, _HELD, 1) or (0,)
+async def list_worker_executions(call: Call) -> messages.ExecutionList:
+    name, limit = _parse_name(call.request), call.query.number(LIMIT)
+    (after,) = call.query.cursor(_HELD, 1) or (0,)
     await call.wait_until_fresh()
     held = [
         execution
-        for execution, attempt in (await leases_by_worker(call.services.state, call.visible)).get(
-            name, []
-        )
+        for execution, attempt in (await leases_by_worker(call)).get(name, [])
         if attempt.token > after and not attempt.finished_ms
     ]
     page = limit_page_by_size(held[:limit])
@@ -129,36 +127,32 @@ async def list_worker_executions(call: Call) -> HandlerResult:
     return render_page(call, page, cursor, None)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workers/{worker}/cancellations",
     id="awaitCancellations",
     summary="Wait until one of a worker's leases is cancelled",
     permission=permissions.WORK,
     kind="local",
     parameters=(
-        Parameter("after", Index, "The `applied_index` of the previous response.", default=0),
-        Parameter(
-            "wait_ms", Annotated[int, msgspec.Meta(ge=0, le=60_000)], "How long to wait.", default=0
-        ),
+        _AFTER,
+        _WAIT,
     ),
     replies={200: Reply(messages.Cancellations, "Those that this node has applied recently.")},
 )
-async def await_cancellations(call: Call) -> HandlerResult:
+async def await_cancellations(call: Call) -> messages.Cancellations:
     """Optional: the next heartbeat reports a cancellation too, but later."""
     name, waiters, visible = _parse_name(call.request), call.services.cancel_waiters, call.visible
-    after = parse_number(call.query, "after", range(messages.MAX_INDEX + 1), 0)
-    wait_ms = parse_number(call.query, "wait_ms", range(60_001), 0)
+    after = call.query.number(_AFTER)
+    wait_ms = call.query.number(_WAIT)
     if wait_ms and not waiters.has_capacity:
         raise cluster_full("too many workers wait for cancellations at this node")
     call.request.long_poll = True
     leases = await waiters.wait(name, after, wait_ms)
     tokens = [token for queue, token in leases if visible is None or visible(queue)]
-    return HandlerResult(messages.Cancellations(tokens, call.services.applied_index))
+    return messages.Cancellations(tokens, call.services.applied_index)
 
 
-@endpoints.declare(
-    "PUT",
+@endpoints.put(
     "/v1/workers/{worker}",
     id="describeWorker",
     summary="Describe a worker for the list of workers",
@@ -166,9 +160,9 @@ async def await_cancellations(call: Call) -> HandlerResult:
     kind="leader",
     body=messages.WorkerDescription,
     replies={200: Reply(messages.WorkerRegistered, "The worker is listed.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def describe_worker(call: Call) -> HandlerResult:
+async def describe_worker(call: Call) -> messages.WorkerRegistered:
     """Optional: claims alone list a worker, but without its host, version and concurrency."""
     body: messages.WorkerDescription = call.body()
     name = _parse_name(call.request)
@@ -190,11 +184,10 @@ async def describe_worker(call: Call) -> HandlerResult:
     ):
         with suppress(ConsensusError):  # the worker repeats its description
             await call.services.propose(ServeQueues(new))
-    return HandlerResult(messages.WorkerRegistered(LISTED_MS))
+    return messages.WorkerRegistered(LISTED_MS)
 
 
-@endpoints.declare(
-    "DELETE",
+@endpoints.delete(
     "/v1/workers/{worker}",
     id="removeWorker",
     summary="Remove a worker that has stopped from the list of workers",
@@ -202,37 +195,34 @@ async def describe_worker(call: Call) -> HandlerResult:
     kind="leader",
     replies={200: Reply(messages.WorkerRemoved, "Its leases and its instruction are unchanged.")},
 )
-async def remove_worker(call: Call) -> HandlerResult:
+async def remove_worker(call: Call) -> messages.WorkerRemoved:
     entries = _entries(call, _parse_name(call.request))
     for entry in entries:
         call.services.dispatcher.workers().remove(entry)
-    return HandlerResult(messages.WorkerRemoved(bool(entries)))
+    return messages.WorkerRemoved(bool(entries))
 
 
 def _entries(call: Call, name: str) -> list[Presence]:
     """Return a worker's entries in the queues that the caller may use."""
-    visible = call.visible
     entries = call.services.dispatcher.workers().of_worker(name)
-    return [one for one in entries if visible is None or visible(one.queue)]
+    return [one for one in entries if call.may_use(one.queue)]
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workers/{worker}",
     id="getWorker",
     summary="Get a worker's pending instruction",
     permission=permissions.READ_CLUSTER,
     replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
 )
-async def get_worker(call: Call) -> HandlerResult:
+async def get_worker(call: Call) -> messages.WorkerDetails:
     name = _parse_name(call.request)
     await call.wait_until_fresh()
     return _render_worker(call.services, name, [])
 
 
 def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str) -> None:
-    @endpoints.declare(
-        "POST",
+    @endpoints.post(
         f"/v1/workers/{{worker}}/{verb}",
         id=f"{verb}Worker",
         summary=summary,
@@ -243,7 +233,7 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
         replies={200: Reply(messages.WorkerDetails, outcome)},
         problems=(LIMIT_REACHED,) if instruction else (),
     )
-    async def instruct(call: Call) -> HandlerResult:
+    async def instruct(call: Call) -> messages.WorkerDetails:
         call.body()  # it has no fields; this rejects any that are sent
         name = _parse_name(call.request)
         write = Write(call, ChangeStatus)
@@ -259,11 +249,7 @@ def _declare_instruction(verb: str, instruction: str, summary: str, outcome: str
 
 async def _is_known(call: Call, name: str, instruction: str) -> bool:
     clears = not instruction and name in call.services.state.instructions
-    return (
-        clears
-        or bool(_entries(call, name))
-        or name in await leases_by_worker(call.services.state, call.visible)
-    )
+    return clears or bool(_entries(call, name)) or name in await leases_by_worker(call)
 
 
 def _unknown_warning(name: str, instruction: str) -> str:
@@ -285,16 +271,14 @@ def instruction_of(
     return cast("messages.Instruction | None", instruction or None)
 
 
-def _render_worker(services: Services, name: str, warnings: list[str]) -> HandlerResult:
+def _render_worker(services: Services, name: str, warnings: list[str]) -> messages.WorkerDetails:
     instruction, since_ms = services.state.instructions.get(name, _NO_INSTRUCTION)
-    return HandlerResult(
-        messages.WorkerDetails(
-            name=name,
-            instruction=cast("messages.Instruction | None", instruction or None),
-            instructed_at=render_timestamp(since_ms) if instruction else None,
-            applied_index=services.applied_index,
-            warnings=warnings,
-        )
+    return messages.WorkerDetails(
+        name=name,
+        instruction=cast("messages.Instruction | None", instruction or None),
+        instructed_at=render_timestamp(since_ms) if instruction else None,
+        applied_index=services.applied_index,
+        warnings=warnings,
     )
 
 
@@ -317,11 +301,9 @@ def _checked_name(text: str, field: str) -> str:
 # --- the list of workers, from the leader's registry and the current leases --------------------
 
 
-async def leases_by_worker(
-    state: StateMachine, visible: QueuePredicate | None
-) -> dict[str, list[Held]]:
+async def leases_by_worker(call: Call) -> dict[str, list[Held]]:
     """Return the leases that the caller may see, oldest first. Yields to the loop in between."""
-    leased = list(state.leased.values())
+    leased = list(call.services.state.leased.values())
     found: dict[str, list[Held]] = {}
     for start in range(0, len(leased), _LEASES_PER_STEP):
         if start:
@@ -330,7 +312,7 @@ async def leases_by_worker(
             attempt = execution.latest
             if execution.job.options.workflow is not None:
                 continue
-            if not attempt.finished_ms and (visible is None or visible(execution.job.queue)):
+            if not attempt.finished_ms and call.may_use(execution.job.queue):
                 found.setdefault(attempt.worker, []).append((execution, attempt))
     return found
 

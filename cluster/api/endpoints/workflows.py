@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta
-
 from timeball.client import messages
-from timeball.client.errors import Conflict, NotFound, Overloaded
+from timeball.client.errors import Conflict, NotFound, Overloaded, QueueDraining
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.codec import fingerprint
@@ -23,15 +19,7 @@ from timeball.cluster.api.handler import (
     parse_idempotency_key,
     preferred_wait_s,
 )
-from timeball.cluster.api.spec import (
-    CONFLICT,
-    IDEMPOTENCY_KEY_HEADER,
-    LIMIT_REACHED,
-    NOT_FOUND,
-    QUEUE_DRAINING,
-    Endpoints,
-    Reply,
-)
+from timeball.cluster.api.spec import IDEMPOTENCY_KEY_HEADER, LIMIT_REACHED, Endpoints, Reply
 from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import parents_page, render_parents
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
@@ -45,19 +33,17 @@ from timeball.cluster.state.model.workflows import ACTIVE, Workflow, WorkflowSta
 from timeball.cluster.state.schema import operations
 from timeball.cluster.state.schema.results import ChangeStatus
 from timeball.cluster.state.schema.workflows import MAX_WORKFLOW_STEPS, OVERLAP, WorkflowResult
-from timeball.cluster.wire.ids import decode_execution_id, decode_workflow_id, encode_workflow_id
-from timeball.cluster.wire.parameters import CURSOR, LIMIT, QUEUE, Parameter
+from timeball.cluster.wire.ids import decode_workflow_id, encode_workflow_id
 from timeball.cluster.wire.query import (
+    CURSOR,
+    LIMIT,
     MAX_PAGE_BYTES,
+    QUEUE,
+    Parameter,
     count_fitting,
     encode_cursor,
     invalid_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_job_filter,
-    parse_limit,
-    parse_number,
-    parse_queue_filter,
+    number_parameter,
 )
 
 endpoints = Endpoints("workflows")
@@ -67,10 +53,24 @@ _STEPS_PER_CHECK = 500
 
 _STEP_STATES: dict[str, int] = {name: number for number, name in enumerate(messages.STEP_STATES)}
 _CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there was nothing to do.")
+_STEPS = number_parameter(
+    "limit",
+    range(messages.MAX_BATCH + 1),
+    "The maximum number of steps in the page.",
+    messages.MAX_BATCH,
+)
+_START = number_parameter(
+    "start", range(MAX_WORKFLOW_STEPS + 1), "The position of the first step to describe.", 0
+)
+_PARENTS = number_parameter(
+    "limit",
+    range(1, messages.MAX_BATCH + 1),
+    "The maximum number of parents in the page.",
+    messages.MAX_BATCH,
+)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/workflows",
     id="createWorkflow",
     summary="Create a workflow: all its steps, or none",
@@ -86,7 +86,7 @@ _CHANGED = Reply(messages.WorkflowChanged, "The request took effect, or there wa
             ("Location",),
         ),
     },
-    problems=(NOT_FOUND, CONFLICT, QUEUE_DRAINING, LIMIT_REACHED),
+    problems=(NotFound, Conflict, QueueDraining, LIMIT_REACHED),
 )
 async def create_workflow(call: Call) -> HandlerResult:
     call.services.require_capacity()
@@ -129,8 +129,7 @@ async def parse_workflow(
     return operations.CreateWorkflow(part, body.name, key, scope, digest)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workflows",
     id="listWorkflows",
     summary="List workflows, newest first",
@@ -145,14 +144,14 @@ async def parse_workflow(
     ),
     replies={200: Reply(messages.WorkflowList, "One page of workflows.")},
 )
-async def list_workflows(call: Call) -> HandlerResult:
+async def list_workflows(call: Call) -> messages.WorkflowList:
     services, query = call.services, call.query
-    limit, after = parse_limit(query), parse_cursor(query, "workflows", 1)
+    limit, after = query.number(LIMIT), query.cursor("workflows", 1)
     wanted = WorkflowFilter(
-        state=parse_choice(query, "state", views.WORKFLOW_STATES),
+        state=query.choice("state", views.WORKFLOW_STATES),
         name=query.get("name"),
-        queue=parse_queue_filter(query),
-        job=parse_job_filter(query),
+        queue=query.queue(),
+        job=query.job(),
     )
     await call.wait_until_fresh()
     call.require_access(wanted.queue)
@@ -166,11 +165,10 @@ async def list_workflows(call: Call) -> HandlerResult:
         messages.WorkflowSummary(**views.summary_fields(one, len(running.get(one, ()))))
         for one in found
     ]
-    return HandlerResult(messages.WorkflowList(summaries, cursor, services.applied_index, history))
+    return messages.WorkflowList(summaries, cursor, services.applied_index, history)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workflows/{workflow_id}",
     id="getWorkflow",
     summary="Get a workflow and its steps",
@@ -178,12 +176,7 @@ async def list_workflows(call: Call) -> HandlerResult:
     parameters=(
         Parameter("state", messages.StepState, "Only the steps in this state."),
         Parameter("step", str, "Only the step with this name."),
-        Parameter(
-            "limit",
-            Annotated[int, Meta(ge=0, le=messages.MAX_BATCH)],
-            "The maximum number of steps in the page.",
-            default=messages.MAX_BATCH,
-        ),
+        _STEPS,
         CURSOR,
         Parameter(
             "Prefer",
@@ -193,13 +186,13 @@ async def list_workflows(call: Call) -> HandlerResult:
         ),
     ),
     replies={200: Reply(messages.WorkflowView, "The workflow, with one page of steps.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
 async def get_workflow(call: Call) -> HandlerResult:
     services, request, query = call.services, call.request, call.query
-    limit = parse_number(query, "limit", range(messages.MAX_BATCH + 1), messages.MAX_BATCH)
-    wanted = _STEP_STATES.get(parse_choice(query, "state", _STEP_STATES) or "")
-    number, place = parse_cursor(query, "steps", 2) or (0, 0)
+    limit = query.number(_STEPS)
+    wanted = _STEP_STATES.get(query.choice("state", _STEP_STATES) or "")
+    number, place = query.cursor("steps", 2) or (0, 0)
     await call.wait_until_fresh()
     with_steps = bool(limit) or "step" in query
     workflow = await find_workflow(call, with_steps=with_steps)
@@ -239,39 +232,29 @@ def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[view
     return [step] if wanted in (None, views.step_state(call.services.state, *step)) else []
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/workflows/{workflow_id}/graph",
     id="getWorkflowGraph",
     summary="Get a workflow's shape and the states of all its steps, compactly",
     permission=permissions.READ_OR_SUBMIT,
-    parameters=(
-        Parameter(
-            "start",
-            Annotated[int, Meta(ge=0, le=MAX_WORKFLOW_STEPS)],
-            "The position of the first step to describe.",
-            default=0,
-        ),
-    ),
+    parameters=(_START,),
     replies={200: Reply(messages.WorkflowGraph, "All states, and the shape of some steps.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def get_workflow_graph(call: Call) -> HandlerResult:
-    start = parse_number(call.query, "start", range(MAX_WORKFLOW_STEPS + 1), 0)
+async def get_workflow_graph(call: Call) -> messages.WorkflowGraph:
+    start = call.query.number(_START)
     await call.wait_until_fresh()
     workflow = await find_workflow(call)
     suspended = await _suspended_steps(call, workflow)
     running = views.running_steps_of(call.services.state, workflow)
-    graph = messages.WorkflowGraph(
+    return messages.WorkflowGraph(
         **views.summary_fields(workflow, len(running)),
         **views.graph_fields(workflow, running, suspended, start),
         applied_index=call.services.applied_index,
     )
-    return HandlerResult(graph)
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/workflows/{workflow_id}/cancel",
     id="cancelWorkflow",
     summary="Cancel a workflow",
@@ -280,9 +263,9 @@ async def get_workflow_graph(call: Call) -> HandlerResult:
     body=messages.WorkflowCancel,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def cancel_workflow(call: Call) -> HandlerResult:
+async def cancel_workflow(call: Call) -> messages.WorkflowChanged:
     body: messages.WorkflowCancel = call.body()
     write = Write(call, WorkflowResult)
 
@@ -295,17 +278,16 @@ async def cancel_workflow(call: Call) -> HandlerResult:
     return _render_change(call, await write.run(attempt))
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/workflows/{workflow_id}/retry",
     id="retryWorkflow",
     summary="Run a failed or cancelled workflow again, from its failed steps",
     permission=permissions.SUBMIT,
     idempotent=True,
     replies={200: _CHANGED},
-    problems=(NOT_FOUND, CONFLICT, LIMIT_REACHED),
+    problems=(NotFound, Conflict, LIMIT_REACHED),
 )
-async def retry_workflow(call: Call) -> HandlerResult:
+async def retry_workflow(call: Call) -> messages.WorkflowChanged:
     write = Write(call, WorkflowResult)
 
     async def attempt() -> WorkflowResult:
@@ -335,20 +317,17 @@ async def _suspended_steps(call: Call, workflow: Workflow) -> list[views.Step]:
         for subgraph in list(workflow.subgraphs.values()):
             for start in range(0, len(subgraph.states), _STEPS_PER_CHECK):
                 found += views.suspended_steps(state, subgraph, start, _STEPS_PER_CHECK)
-                if time_slice.clock() >= time_slice.ends_s:
-                    await time_slice.yield_now()
+                await time_slice.begin()
     return found
 
 
-def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
+def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChanged:
     workflow_id = encode_workflow_id(result.id)
     match result.status:
         case ChangeStatus.CHANGED:
-            return HandlerResult(
-                messages.WorkflowChanged(workflow_id, "changed", list(call.warnings))
-            )
+            return messages.WorkflowChanged(workflow_id, "changed", list(call.warnings))
         case ChangeStatus.UNCHANGED:
-            return HandlerResult(messages.WorkflowChanged(workflow_id, "unchanged"))
+            return messages.WorkflowChanged(workflow_id, "unchanged")
         case ChangeStatus.OUTDATED:
             raise Overloaded("dead letters changed during this request: retry", status=503)
         case ChangeStatus.UNKNOWN:
@@ -366,28 +345,22 @@ def _render_change(call: Call, result: WorkflowResult) -> HandlerResult:
             raise refusal_error(state, result, () if workflow is None else workflow.queues)
 
 
-@endpoints.declare(
-    "GET",
+@endpoints.get(
     "/v1/executions/{execution_id}/parents",
     id="listParents",
     summary="Get the results of the parents of a workflow step",
     permission=permissions.WORK_OR_READ,
     parameters=(
-        Parameter(
-            "limit",
-            messages.Limit,
-            "The maximum number of parents in the page.",
-            default=messages.MAX_BATCH,
-        ),
+        _PARENTS,
         CURSOR,
     ),
     replies={200: Reply(messages.ParentResults, "One page of parents.")},
-    problems=(NOT_FOUND,),
+    problems=(NotFound,),
 )
-async def list_parents(call: Call) -> HandlerResult:
+async def list_parents(call: Call) -> messages.ParentResults:
     """They are the step's input, so its own queue is enough, as for its payload."""
-    limit = parse_number(call.query, "limit", range(1, messages.MAX_BATCH + 1), messages.MAX_BATCH)
-    position = parse_cursor(call.query, "parents", 3)
+    limit = call.query.number(_PARENTS)
+    position = call.query.cursor("parents", 3)
     await call.wait_until_fresh()
     step = _find_step(call)
     cursor = None if position is None else (position[0], position[1], position[2])
@@ -396,19 +369,14 @@ async def list_parents(call: Call) -> HandlerResult:
     except LookupError as error:
         raise invalid_cursor() from error
     parents = render_parents(found, call.request.response_format)
-    return HandlerResult(
-        messages.ParentResults(parents, None if rest is None else encode_cursor("parents", rest))
-    )
+    return messages.ParentResults(parents, None if rest is None else encode_cursor("parents", rest))
 
 
 def _find_step(call: Call) -> views.Step:
     """Return the step that the execution in the path runs. Raises NotFound."""
     text, state = call.request.parameters["execution_id"], call.services.state
-    try:
-        job_id, nominal_ms = decode_execution_id(text)
-    except ValueError:
-        raise no_such_execution(text) from None
-    if state.execution(call.accessible_id(job_id), nominal_ms) is None:
+    job_id, nominal_ms = call.identity(text)
+    if state.execution(job_id, nominal_ms) is None:
         raise no_such_execution(text)
     step = state.workflows.steps_by_job.get(job_id)
     if step is None:

@@ -12,12 +12,9 @@ from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
+from timeball.cluster.wire.ids import api_names
 
-CHANGE_STATUSES: dict[ChangeStatus, messages.ChangeStatusName] = {
-    ChangeStatus.CREATED: "created",
-    ChangeStatus.CHANGED: "changed",
-    ChangeStatus.UNCHANGED: "unchanged",
-}
+CHANGE_STATUSES = api_names(ChangeStatus, messages.ChangeStatusName)
 
 
 def changed_fields(job: Job, new: operations.NewJob) -> list[str]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import functools
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import asdict, astuple, replace
 from mypy_extensions import mypyc_attr
 
 from timeball.client import messages
@@ -327,16 +327,7 @@ def _policy(retry: messages.Retry) -> definitions.RetryPolicy | _Contradiction |
         return _Contradiction(
             "max_ms", f"must be at least the policy's delay of {max_ms} ms, got {retry.max_ms}"
         )
-    policy = definitions.RetryPolicy(
-        retry.max_attempts,
-        retry.initial_ms,
-        retry.multiplier_pct,
-        retry.max_ms,
-        retry.jitter_pct,
-        retry.backoff,
-        retry.delays_ms,
-        retry.non_retryable_errors,
-    )
+    policy = definitions.RetryPolicy(**asdict(retry))
     return None if policy == DEFAULT_POLICY else policy
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable
 from itertools import islice
-from typing import Final, Literal, Protocol
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -19,26 +19,12 @@ from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.schema import durable
 from timeball.cluster.state.schema.durable import Checkpoint, CheckpointKind, CheckpointStatus
-from timeball.cluster.wire.ids import encode_execution_id
+from timeball.cluster.wire.ids import api_names, encode_execution_id
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
 MAX_WAITS_SHOWN: Final = 20
-
-_WAIT_KINDS: Final[dict[CheckpointKind, Literal["sleep", "receive", "call"]]] = {
-    CheckpointKind.SLEEP: "sleep",
-    CheckpointKind.RECEIVE: "receive",
-    CheckpointKind.CALL: "call",
-}
-KIND_NAMES: Final[dict[CheckpointKind, messages.CheckpointKind]] = {
-    CheckpointKind.VALUE: "value",
-    **_WAIT_KINDS,
-}
-_STATUS_NAMES: Final[dict[CheckpointStatus, messages.CheckpointStatus]] = {
-    CheckpointStatus.PENDING: "pending",
-    CheckpointStatus.DONE: "done",
-    CheckpointStatus.TIMED_OUT: "timed_out",
-    CheckpointStatus.FAILED: "failed",
-}
+KIND_NAMES: Final = api_names(CheckpointKind, messages.CheckpointKind)
+_STATUS_NAMES: Final = api_names(CheckpointStatus, messages.CheckpointStatus)
 _CHILD_STATES: Final[dict[str, messages.ExecutionStateName]] = {
     durable.CHILD_CANCELLED: "cancelled",
     durable.INTERRUPTED: "cancelled",
@@ -127,7 +113,7 @@ def waits_of(caller: Caller, execution: Execution) -> list[messages.Wait] | None
     pending = (table.checkpoints[name] for name in table.waiting_for)
     return [
         messages.Wait(
-            kind=_WAIT_KINDS[one.kind],
+            kind=KIND_NAMES[one.kind],
             name=one.name,
             until_at=render_optional(one.until_ms),
             message=one.message,

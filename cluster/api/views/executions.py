@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from timeball.client import messages
 from timeball.cluster.api.encoding.payloads import render_result, render_value
@@ -36,27 +36,21 @@ from timeball.cluster.state.model.workflows import Subgraph, workflow_id_of
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS
 from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.limits import ATTEMPTS_KEPT
-from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id, execution_state
+from timeball.cluster.wire.ids import (
+    api_names,
+    encode_execution_id,
+    encode_workflow_id,
+    execution_state,
+)
 from timeball.cluster.wire.timestamps import render_optional, render_timestamp
 
-_OUTCOME_NAMES: Final[dict[Outcome, messages.OutcomeName]] = {
-    Outcome.OPEN: "open",
-    Outcome.SUCCEEDED: "succeeded",
-    Outcome.FAILED: "failed",
-    Outcome.LEASE_EXPIRED: "lease_expired",
-    Outcome.TIMED_OUT: "timed_out",
-    Outcome.RELEASED: "released",
-    Outcome.SUSPENDED: "released",
-    Outcome.CANCELLED: "cancelled",
+_OUTCOME_NAMES: Final[dict[Outcome, Any]] = api_names(Outcome, messages.OutcomeName) | {
+    Outcome.SUSPENDED: "released"
 }
 # Module constants: an attribute of another module would be looked up on each use.
 _Delivery: Final = messages.Delivery
 _NO_ERROR: Final = AttemptError()
-_ORIGIN_NAMES: Final[dict[Origin, messages.OriginName]] = {
-    Origin.TIMETABLE: "timetable",
-    Origin.TRIGGER: "trigger",
-    Origin.BACKFILL: "backfill",
-}
+_ORIGIN_NAMES: Final = api_names(Origin, messages.OriginName)
 
 _ATTEMPT_BYTES: Final = 256
 """The size of an attempt's view without its error, progress and output."""

@@ -35,16 +35,10 @@ _RULE_BYTES: Final = 256
 _TIME_BYTES: Final = 64
 """More than a time takes in a response, because it is slow to render."""
 
-_JOB_STATE_NAMES: Final[dict[JobState, messages.JobStateName]] = {
-    JobState.ACTIVE: "active",
-    JobState.COMPLETED: "completed",
-    JobState.CANCELLED: "cancelled",
-}
-
 
 def job_state(job: Job) -> messages.JobStateName:
     """Return the API name of a job's state."""
-    return _JOB_STATE_NAMES[job.state]
+    return cast("messages.JobStateName", job.state.name.lower())
 
 
 def job_size(job: Job) -> int:
@@ -172,16 +166,7 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
 
 def render_policy(policy: RetryPolicy) -> messages.Retry:
     """Render a retry policy in the form that requests use."""
-    return messages.Retry(
-        max_attempts=policy.max_attempts,
-        initial_ms=policy.initial_ms,
-        multiplier_pct=policy.multiplier_pct,
-        max_ms=policy.max_ms,
-        jitter_pct=policy.jitter_pct,
-        backoff=cast("messages.BackoffName", policy.backoff),
-        delays_ms=policy.delays_ms,
-        non_retryable_errors=policy.non_retryable_errors,
-    )
+    return messages.Retry(**msgspec.structs.asdict(policy))
 
 
 def _schedule(job: Job, executions: list[Execution]) -> messages.Schedule | None:

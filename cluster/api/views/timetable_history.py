@@ -33,15 +33,10 @@ from timeball.cluster.state.model.timetables import outcome_of
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.state.schema.operations import OccurrenceOutcome
-from timeball.cluster.wire.ids import encode_execution_id, execution_state
+from timeball.cluster.wire.ids import api_names, encode_execution_id, execution_state
 from timeball.cluster.wire.timestamps import render_timestamp
 
-_FATE_NAMES: dict[OutcomeKind, messages.FateName] = {
-    OutcomeKind.COALESCED: "coalesced",
-    OutcomeKind.SKIPPED: "skipped",
-    OutcomeKind.MISSED: "missed",
-    OutcomeKind.FIRED: "fired",
-}
+_FATE_NAMES = api_names(OutcomeKind, messages.FateName)
 _DEAD = (OutcomeKind.FIRED, "dead")
 _REQUESTED: dict[Origin, messages.FateName] = {
     Origin.TRIGGER: "triggered",

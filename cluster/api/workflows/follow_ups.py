@@ -98,8 +98,7 @@ async def _operation(
     call: Call, success: operations.Success, item: Completion
 ) -> operations.SucceedWithFollowUps:
     require_workflows(call.services)
-    if call.principal is not None:
-        call.principal.require(permissions.SUBMIT)
+    call.require(permissions.SUBMIT)
     jobs = await _parse_jobs(call, item.jobs or [])
     part = None
     if item.steps:
@@ -116,8 +115,7 @@ async def _parse_jobs(call: Call, specs: list[messages.NewJob]) -> list[operatio
     jobs: list[operations.NewJob] = []
     for place, spec in enumerate(specs):
         jobs.append(parse_one_shot(call, parser, spec, f"jobs[{place}].").job)
-        if time_slice.clock() >= time_slice.ends_s:
-            await time_slice.yield_now()
+        await time_slice.begin()
     size = len(operations.encode_operation(operations.CreateJobs("", jobs)))
     if size > MAX_JOBS_BYTES:
         raise TooLarge.at("jobs", f"{size:,} bytes, more than {MAX_JOBS_BYTES:,}: use `steps`")

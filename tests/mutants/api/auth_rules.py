@@ -101,7 +101,7 @@ RULES = (
         "auth-foreign-queue-named",
         "A request that names another queue is denied.",
         "cluster/services/scope.py::ScopedCall.require_access",
-        "self.scope.require(queue)",
+        "self.scope.require(queue, prefix)",
         "pass",
         HIDDEN,
     ),
@@ -116,7 +116,7 @@ RULES = (
     Mutant(
         "auth-foreign-job-found",
         "Another queue's job is not found by id or name.",
-        "cluster/services/scope.py::ScopedCall._unless_hidden",
+        "cluster/services/scope.py::ScopedCall.may_see",
         "is_visible(job, self.scope.allows)",
         "True",
         HIDDEN,

@@ -91,7 +91,7 @@ RULES = (
         "schedule-list-shows-foreign-jobs",
         "The list of schedules has only the queues of the caller's key.",
         "cluster/api/endpoints/schedules.py::list_schedules",
-        "not is_visible(job, call.scope.allows)",
+        "not call.may_see(job)",
         "False",
         ["test_a_cursor_never_names_a_job_of_another_queue"],
     ),

@@ -99,7 +99,7 @@ RULES = (
         "workers-of-other-queues-are-listed",
         "A key that is limited to queues sees only their part of a worker.",
         "cluster/api/endpoints/workers.py::_entries",
-        " if visible is None or visible(one.queue)",
+        " if call.may_use(one.queue)",
         "",
         ["test_limited_api_key_sees_and_changes_only_its_own_queues_of_a_worker"],
     ),

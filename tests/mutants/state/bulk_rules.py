@@ -92,7 +92,7 @@ RULES = (
         "bulk-moves-to-foreign-queue",
         "The target of a move is one of the key's queues.",
         "cluster/api/endpoints/bulk.py::_parse_request",
-        'call.scope.require(body.to_queue, "to_")',
+        'call.require_access(body.to_queue, "to_")',
         "pass",
         SCOPE,
     ),

@@ -222,7 +222,7 @@ RULES = (
         "follow-ups-without-submit-role",
         "Follow-ups need the role submit.",
         "cluster/api/workflows/follow_ups.py::_operation",
-        "call.principal.require(permissions.SUBMIT)",
+        "call.require(permissions.SUBMIT)",
         "pass",
         ["test_follow_ups_need_permission_to_submit_to_their_queue"],
     ),

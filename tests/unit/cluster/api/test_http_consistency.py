@@ -16,6 +16,7 @@ from timeball.cluster.api.problems import as_timeball_error, problem_response
 from timeball.cluster.api.routes import ENDPOINTS
 from timeball.cluster.http.messages import Request
 from timeball.cluster.raft import errors as consensus
+from timeball.cluster.wire.query import QueryString
 
 SCHEDULE_CHECK = (
     b'{"jobs": [{"name": "a", "job": {"schedule": {"type": "every", "interval_ms": 1000}}}]}'
@@ -54,7 +55,7 @@ async def test_read_waits_only_for_strong_consistency_or_an_unapplied_min_index(
 ) -> None:
     node: Any = Node()
     node.freshness.set_result(None)
-    await wait_until_fresh(parameters, node)
+    await wait_until_fresh(QueryString(parameters), node)
     assert node.reads == expected_reads
 
 
@@ -72,7 +73,9 @@ async def test_invalid_consistency_parameter_is_rejected_without_waiting(
 ) -> None:
     node: Any = Node()
     with pytest.raises(InvalidRequest) as refused:
-        await wait_until_fresh({"consistency": "strong", "min_index": "9", name: text}, node)
+        await wait_until_fresh(
+            QueryString({"consistency": "strong", "min_index": "9", name: text}), node
+        )
     assert [error.field for error in refused.value.errors] == [name]
     assert len(refused.value.detail) < 200
     assert not node.reads

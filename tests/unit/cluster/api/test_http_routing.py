@@ -27,15 +27,12 @@ from timeball.cluster.state.model.records import Attempt, Execution, Job
 from timeball.cluster.state.schema.definitions import AttemptError, RetryPolicy
 from timeball.cluster.wire.query import (
     DEFAULT_LIMIT,
+    LIMIT,
     MAX_PAGE_BYTES,
+    QueryString,
     count_fitting,
     encode_cursor,
-    parse_choice,
-    parse_cursor,
-    parse_job_filter,
-    parse_limit,
     parse_query,
-    parse_queue_filter,
 )
 
 
@@ -113,22 +110,22 @@ def test_query_parser_decodes_known_parameters_and_rejects_malformed_ones() -> N
 @pytest.mark.parametrize("limit", ["0", "-1", "1001", "1e3", "1.0", "", "true", "٣", "10000000000"])
 def test_out_of_range_limit_parameter_is_rejected(limit: str) -> None:
     with pytest.raises(InvalidRequest, match="limit"):
-        parse_limit({"limit": limit})
+        QueryString({"limit": limit}).number(LIMIT)
 
 
 def test_limit_job_queue_and_choice_parameters_are_parsed_and_validated() -> None:
-    assert parse_limit({}) == DEFAULT_LIMIT
-    assert parse_limit({"limit": "1000"}) == 1000
-    assert parse_job_filter({"job": "12"}) == 12
-    assert parse_queue_filter({"queue": "mail.out"}) == "mail.out"
+    assert QueryString({}).number(LIMIT) == DEFAULT_LIMIT
+    assert QueryString({"limit": "1000"}).number(LIMIT) == 1000
+    assert QueryString({"job": "12"}).job() == 12
+    assert QueryString({"queue": "mail.out"}).queue() == "mail.out"
     for read, parameters in [
-        (parse_job_filter, {"job": "x"}),
-        (parse_queue_filter, {"queue": "a b"}),
+        (QueryString.job, {"job": "x"}),
+        (QueryString.queue, {"queue": "a b"}),
     ]:
         with pytest.raises(InvalidRequest):
-            read(parameters)
+            read(QueryString(parameters))
     with pytest.raises(InvalidRequest, match="expected one of a, b"):
-        parse_choice({"state": "c"}, "state", ("a", "b"))
+        QueryString({"state": "c"}).choice("state", ("a", "b"))
 
 
 def test_page_is_bounded_by_bytes_and_holds_at_least_one_item() -> None:
@@ -143,15 +140,15 @@ def test_page_is_bounded_by_bytes_and_holds_at_least_one_item() -> None:
 def test_cursor_round_trips_and_is_rejected_by_another_list(position: list[int]) -> None:
     text = encode_cursor("dead", tuple(position))
     assert text.isascii()
-    assert parse_cursor({"cursor": text}, "dead", 2) == tuple(position)
+    assert QueryString({"cursor": text}).cursor("dead", 2) == tuple(position)
     with pytest.raises(InvalidRequest, match="cursor"):
-        parse_cursor({"cursor": text}, "jobs", 1)
+        QueryString({"cursor": text}).cursor("jobs", 1)
 
 
 @given(st.text(max_size=120))
 def test_malformed_cursor_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="cursor"):
-        parse_cursor({"cursor": text}, "dead", 2)
+        QueryString({"cursor": text}).cursor("dead", 2)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages import Request
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.routes import ENDPOINTS
-from timeball.cluster.wire.query import parse_limit
+from timeball.cluster.wire.query import LIMIT, QueryString
 
 LISTS = (inspect.ListType, inspect.VarTupleType)
 SLOT = "@"
@@ -155,5 +155,5 @@ def test_integer_field_discovery_finds_nested_request_fields() -> None:
 )
 def test_invalid_list_limit_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
-        parse_limit({"limit": text})
+        QueryString({"limit": text}).number(LIMIT)
     assert caught.value.errors[0].field == "limit"
