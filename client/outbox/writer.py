@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
@@ -90,20 +90,24 @@ class Writer(Forwarder):
         self._current = underlying_client()
         self._middleware = () if self._current is None else self._current._middleware
         self._ids: dict[str, str] = {}
+        self.methods = {}
 
     def client(self) -> Client:
         """Return the client that uses this transport."""
-        self.methods = {name: partial(self._read, name) for name in self.forwarded}
         client = Client(middleware=self._middleware, now_ms=lambda: 0, transport=self)
-        client.is_transactional = True
+        self._attach(client, self._read)
         return client
 
     def sync_client(self) -> SyncClient:
         """Return its blocking form instead."""
-        self.methods = {name: partial(self._read_blocking, name) for name in self.forwarded}
         client = SyncClient(middleware=self._middleware, transport=self)
-        client.stepped.is_transactional = True
+        self._attach(client.stepped, self._read_blocking)
         return client
+
+    def _attach(self, client: Client, read: Callable[..., Any]) -> None:
+        """The reads are not in `methods`: that cycle would keep the connection alive."""
+        client.is_transactional = True
+        client._forward({name: partial(read, name) for name in self.forwarded})
 
     async def drive(self, steps: Steps[T], /) -> T:
         """Write the flow's request, which is never retried, and return its response."""
