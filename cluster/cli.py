@@ -334,11 +334,6 @@ main.add_command(server)
 main.add_command(dev)
 main.add_command(recover)
 
-if __name__ == "__main__":
-    gc.freeze()
-    gc.enable()
-    main()
-
 
 def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """The exception handler of a node's event loop. It logs all but one harmless error.
@@ -349,3 +344,9 @@ def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> 
     in_tls = context["message"] == "Fatal error on SSL protocol"
     if not (in_tls and "the handler is closed" in str(context.get("exception"))):
         loop.default_exception_handler(context)
+
+
+if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
+    main()
