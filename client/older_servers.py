@@ -24,6 +24,8 @@ the current request, and reacts to the response.
 | 0.11.0 | `drop` in a checkpoint | says so in its error | `needing_durable_tasks` |
 | 0.12.0 | declared queues | reports them as refused | `api.queues` |
 | 0.12.0 | a worker's cancellations | learns of them by heartbeat | `worker.heartbeats` |
+| 0.12.0 | `watched` for an outbox | treats the rows' jobs as ended | `Sender.mark_ended` |
+| 0.12.0 | an execution by its job's id | lists the job's executions | `api.executions` |
 
 For any other missing route, the command line says that the cluster needs an upgrade.
 """

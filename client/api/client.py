@@ -75,6 +75,9 @@ class Client(
     and `Overloaded` mean that nothing was applied, and `OutcomeUnknown` that the write may have
     been.
 
+    A method that takes the id of a job or of an execution also takes the other one, unless the job
+    recurs and that would be ambiguous.
+
     A duration (`…_ms`) is milliseconds or a timedelta. A timestamp is an aware datetime, ISO 8601
     with an offset, or epoch milliseconds. Read methods take `consistency="strong"` to include
     everything acknowledged to any client before the read began, and `min_index` to include

@@ -112,15 +112,17 @@ class JobCalls(ExecutionCalls):
         return await self._call(Call("POST", path, messages.JobCancelled, body))
 
     async def send_outbox_rows(
-        self, rows: Sequence[messages.OutboxRow], *, seen_index: int
+        self, rows: Sequence[messages.OutboxRow], *, seen_index: int, watched: Sequence[str] = ()
     ) -> messages.RowsSent:
         """Create the job or workflow of each row, unless the row has one. For relays.
 
         Args:
             rows: Up to 1,000 rows that the database has not marked as sent.
             seen_index: An `applied_index` that was received before the rows were read.
+            watched: Ids of jobs and workflows. The response lists those that are unfinished.
         """
-        body = encode_request({"rows": list(rows), "seen_index": seen_index})
+        fields = {"rows": list(rows), "seen_index": seen_index}
+        body = encode_request({**fields, "watched": list(watched)} if watched else fields)
         path, safe = "/v1/outbox/send", Repeat.ALWAYS_SAFE
         return await self._call(Call("POST", path, messages.RowsSent, body, repeat=safe))
 

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, field
 
-from timeball.client.messages.base import MAX_BATCH, MAX_INDEX, Answer, JobName, Problem, Request
+from timeball.client.messages.base import (
+    MAX_BATCH,
+    MAX_INDEX,
+    Answer,
+    JobName,
+    Key,
+    Problem,
+    Request,
+)
 from timeball.client.messages.job_updates import JobPut
 from timeball.client.messages.jobs import JobCreated, NewJob
 from timeball.client.messages.workflows import NewWorkflow, WorkflowCreated
@@ -37,11 +45,13 @@ class OutboxRow(Request, frozen=True, omit_defaults=True):
     schedule: ScheduleChange | None = None
 
 
-class OutboxRows(Request, frozen=True):
+class OutboxRows(Request, frozen=True, omit_defaults=True):
     """Rows to send. `seen_index` is an `applied_index` that was received before they were read."""
 
     rows: Annotated[list[OutboxRow], Meta(max_length=MAX_BATCH)]
     seen_index: Annotated[int, Meta(ge=0, le=MAX_INDEX)]
+    watched: Annotated[tuple[Key, ...], Meta(max_length=MAX_BATCH)] = ()
+    """The jobs and workflows of earlier rows, to be listed in `unfinished` unless they ended."""
 
 
 class RowResult(Answer, frozen=True, omit_defaults=True):
@@ -60,6 +70,7 @@ class RowsSent(Answer, frozen=True):
     applied_index: int
     takes_schedules: bool = False
     """Whether a row may have `schedule`."""
+    unfinished: list[str] = field(default_factory=list)
 
 
 class RowKeys(Request, frozen=True):

@@ -19,7 +19,7 @@ from timeball.client.outbox.table import State, StoredRow, Table
 from timeball.client.outbox.waiting import ID_PREFIX, relay_once, wait_for_row
 from timeball.client.times import Duration, duration_ms
 
-KEEP_SENT_MS = 3_600_000
+KEEP_SENT_MS = 86_400_000
 _DISCARDED = RowResult("refused", problem=Conflict("an operator discarded the row").problem())
 
 
@@ -49,7 +49,8 @@ class Outbox:
         database: A SQLAlchemy `Engine` or `AsyncEngine`, a PostgreSQL URL or connection string for
             psycopg 3, the path of a SQLite file, or a function that returns a new psycopg 3 or
             `sqlite3` connection.
-        keep_sent: How long a sent row is kept, without its arguments, for its handle to find.
+        keep_sent: How long a handle's id stays valid after its job has ended. Default: a day. The
+            row is kept that long, without its arguments.
 
     Attributes:
         name: The database's name in messages.
@@ -175,7 +176,7 @@ def django_outboxes(urls: Sequence[str] = ()) -> list[Outbox]:
     aliases = django.aliases()  # first, because it works without settings
     if aliases and urls and not django.is_outbox_cluster(urls):
         return []
-    return [Outbox(django.database(alias)) for alias in aliases]
+    return [Outbox(django.database(alias), keep_sent=django.keep_sent()) for alias in aliases]
 
 
 def outboxes_of(tasks: Iterable[Any], urls: Sequence[str] = ()) -> list[Outbox]:

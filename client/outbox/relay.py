@@ -27,6 +27,8 @@ _REPEAT_LOG_S = 60.0
 _STOP_S = 1.0
 _MAX_UNRELEASED = 1_000
 _PRUNE_S = 0.25
+_CHECK_JOB_MS = 3_600_000
+"""How often the cluster is asked whether a row's job has ended."""
 _POLL_S = {"postgresql": (0.002, 0.05), "sqlite": (0.02, 0.02)}
 """The shortest and longest pause. Between them it is a quarter of the time since the last row."""
 
@@ -110,8 +112,10 @@ class Relay:
     def _tend(self, table: Table, sender: Sender) -> None:
         sender.release()
         until_s = time.monotonic() + _PRUNE_S
-        while table.prune(now_ms() - self._keep_ms) and time.monotonic() < until_s:
-            continue
+        while time.monotonic() < until_s:
+            has_more = sender.mark_ended(now_ms() - min(self._keep_ms, _CHECK_JOB_MS))
+            if not (table.prune(now_ms() - self._keep_ms) or has_more):
+                break
         if until_s >= self._report_s:
             self._report_s = until_s + 10 * _REPEAT_LOG_S
             if refused := table.count("refused"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -13,7 +14,7 @@ from timeball.client import errors
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.messages import MAX_BODY_BYTES, RowResult
 from timeball.client.older_servers import lacks_route
-from timeball.client.outbox.table import BATCH, NewRow, Table
+from timeball.client.outbox.table import BATCH, NewRow, StoredRow, Table
 from timeball.client.transport.flow import Parts
 
 log = logging.getLogger("timeball.outbox")
@@ -64,6 +65,21 @@ class Sender:
             self._table.move(keys, "sent", "done")
             keys = self._table.keys("sent") if len(keys) == BATCH else []
         self.unreleased = 0
+
+    def mark_ended(self, before_ms: int) -> bool:
+        """Check the jobs of some rows that were last checked before this time.
+
+        A row is kept while its job is unfinished. Return whether there may be more to check.
+        """
+        ids = {row.key: _created_id(row) for row in self._table.older("done", before_ms)}
+        unfinished: list[str] = []
+        if watched := [each for each in ids.values() if each]:
+            with suppress(errors.InvalidRequest):  # from a server before 0.12.0
+                sent = self._client.send_outbox_rows([], seen_index=0, watched=watched)
+                unfinished = sent.unfinished
+        self._table.requeue([key for key in ids if ids[key] in unfinished], "done")
+        self._table.requeue([key for key in ids if ids[key] not in unfinished], "ended")
+        return len(ids) > BATCH // 2
 
     def _send(self, rows: Sequence[NewRow], seen_index: int) -> None:
         """Send rows. If some make the cluster refuse the whole request, send the others apart."""
@@ -127,6 +143,12 @@ class Sender:
         pause_s = min(max(2 * before_s, _MIN_PAUSE_S), _MAX_PAUSE_S)
         self._paused[queue] = (time.monotonic() + pause_s, pause_s)
         log.warning("outbox rows for queue %r wait %g s: %s", queue, pause_s, error)
+
+
+def _created_id(row: StoredRow) -> str:
+    """Return the id of a row's job or workflow; "" if it has created neither."""
+    job, workflow = (row.result.job, row.result.workflow) if row.result else (None, None)
+    return job.job_id if job else workflow.workflow_id if workflow else ""
 
 
 def describe(error: Exception) -> str:

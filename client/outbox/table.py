@@ -1,8 +1,8 @@
 """The outbox's two tables, and every statement on them.
 
-    pending ──▶ sent ──▶ done ──▶ deleted    `sent`: the cluster still holds the row's key
-      ▲  │       ▲
-      │  ▼       │
+    pending ──▶ sent ──▶ done ──▶ ended ──▶ deleted
+      ▲  │       ▲          `sent`: the cluster still holds the row's key
+      │  ▼       │          `done`: the row's job may be unfinished
      refused ────┘
 
 The SQL is common to PostgreSQL and SQLite. Each statement is a transaction of its own, except the
@@ -26,7 +26,7 @@ LAST_RELAYED = "SELECT holder, seen_ms FROM timeball_outbox_relay"
 _INLINE_BYTES = 70_000
 """A larger body, which is a workflow's, is read alone."""
 
-State = Literal["pending", "refused", "sent", "done"]
+State = Literal["pending", "refused", "sent", "done", "ended"]
 Statement = tuple[str, Sequence[Any]]
 """SQL with `?` for each parameter, and the parameters."""
 
@@ -88,7 +88,7 @@ class StoredRow(NamedTuple):
 
     Attributes:
         key: Identifies the row.
-        state: "pending", "refused", or once the job exists "sent" and then "done".
+        state: "pending", "refused", or once the job exists "sent", "done" and then "ended".
         queue: The job's queue, or the queues of a workflow.
         name: The name of the task or workflow.
         changed_ms: When it was written or changed its state, in epoch milliseconds.
@@ -231,14 +231,28 @@ class Table:
             [new, now_ms(), old, *keys],
         )
 
-    def prune(self, before_ms: int) -> bool:
-        """Delete some rows that were done before this time. Return whether there may be more."""
-        found = self._execute(
-            "SELECT row_key, changed_ms FROM timeball_outbox WHERE state = 'done'"
-            f" ORDER BY id LIMIT {BATCH}"
+    def older(self, state: State, before_ms: int) -> list[StoredRow]:
+        """Return some of the rows that have been in a state since before this time."""
+        return [row for row in self.rows(state, BATCH) if row.changed_ms <= before_ms]
+
+    def requeue(self, keys: Sequence[str], new: State) -> None:
+        """Put done rows into a state, behind its other rows, so that its oldest rows come first."""
+        if not keys:
+            return
+        new_id, parameters = "DEFAULT", [*keys]
+        if self._dialect == "sqlite":
+            places = "".join(f" WHEN ? THEN {place + 1}" for place in range(len(keys)))
+            new_id = f"(SELECT max(id) FROM timeball_outbox) + CASE row_key{places} END"
+            parameters += keys
+        self._execute(
+            f"UPDATE timeball_outbox SET state = ?, changed_ms = ?, id = {new_id}"
+            f" WHERE state = 'done' AND row_key IN ({_marks(keys)})",
+            [new, now_ms(), *parameters],
         )
-        old = [key for key, changed_ms in found if changed_ms <= before_ms]
-        if old:
+
+    def prune(self, before_ms: int) -> bool:
+        """Delete some rows that ended before this time. Return whether there may be more."""
+        if old := [row.key for row in self.older("ended", before_ms)]:
             self._execute(f"DELETE FROM timeball_outbox WHERE row_key IN ({_marks(old)})", old)
         return len(old) > BATCH // 2
 

@@ -67,7 +67,7 @@ def wait_for_row(
                 return created_by(row)
     raise NotCommitted(
         f"outbox row {key} does not exist: its transaction was rolled back or has not committed "
-        "yet, or it was sent so long ago that the row has been deleted"
+        "yet, or its job ended longer ago than the outbox's keep_sent"
     )
 
 

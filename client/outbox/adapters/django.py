@@ -31,6 +31,11 @@ def aliases() -> list[str]:
     return list(given)
 
 
+def keep_sent() -> Any:
+    """Return the project's `keep_sent` for its outboxes, or None."""
+    return getattr(settings, "TIMEBALL_OUTBOX_KEEP_SENT", None)
+
+
 def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
     """Whether rows belong to this cluster. If `TASKS` names several, they belong to the first."""
     backends = getattr(settings, "TASKS", {})

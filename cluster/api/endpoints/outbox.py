@@ -17,15 +17,18 @@ from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
+from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.services.node import Services, all_results
 from timeball.cluster.state.indexes.debounce import LineName, line_name
+from timeball.cluster.state.model.records import JobState
+from timeball.cluster.state.model.workflows import WorkflowState
 from timeball.cluster.state.schema import feature_levels, operations
 from timeball.cluster.state.schema.create_result import Created, CreateStatus
 from timeball.cluster.state.schema.outbox import SCHEDULE_ROW, NamedChange, RowReceipt
 from timeball.cluster.state.schema.results import Changed, ChangeStatus
 from timeball.cluster.state.schema.workflows import WorkflowResult
-from timeball.cluster.wire.ids import encode_workflow_id
+from timeball.cluster.wire.ids import decode_workflow_id, encode_workflow_id
 
 endpoints = Endpoints("outbox")
 
@@ -99,7 +102,16 @@ async def send_rows(call: Call) -> HandlerResult:
         if services.time_slice.clock() >= services.time_slice.ends_s:
             await services.time_slice.yield_now()
     takes_schedules = services.state.level >= feature_levels.OUTBOX_SCHEDULES
-    return HandlerResult(messages.RowsSent(results, services.state.applied_index, takes_schedules))
+    unfinished = [each for each in body.watched if _is_unfinished(call, each)]
+    index = services.state.applied_index
+    return HandlerResult(messages.RowsSent(results, index, takes_schedules, unfinished))
+
+
+def _is_unfinished(call: Call, given: str) -> bool:
+    if (workflow := call.services.state.workflows.get(decode_workflow_id(given))) is not None:
+        return workflow.state is WorkflowState.RUNNING and may_see_workflow(call, workflow)
+    job = call.job(int(given)) if given.isascii() and given.isdigit() else None
+    return job is not None and job.state is JobState.ACTIVE
 
 
 def _previous_submit(latest: dict[LineName | str, str], key: str, job: operations.NewJob) -> str:

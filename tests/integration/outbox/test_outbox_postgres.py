@@ -16,9 +16,20 @@ import sqlalchemy
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from timeball.client import App, Client, Idempotency, Outbox, SyncClient, Worker, use_client
+from timeball.client import (
+    App,
+    Client,
+    Idempotency,
+    NotFound,
+    Outbox,
+    SyncClient,
+    Worker,
+    current_sync_client,
+    use_client,
+)
 from timeball.client.outbox import own_rows, relay
-from timeball.client.outbox.table import Table
+from timeball.client.outbox.sender import Sender
+from timeball.client.outbox.table import Table, now_ms
 from timeball.client.transport.scopes import PerProcess
 
 PROJECT = Path(__file__).with_name("project")
@@ -205,6 +216,20 @@ def test_reading_the_outbox_fails_no_serializable_transaction(database, client):
         echo.using(one).enqueue("a")
     outbox.relay()
     assert len(outbox.rows("done")) == 1
+
+
+def test_row_is_kept_while_its_job_is_unfinished(database, client):
+    echo, outbox = echo_task(database)
+    with psycopg.connect(database) as connection:
+        waiting, cancelled = echo.using(connection).enqueue_many([("a",), ("b",)])
+    outbox.relay()
+    cancelled.cancel()
+    with closing(outbox.database.connect()) as link:
+        Sender(Table(link), current_sync_client()).mark_ended(now_ms())
+        Table(link).prune(now_ms())
+    assert echo.job(waiting.id).state() == "scheduled"
+    with pytest.raises(NotFound):
+        echo.job(cancelled.id)
 
 
 def test_tenants_share_an_outbox_and_one_whose_own_has_no_relay_is_reported(

@@ -36,6 +36,14 @@ RULES = (
         ["test_get_result_refuses_the_job_of_another_task"],
     ),
     Mutant(
+        "row-of-an-unfinished-job-is-deleted",
+        "An outbox keeps a row, and so its id, while its job is unfinished.",
+        "client/outbox/sender.py::Sender.mark_ended",
+        "unfinished = sent.unfinished",
+        "pass",
+        ["test_id_is_valid_until_keep_sent_after_its_job_has_ended"],
+    ),
+    Mutant(
         "run-cancels-its-schedule",
         "The id of one run does not cancel a recurring job.",
         "client/api/executions.py::ExecutionCalls._job_id_to_change",

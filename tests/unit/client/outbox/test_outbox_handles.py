@@ -6,7 +6,7 @@ import pytest
 
 from timeball import NotFound, Workflow
 from timeball.client import RowRefused, Worker
-from timeball.client.outbox import waiting, writer
+from timeball.client.outbox import table, waiting, writer
 
 
 @pytest.fixture
@@ -64,3 +64,29 @@ def test_row_of_other_work_gives_no_handle(shop, no_relay, is_relayed):
         for each in (job.id, run.id, shop.commit(1, queue="bills").id):
             with pytest.raises(NotFound):
                 owner.job(each)
+
+
+def test_id_is_valid_until_keep_sent_after_its_job_has_ended(shop):
+    def clean_up(ended_before_ms):
+        while shop.sender().mark_ended(0):
+            continue
+        shop.table.prune(ended_before_ms)
+
+    flow = Workflow(shop.send.step(1), name="flow")
+    with shop.connection:
+        run = flow.using(shop.connection).enqueue()
+        jobs = shop.send.using(shop.connection).enqueue_many([(1,)] * (table.BATCH + 50))
+    shop.outbox.relay()
+    jobs[-1].cancel()
+    shop.connection.execute("UPDATE timeball_outbox SET changed_ms = 0")
+    shop.connection.commit()
+    clean_up(0)
+    assert (flow.job(run.id).state(), shop.send.job(jobs[-1].id).state()) == (
+        "running",
+        "cancelled",
+    )
+    assert shop.states() == ["done"] * (table.BATCH + 50) + ["ended"]
+    clean_up(table.now_ms())
+    assert shop.send.job(jobs[0].id).state() == "scheduled"
+    with pytest.raises(NotFound):
+        shop.send.job(jobs[-1].id)

@@ -239,10 +239,11 @@ def test_refused_row_is_kept_reported_and_blocks_no_other(shop, tmp_path, caplog
     assert run("status").exit_code == 0
     with pytest.raises(RowRefused, match="discarded"):
         unknown.result()
+    shop.sender().mark_ended(table.now_ms())
     shop.table.prune(table.now_ms() - 60_000)
     assert len(shop.states()) == 3
     shop.table.prune(table.now_ms())
-    assert shop.states() == []
+    assert shop.states() == ["done", "done"]  # their jobs have not run
 
 
 def test_rows_of_a_full_queue_wait_and_do_not_starve_other_queues(shop):
