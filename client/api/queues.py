@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
 
 from msgspec import UNSET, UnsetType
 
@@ -37,8 +38,10 @@ def warn_of_queue(queue: str, lacks: Iterable[str]) -> None:
             _warned.add((queue, cause))
             log, level = logging.getLogger("timeball.client"), caller_level()
             file, line, *_ = log.findCaller(stacklevel=level)
-            details = {"queue": queue, "file": file, "line": line}
-            log.warning("%(file)s:%(line)d: " + _WARNINGS[cause], details, stacklevel=level)
+            # A call that an event loop runs as a task of its own has no caller to name.
+            place = "" if Path(file).parent.name == "asyncio" else f"{file}:{line}: "
+            details = {"queue": queue, "place": place}
+            log.warning("%(place)s" + _WARNINGS[cause], details, stacklevel=level)
 
 
 class QueueCalls(BaseClient):

@@ -113,6 +113,8 @@ def test_everything_in_a_worker_process_enqueues_with_its_client(start, shared_c
 
 def test_djangos_cluster_serves_forks_and_short_lived_loops(start, shared_cluster):
     program = start(sys.executable, "-W", "error", "-c", PROGRAM, QUEUE="current-program")
-    assert (program.wait(60), program.log.read_text()) == (0, "")
+    assert program.wait(60) == 0
+    (warning,) = program.log.read_text().splitlines()
+    assert warning.startswith("no worker has ever served queue 'current-program'")
     with SyncClient(shared_cluster.urls) as client:
         assert len(list(client.jobs(queue="current-program", consistency="strong"))) == 24
