@@ -152,6 +152,7 @@ def in_interpreted_copy(
     """The results in a process that imports an uncompiled copy of the sources."""
     packages = tmp_path_factory.mktemp("interpreted")
     unwanted = shutil.ignore_patterns(*(f"*{suffix}" for suffix in EXTENSION_SUFFIXES))
+    shutil.copytree(ROOT / "client/toplevel", packages / "timeball")
     for layer in LAYERS:
         shutil.copytree(ROOT / layer, packages / "timeball" / layer, ignore=unwanted)
     paths = [str(packages), str(ROOT / "tests")]
