@@ -217,7 +217,7 @@ class Client(
         return created
 
     def _warn_of(self, queue: str, lacks: tuple[str, ...]) -> None:
-        is_real = self.direct_urls and self._route is self._own  # a test need not run a worker
+        is_real = self._uses_network and self._route is self._own  # a test need not run a worker
         warn_of_queue(queue, lacks if is_real else set(lacks) - {"worker"})
 
     async def _send_one(self, request_id: str | None, job: NewJob) -> messages.JobCreated:

@@ -160,11 +160,10 @@ def test_timeball_dev_runs_the_readme_example(installed: Path, tmp_path: Path) -
     (tmp_path / "example.py").write_text(example, "utf-8")
     port = free_dev_port()
     command = [installed.parent / "timeball", "dev", "tasks", "--base-port", str(port)]
-    with subprocess.Popen(
-        command, cwd=tmp_path, env=clean_variables(), stdout=subprocess.PIPE, text=True
-    ) as dev:
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(command, cwd=tmp_path, env=clean_variables(), **pipes) as dev:
         try:
-            assert any("Ctrl-C" in line for line in dev.stdout)
+            assert any(re.search(r"worker \S+ is ready", line) for line in dev.stdout)
             # An empty PYTHONSAFEPATH lets a script import its neighbours, as it does by default.
             variables = {"TIMEBALL_URLS": f"http://127.0.0.1:{port}", "PYTHONSAFEPATH": ""}
             done = run(installed, "-W", "error", "example.py", cwd=tmp_path, **variables)

@@ -115,6 +115,7 @@ def test_djangos_cluster_serves_forks_and_short_lived_loops(start, shared_cluste
     program = start(sys.executable, "-W", "error", "-c", PROGRAM, QUEUE="current-program")
     assert program.wait(60) == 0
     (warning,) = program.log.read_text().splitlines()
-    assert warning.startswith("no worker has ever served queue 'current-program'")
+    line = PROGRAM.splitlines().index("async def blocking():") + 2  # the first enqueue
+    assert warning.startswith(f"<string>:{line}: no worker has ever served queue 'current-program'")
     with SyncClient(shared_cluster.urls) as client:
         assert len(list(client.jobs(queue="current-program", consistency="strong"))) == 24

@@ -116,6 +116,14 @@ async def test_operators_changes_stay_until_the_declared_value_changes(cluster, 
     assert (await limits(api), queue.state, queue.max_pending) == ((6, None), "paused", 7)
 
 
+async def test_repeating_a_declaration_writes_nothing_to_the_log(cluster):
+    await run_briefly(cluster.api, release(max_concurrency=2))
+    state = cluster._node.group.state
+    before = state.applied_index
+    await run_briefly(cluster.api, release(max_concurrency=2), seconds=300)
+    assert state.applied_index == before
+
+
 async def test_forced_declaration_undoes_a_changed_limit_but_not_a_pause(cluster):
     api, app = cluster.api, release(max_concurrency=5)
     assert await declare(api, app) == ["created"]
@@ -283,11 +291,10 @@ async def test_key_is_not_warned_of_if_a_limit_is_set_or_declared(cluster, caplo
     assert warnings(caplog) == []
 
 
-async def test_queue_that_no_worker_has_served_is_logged_once(cluster, caplog):
+async def test_unserved_queue_is_reported_but_not_logged_in_a_test_cluster(cluster, caplog):
     await run_briefly(cluster.api, release())
     await cluster.api.claim(worker="by-http", queue="raw")
-    client = cluster.client()
-    client.direct_urls = ("http://as-if-real",)
-    for _ in range(2):
-        await client.create_many([NewJob(queue=name) for name in ("imports", "raw", "improts")])
-    assert ["served queue 'improts'" in each for each in warnings(caplog)] == [True]
+    jobs = [NewJob(queue=name) for name in ("imports", "raw", "improts")]
+    created = await cluster.client().create_many(jobs)
+    assert [each.queue_lacks for each in created] == [(), (), ("worker",)]
+    assert warnings(caplog) == []
