@@ -196,8 +196,8 @@ def test_generator_tasks_and_unknown_options_are_rejected_at_definition():
 
     with pytest.raises(TypeError, match="'numbers' is a generator"):
         task(numbers)
-    with pytest.raises(TypeError, match=r"unknown option 'timeout' \(did you mean 'timeout_ms'"):
-        taking(int).with_options(timeout=5)
+    with pytest.raises(TypeError, match=r"unknown option 'timout' \(did you mean 'timeout'"):
+        taking(int).with_options(timout=5)
 
 
 def test_tasks_can_be_partials_or_have_a_parameter_named_self():

@@ -186,8 +186,14 @@ async def test_workers_are_listed_with_what_they_run_until_they_stop(cluster):
 
 async def test_an_idle_worker_writes_nothing_to_the_log(cluster):
     client, state = cluster.client(), cluster._node.group.state
+    before = state.applied_index
+    async with Worker(client, tasks=[old], name="first"):
+        await cluster.advance(minutes=2)
+    # Only the first worker of a queue is recorded, for the warning about unserved queues.
+    assert (state.applied_index, list(state.served)) == (before + 1, ["default"])
+
+    before = state.applied_index
     async with Worker(client, tasks=[old], name="w"):
-        before = state.applied_index
         await cluster.advance(minutes=2)
         assert [one.name for one in await listed(client.workers())] == ["w"]
         assert state.applied_index == before
