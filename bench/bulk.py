@@ -12,6 +12,7 @@ import msgspec
 from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client, NewJob, Success
+from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import waiting_for
@@ -95,7 +96,9 @@ class Trial:
             waiting = {queue.name: queue.scheduled for queue in view.queues}
             report.core, report.cancelled = view.core, view.totals["cancelled"]
             report.late_left, report.idle_lost = waiting[RUNAWAY], idle - waiting[IDLE]
-            report.archived = [await self._archived(one) for one in self._survivors()]
+            report.archived = [
+                await self._archived(one) for one in cluster.names if cluster.running(one)
+            ]
         lags_ms = sorted(self._lags_ms)
         report.lag_p50_ms, report.lag_max_ms = lags_ms[len(lags_ms) // 2], lags_ms[-1]
         report.lag_p99_ms = lags_ms[len(lags_ms) * 99 // 100]
@@ -152,9 +155,6 @@ class Trial:
             seen.update(one.execution_id for one in leases)
             await client.complete([Success(one.execution_id, one.token) for one in leases])
 
-    def _survivors(self) -> list[str]:
-        return [name for name in self._cluster.names if self._cluster.running(name)]
-
     async def _archived(self, name: str) -> int:
         async with Client(self._cluster.url(name), timeout_ms=60_000) as client:
             statistics = await client.statistics(queue=RUNAWAY, consistency="strong")
@@ -162,11 +162,8 @@ class Trial:
 
 
 @click.command()
-@click.option(
-    "--jobs",
-    type=click.IntRange(min=1_000, max=1_000_000),
-    default=500_000,
-    help="Number of pending jobs to cancel.",
+@option(
+    "--jobs", "Number of pending jobs to cancel.", click.IntRange(1_000, 1_000_000), default=500_000
 )
 @keep_option("logs and data")
 def bulk(jobs: int, keep: Path | None) -> None:

@@ -24,6 +24,7 @@ import msgspec
 from timeball.bench.harness.probes import Samples, read_usage, scrape
 from timeball.bench.harness.runner import Runner, run_trial, violated
 from timeball.client.api.client import Client
+from timeball.client.cli.options import option
 from timeball.client.messages import Hold, NewJob, Success
 from timeball.cluster.config import Address
 from timeball.cluster.dev.local_cluster import LocalCluster
@@ -316,24 +317,19 @@ def _grown(name: str, before: Samples, after: Samples) -> int:
 
 
 @click.command()
-@click.option(
+@option(
     "--pollers",
-    type=click.IntRange(min=1, max=5_000),
+    "Number of pollers that disconnect each second.",
+    click.IntRange(1, 5_000),
     default=1_000,
-    help="Number of pollers that disconnect each second.",
 )
-@click.option(
+@option(
     "--seconds",
-    type=click.IntRange(min=1, max=3_600),
+    "Duration of the run. Each second has a new wave of pollers.",
+    click.IntRange(1, 3_600),
     default=60,
-    help="Duration of the run. Each second has a new wave of pollers.",
 )
-@click.option(
-    "--jobs",
-    type=click.IntRange(min=1, max=10_000),
-    default=200,
-    help="Jobs created per second.",
-)
+@option("--jobs", "Jobs created per second.", click.IntRange(1, 10_000), default=200)
 def hangups(pollers: int, seconds: int, jobs: int) -> None:
     """Disconnect long-polling workers while jobs arrive, and check that no lease is left behind.
 

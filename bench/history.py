@@ -24,6 +24,7 @@ from timeball.bench.harness.numbered_jobs import (
 from timeball.bench.harness.probes import take_snapshot
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_trial, violated
 from timeball.client import Client
+from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, Failure, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time, waiting_for
@@ -175,19 +176,14 @@ def _client(urls: list[str]) -> Client:
 
 
 @click.command()
-@click.option(
-    "--jobs",
-    type=click.IntRange(min=100, max=10_000_000),
-    default=100_000,
-    help="Number of jobs to run.",
-)
-@click.option(
+@option("--jobs", "Number of jobs to run.", click.IntRange(100, 10_000_000), default=100_000)
+@option(
     "--sample",
-    type=click.IntRange(min=1),
+    "Number of executions to read back from every node.",
+    click.IntRange(1),
     default=1_000,
-    help="Number of executions to read back from every node.",
 )
-@click.option("--seed", type=int, help="Chooses the sample. Default: random.")
+@option("--seed", "Chooses the sample. Default: random.", int)
 @keep_option("logs and data")
 def history(jobs: int, sample: int, seed: int | None, keep: Path | None) -> None:
     """Run jobs through two leader kills and a wiped disk, then check every node's history.

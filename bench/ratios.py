@@ -28,6 +28,7 @@ from timeball.bench.harness.console import (
 from timeball.bench.harness.machine import machine, versions
 from timeball.bench.harness.runner import run_timeball, temporary_cluster
 from timeball.client.api.client import Client
+from timeball.client.cli.options import option
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import MAX_STEPS, NewJob, NewStep
 from timeball.client.worker import Worker
@@ -40,11 +41,11 @@ _RUN_LIMIT_S = 120
 _SETTLE_S = 0.2
 MAX_GROWTH = 15
 """How many times as long `FACTOR` times the work may take."""
-_rounds = click.option(
+_rounds = option(
     "--rounds",
-    type=click.IntRange(1, 100),
+    "How often to run each pair of workloads. The median ratio counts.",
+    click.IntRange(1, 100),
     default=3,
-    help="How often to run each pair of workloads. The median ratio counts.",
 )
 
 
@@ -215,18 +216,8 @@ async def _apply(cluster: LocalCluster, file: Path, expected: str) -> float:
 
 
 @click.command()
-@click.option(
-    "--chain",
-    type=click.IntRange(2, MAX_STEPS),
-    default=100,
-    help="Length of the chain.",
-)
-@click.option(
-    "--fan",
-    type=click.IntRange(10, MAX_STEPS - 2),
-    default=10_000,
-    help="Width of the fan-out.",
-)
+@option("--chain", "Length of the chain.", click.IntRange(2, MAX_STEPS), default=100)
+@option("--fan", "Width of the fan-out.", click.IntRange(10, MAX_STEPS - 2), default=10_000)
 @_rounds
 @json_option
 def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
@@ -241,11 +232,11 @@ def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
 
 
 @click.command("schedule-apply")
-@click.option(
+@option(
     "--schedules",
-    type=click.IntRange(10, 1_000_000),
+    "Number of schedules in the larger file.",
+    click.IntRange(10, 1_000_000),
     default=10_000,
-    help="Number of schedules in the larger file.",
 )
 @_rounds
 @json_option

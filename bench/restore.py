@@ -12,6 +12,7 @@ import msgspec
 
 from timeball.bench.harness.runner import STEP_LIMIT_S, Runner, run_timeball, run_trial, violated
 from timeball.client import Client
+from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH, After, NewJob, Success
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time
@@ -160,11 +161,11 @@ async def _digest(url: str) -> str:
 
 
 @click.command()
-@click.option(
+@option(
     "--jobs",
-    type=click.IntRange(min=1, max=5_000_000),
+    "Number of pending jobs. Each of the five new nodes holds them all in memory.",
+    click.IntRange(1, 5_000_000),
     default=100_000,
-    help="Number of pending jobs. Each of the five new nodes holds them all in memory.",
 )
 def restore(jobs: int) -> None:
     """Back up three nodes under load, restore the backup to five, and check every job.

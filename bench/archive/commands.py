@@ -3,31 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
 
 from timeball.bench.archive import content, searches, under_load
-from timeball.bench.harness.console import Decorator, Show, report_and_exit, run_in_directory
+from timeball.bench.harness.console import Show, report_and_exit, run_in_directory
 from timeball.bench.load.results import Figures
 from timeball.bench.load.scenarios import Options
+from timeball.client.cli.options import option
 
-_rate = click.option(
-    "--rate",
-    type=click.FloatRange(1, 1_000_000),
-    default=10_000.0,
-    help="Executions due per second.",
+_rate = option(
+    "--rate", "Executions due per second.", click.FloatRange(1, 1_000_000), default=10_000.0
 )
 
 
-def _seconds(default: float) -> Decorator:
-    return click.option(
-        "--seconds",
-        type=click.FloatRange(1, 86_400),
-        default=default,
-        help="Duration of a run.",
-    )
+_seconds = partial(option, "--seconds", "Duration of a run.", click.FloatRange(1, 86_400))
 
 
 @click.group()
@@ -37,12 +30,12 @@ def archive() -> None:
 
 @archive.command()
 @_rate
-@_seconds(10.0)
-@click.option(
+@_seconds(default=10.0)
+@option(
     "--pairs",
-    type=click.IntRange(1, 100),
+    "Number of runs with the archive, and of runs without it.",
+    click.IntRange(1, 100),
     default=5,
-    help="Number of runs with the archive, and of runs without it.",
 )
 def overhead(rate: float, seconds: float, pairs: int) -> None:
     """Compare p99 fire lag and the cluster's CPU time with the archive on and off."""
@@ -52,12 +45,12 @@ def overhead(rate: float, seconds: float, pairs: int) -> None:
 
 @archive.command()
 @_rate
-@_seconds(900.0)
-@click.option(
+@_seconds(default=900.0)
+@option(
     "--max-mib",
-    type=click.IntRange(1),
+    "Size limit of each archive. The load must reach it in the first half of the run.",
+    click.IntRange(1),
     default=64,
-    help="Size limit of each archive. The load must reach it in the first half of the run.",
 )
 def soak(rate: float, seconds: float, max_mib: int) -> None:
     """Check that memory and disk level off under load, and report the bytes per execution."""
@@ -66,11 +59,11 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
 
 
 @archive.command()
-@click.option(
+@option(
     "--executions",
-    type=click.IntRange(10_000, 100_000_000),
+    "Size of the larger archive. The smaller has a tenth.",
+    click.IntRange(10_000, 100_000_000),
     default=5_000_000,
-    help="Size of the larger archive. The smaller has a tenth.",
 )
 def search(executions: int) -> None:
     """Compare lookups and first pages in two archives of different size. Starts no cluster."""
@@ -78,11 +71,11 @@ def search(executions: int) -> None:
 
 
 @archive.command(name="content")
-@click.option(
+@option(
     "--executions",
-    type=click.IntRange(10_000, 2_000_000),
+    "Archived executions of the larger node. A tenth as many are pending.",
+    click.IntRange(10_000, 2_000_000),
     default=1_000_000,
-    help="Archived executions of the larger node. A tenth as many are pending.",
 )
 def search_by_content(executions: int) -> None:
     """Compare searches by an argument with lookups by id, and measure the index's cost."""

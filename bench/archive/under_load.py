@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from timeball.bench.harness.console import Show
+from timeball.bench.harness.polling import running
 from timeball.bench.harness.probes import children_of, read_usage
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Driver
@@ -56,11 +57,8 @@ async def soak(root: Path, options: scenarios.Options, max_mib: int, show: Show)
     async with Driver.opened(root, show, limits=options.limits, archive=archive) as driver:
         assert driver.cluster is not None
         samples: list[Figures] = []
-        sampling = asyncio.create_task(_sample(driver.cluster, options, samples))
-        try:
+        async with running(_sample(driver.cluster, options, samples)):
             observed = await scenarios.observe_fire_lag(driver, options)
-        finally:
-            sampling.cancel()
         figures, view = fire_lag_figures(observed, driver), (await driver.view()).archive
     assert view is not None
     violations = [name for name in MUST_BE_ZERO if figures[name]]

@@ -21,47 +21,38 @@ from timeball.bench.harness.console import (
     report_and_exit,
     run_or_exit,
 )
+from timeball.client.cli.options import flag, option
 
 ROUND_S = 180.0
 """Maximum length of a round. Long runs use several, to bound the recorded history."""
 
 
 @click.command()
-@click.option(
-    "--minutes",
-    type=click.FloatRange(min=0.1, max=10_000),
-    default=3.0,
-    help="How long to inject faults.",
-)
-@click.option(
+@option("--minutes", "How long to inject faults.", click.FloatRange(0.1, 10_000), default=3.0)
+@option(
     "--seed",
-    type=click.IntRange(min=0),
-    help="Random seed. It reproduces the order of faults, but not their exact timing.",
+    "Random seed. It reproduces the order of faults, but not their exact timing.",
+    click.IntRange(0),
 )
-@click.option(
-    "--rate",
-    type=click.FloatRange(min=1, max=2_000),
-    default=60.0,
-    help="One-shot jobs submitted per second.",
-)
-@click.option(
+@option("--rate", "One-shot jobs submitted per second.", click.FloatRange(1, 2_000), default=60.0)
+@option(
     "--faults",
+    "Fault kinds to inject, separated by commas, or none.  [default: all]",
     default=",".join(KINDS),
     show_default=False,
-    help="Fault kinds to inject, separated by commas, or none.  [default: all]",
 )
-@click.option(
+@option(
     "--memory-mib",
-    type=click.IntRange(min=256),
-    help="Limit each node's address space, and let one queue fill the memory budget.",
+    "Limit each node's address space, and let one queue fill the memory budget.",
+    click.IntRange(256),
 )
-@click.option(
+@option(
     "--slow-readers",
-    type=click.IntRange(min=0, max=5_000),
+    "Clients that request pages of 2 MB and read them slowly.",
+    click.IntRange(0, 5_000),
     default=0,
-    help="Clients that request pages of 2 MB and read them slowly.",
 )
-@click.option("--tls", is_flag=True, help="Encrypt all connections.")
+@flag("--tls", "Encrypt all connections.")
 @keep_option("every round's logs, data and recorded histories")
 @json_option
 def chaos(

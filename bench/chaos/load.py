@@ -21,6 +21,7 @@ from timeball.bench.harness import workload
 from timeball.bench.harness.recording_client import JobRefused, RecordingClient
 from timeball.bench.harness.worker_process import WorkerPool
 from timeball.bench.verify.history import Recorder, StatusRead
+from timeball.client.api.base import wall_ms
 from timeball.client.errors import (
     InvalidRequest,
     NotFound,
@@ -126,16 +127,14 @@ class Submitter:
     def _one_shot(self) -> NewJob:
         rng = self._rng
         delay_ms = rng.randint(0, AHEAD_MS)
-        schedule: Schedule | None = rng.choice(
-            (After(delay_ms), At(self._now_ms() + delay_ms), None)
-        )
+        schedule: Schedule | None = rng.choice((After(delay_ms), At(wall_ms() + delay_ms), None))
         label = rng.choices((workload.STREAM, workload.SLOW, workload.FLAKY), (90, 7, 3))[0]
         return workload.job(label, schedule, RETRY)
 
     def _timetable(self) -> Schedule:
         """Build a short schedule that ends between two nominal times, so all can be checked."""
         rng = self._rng
-        until_ms = (self._now_ms() + rng.randint(3_000, AHEAD_MS)) // 1000 * 1000 + 550
+        until_ms = (wall_ms() + rng.randint(3_000, AHEAD_MS)) // 1000 * 1000 + 550
         if rng.random() < 0.5:
             return Cron("* * * * * *", until=until_ms, catch_up="all")
         return Every(rng.choice((300, 700, 1_100)), until=until_ms, catch_up="all")
@@ -162,9 +161,6 @@ class Submitter:
                 with suppress(*_UNANSWERED):
                     await self._client.cancel(job_id)
                     return
-
-    def _now_ms(self) -> int:
-        return self._client.recorder.clock_us() // 1000
 
 
 _SHARES = (55, 33, 4, 4, 4)
@@ -232,13 +228,13 @@ async def read_statuses(
             continue
         job_id = remembered[rng.randrange(len(remembered))]
         for node, url in urls.items():
-            read = await _read(session, node, url, job_id, recorder)
+            read = await _read(session, node, url, job_id)
             if read is not None:
                 recorder.record(read)
 
 
 async def _read(
-    session: aiohttp.ClientSession, node: str, url: str, job_id: str, recorder: Recorder
+    session: aiohttp.ClientSession, node: str, url: str, job_id: str
 ) -> StatusRead | None:
     """Read a status from one node. Return None if it does not respond."""
     try:
@@ -251,7 +247,6 @@ async def _read(
             elif answer.status != NotFound.status:
                 return None
             return StatusRead(
-                **recorder.stamp(),
                 node=node,
                 job_id=job_id,
                 applied_index=int(answer.headers["Timeball-Applied-Index"]),

@@ -17,7 +17,7 @@ from typing import Literal, NoReturn
 from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.proxied_cluster import CLIENTS, ProxiedCluster
 from timeball.bench.chaos.proxy import REFUSED, SILENT, Rule
-from timeball.bench.harness.polling import Nodes
+from timeball.bench.harness.polling import Nodes, running
 from timeball.bench.harness.worker_process import SIGNAL_NUMBERS
 from timeball.bench.verify.history import (
     FaultHealed,
@@ -37,6 +37,8 @@ RECOVERY_S = 30.0
 """How long the cluster may take to recover after a fault is healed."""
 SLOW = Rule(delay_ms=20, jitter_ms=40)
 LOSSY = Rule(delay_ms=1, jitter_ms=4, lost=0.03, repeat_ms=200, broken=0.001)
+_RULES = {"slow_links": SLOW, "lossy_links": LOSSY, "refuse_leader": REFUSED}
+"""The other network faults are partitions."""
 
 Direction = tuple[str, str]
 
@@ -84,12 +86,11 @@ class Nemesis:
         failure to recover could not be attributed. Returns once the cluster has recovered from all.
         Raises `NotRecovered`.
         """
-        tasks: set[asyncio.Task[None]] = set()
-        try:
+        async with running() as tasks:
             for at_ms, fault in faults:
                 await self._until(at_ms - round(LOOK_S * 1000))
                 for task in [task for task in tasks if task.done()]:
-                    tasks.discard(task)
+                    tasks.remove(task)
                     task.result()
                 leader = None if self._recovering else (await self._nodes.leader()).node
                 await self._until(at_ms)
@@ -97,12 +98,8 @@ class Nemesis:
                 if leader is None or self._recovering or late:
                     self._show(f"skipping {fault.kind}: the cluster has not recovered yet")
                     continue
-                tasks.add(asyncio.create_task(self._inject(fault, leader)))
+                tasks.append(asyncio.create_task(self._inject(fault, leader)))
             await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _until(self, at_ms: int) -> None:
         """Sleep until the recorder's clock reaches `at_ms`."""
@@ -136,16 +133,8 @@ class Nemesis:
             case "rolling_restart":
                 first = fault.pick % len(names)
                 await self._stop(fault, leader, names[first:] + names[:first])
-            case "slow_links":
-                await self._apply_rule(fault, leader, names, _among(names), SLOW)
-            case "lossy_links":
-                await self._apply_rule(fault, leader, names, _among(names), LOSSY)
-            case "refuse_leader":
-                ways = _between(leader, followers)
-                await self._apply_rule(fault, leader, [leader], ways, REFUSED)
             case _:
-                targets, ways = _cut_by(fault, leader, followers)
-                await self._apply_rule(fault, leader, targets, ways, SILENT)
+                await self._apply_rule(fault, leader, *_links_of(fault, leader, followers, names))
 
     # --- processes -----------------------------------------------------------------------------
 
@@ -190,9 +179,7 @@ class Nemesis:
                 code = await self._cluster.wait(name)
         except TimeoutError:
             raise NotRecovered(f"{name} did not exit after SIGTERM") from None
-        self._recorder.record(
-            NodeEnded(**self._recorder.stamp(), node=name, code=code, asked=asked)
-        )
+        self._recorder.record(NodeEnded(node=name, code=code, asked=asked))
 
     async def _start(self, name: str) -> None:
         self._recorder.record_signal(name, "start")
@@ -201,9 +188,9 @@ class Nemesis:
     # --- links ---------------------------------------------------------------------------------
 
     async def _apply_rule(
-        self, fault: Fault, leader: str, targets: list[str], ways: Iterable[Direction], rule: Rule
+        self, fault: Fault, leader: str, targets: list[str], ways: Iterable[Direction]
     ) -> None:
-        self._cluster.links.set_rule(ways, rule)
+        self._cluster.links.set_rule(ways, _RULES.get(fault.kind, SILENT))
         self._record_injected(fault, targets, leader)
         await asyncio.sleep(fault.hold_s)
         self._cluster.links.clear()
@@ -214,18 +201,13 @@ class Nemesis:
     def _record_injected(self, fault: Fault, targets: list[str], leader: str) -> None:
         self._active += 1
         self._whole.clear()
-        event = FaultInjected(
-            **self._recorder.stamp(),
-            number=fault.number,
-            kind=fault.kind,
-            targets=targets,
-            leader=leader,
+        self._recorder.record(
+            FaultInjected(number=fault.number, kind=fault.kind, targets=targets, leader=leader)
         )
-        self._recorder.record(event)
         self._show(f"{fault.kind} {', '.join(targets)} for {fault.hold_s:g} s (leader: {leader})")
 
     async def _healed(self, fault: Fault) -> None:
-        self._recorder.record(FaultHealed(**self._recorder.stamp(), number=fault.number))
+        self._recorder.record(FaultHealed(number=fault.number))
         self._active -= 1
         if not self._active:
             self._whole.set()
@@ -233,7 +215,7 @@ class Nemesis:
         self._recovering += 1
         await self._await_recovery("healed")
         self._recovering -= 1
-        self._recorder.record(FaultRecovered(**self._recorder.stamp(), number=fault.number))
+        self._recorder.record(FaultRecovered(number=fault.number))
 
     async def _await_recovery(self, since: str) -> None:
         try:
@@ -252,39 +234,31 @@ class Nemesis:
 
     async def _exited(self, name: str) -> NoReturn:
         code = await self._cluster.wait(name)
-        self._recorder.record(NodeEnded(**self._recorder.stamp(), node=name, code=code, asked=None))
+        self._recorder.record(NodeEnded(node=name, code=code, asked=None))
         raise NotRecovered(str(NodeFailed(name, code, self._cluster.log_end(name))))
-
-
-def _among(names: Iterable[str]) -> list[Direction]:
-    return list(itertools.permutations(names, 2))
 
 
 def _between(one: str, others: Iterable[str]) -> list[Direction]:
     return [way for other in others for way in ((one, other), (other, one))]
 
 
-def _cut_by(fault: Fault, leader: str, followers: list[str]) -> tuple[list[str], list[Direction]]:
-    """Return the nodes that a partition targets, and the directions that it blocks."""
+def _links_of(
+    fault: Fault, leader: str, followers: list[str], names: list[str]
+) -> tuple[list[str], list[Direction]]:
+    """Return the nodes that a network fault targets, and the directions that it affects."""
     chosen = followers[fault.pick % 2]
-    match fault.kind:
-        case "isolate_leader":
-            return [leader], _between(leader, followers)
-        case "vanish_leader":
-            return [leader], _between(leader, [*followers, CLIENTS])
-        case "isolate_follower":
-            return [chosen], _between(chosen, {leader, *followers} - {chosen})
-        case "mute_leader":
-            return [leader], [(leader, other) for other in followers]
-        case "deaf_leader":
-            return [leader], [(other, leader) for other in followers]
-        case "one_way_link":
-            ways = _among([leader, *followers])
-            way = ways[fault.pick % len(ways)]
-            return list(way), [way]
-        case "cut_link":
-            return [leader, chosen], _between(leader, [chosen])
-        case "cut_clients":
-            return [leader], _between(leader, [CLIENTS])
-        case _:
-            raise AssertionError(f"unknown fault kind: {fault.kind}")
+    ways = list(itertools.permutations([leader, *followers], 2))
+    way = ways[fault.pick % len(ways)]
+    return {
+        "slow_links": (names, ways),
+        "lossy_links": (names, ways),
+        "refuse_leader": ([leader], _between(leader, followers)),
+        "isolate_leader": ([leader], _between(leader, followers)),
+        "vanish_leader": ([leader], _between(leader, [*followers, CLIENTS])),
+        "isolate_follower": ([chosen], _between(chosen, {leader, *followers} - {chosen})),
+        "mute_leader": ([leader], [(leader, other) for other in followers]),
+        "deaf_leader": ([leader], [(other, leader) for other in followers]),
+        "one_way_link": (list(way), [way]),
+        "cut_link": ([leader, chosen], _between(leader, [chosen])),
+        "cut_clients": ([leader], _between(leader, [CLIENTS])),
+    }[fault.kind]

@@ -80,9 +80,8 @@ class Fault(msgspec.Struct, frozen=True):
 def schedule(seed: int, kinds: Collection[str] = KINDS.keys()) -> Iterator[Fault]:
     """Yield faults without end; raises KeyError for a kind that does not exist."""
     rng = random.Random(seed)
-    deck = [name for name in KINDS if name in kinds for _ in range(KINDS[name].weight)]
-    for name in kinds:
-        KINDS[name]
+    weights = {name: KINDS[name].weight for name in kinds}
+    deck = [name for name in KINDS for _ in range(weights.get(name, 0))]
     numbers = itertools.count(1)
     while deck:
         rng.shuffle(deck)

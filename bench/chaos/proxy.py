@@ -22,6 +22,8 @@ from collections.abc import Iterable
 
 import msgspec
 
+from timeball.bench.harness.polling import running
+
 CHUNK_BYTES = 64 * 1024
 HELD_CHUNKS = 16
 """Chunks buffered per direction of a connection before reading pauses."""
@@ -130,21 +132,17 @@ class Proxy:
         await self._outbound.passable()
         await self._inbound.passable()
         onward_reader, onward_writer = await asyncio.open_connection(HOST, self._target_port)
-        streams = [(reader, onward_writer, self._outbound), (onward_reader, writer, self._inbound)]
-        pumps = [asyncio.create_task(_pump(*stream)) for stream in streams]
+        outbound = _pump(reader, onward_writer, self._outbound)
         try:
-            # Close both directions when one ends: no peer here half-closes.
-            done, _ = await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-            for pump in done:
-                pump.result()
-            with contextlib.suppress(OSError):
-                for closing in (writer, onward_writer):
-                    closing.close()
-                    await closing.wait_closed()
+            async with running(outbound, _pump(onward_reader, writer, self._inbound)) as pumps:
+                # Close both directions when one ends: no peer here half-closes.
+                done, _ = await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.gather(*done)
+                with contextlib.suppress(OSError):
+                    for closing in (writer, onward_writer):
+                        closing.close()
+                        await closing.wait_closed()
         finally:
-            for pump in pumps:
-                pump.cancel()
-            await asyncio.gather(*pumps, return_exceptions=True)
             onward_writer.transport.abort()
 
 
@@ -153,16 +151,8 @@ async def _pump(
 ) -> None:
     """Forward one direction until it ends."""
     held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(HELD_CHUNKS)
-    reading = asyncio.create_task(_read(reader, held, direction))
-    writing = asyncio.create_task(_write(writer, held, direction))
-    try:
-        done, _ = await asyncio.wait((reading, writing), return_when=asyncio.FIRST_EXCEPTION)
-        for task in done:
-            task.result()
-    finally:
-        for task in (reading, writing):
-            task.cancel()
-        await asyncio.gather(reading, writing, return_exceptions=True)
+    async with running(_read(reader, held, direction), _write(writer, held, direction)) as halves:
+        await asyncio.gather(*halves)
 
 
 async def _read(

@@ -27,7 +27,7 @@ from timeball.bench.chaos.pressure import MemoryReport, Pressure
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.harness import worker_main
 from timeball.bench.harness.console import Show
-from timeball.bench.harness.polling import PAGE_SIZE, Nodes, Watch, client_credentials
+from timeball.bench.harness.polling import PAGE_SIZE, Nodes, Watch, client_credentials, running
 from timeball.bench.harness.runner import Runner
 from timeball.bench.verify.checkers import Finding, Violation
 from timeball.bench.verify.history import FinalState, NodeLoggedError, history_files, read_history
@@ -145,19 +145,13 @@ class Round(ABC):
     async def _run_load(self, nemesis: Nemesis) -> None:
         """Inject faults while the load runs, then stop the load gracefully."""
         stop = asyncio.Event()
-        tasks = [asyncio.create_task(part) for part in await self.start_load(stop)]
-        tasks.append(injecting := asyncio.create_task(self.inject_faults(nemesis)))
-        try:
+        async with running(*await self.start_load(stop), self.inject_faults(nemesis)) as tasks:
             # A load that ends before it is stopped has failed, so end the round.
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             stop.set()
-            if injecting.done():
+            if (injecting := tasks[-1]).done():
                 injecting.result()
             await in_time("the last requests of the load", asyncio.gather(*tasks), END_S)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _drain(self, nodes: Nodes) -> None:
         self._runner.show("waiting for the last executions")
@@ -177,7 +171,7 @@ class Round(ABC):
         self._runner.show("checking the recorded history")
         events = read_history(history_files(self._runner.directory))
         events += [
-            NodeLoggedError(at_us=0, source="client", node=name, line=line)
+            NodeLoggedError(source="client", node=name, line=line)
             for name in self._cluster.names
             for line in self._runner.logged_errors(name)
         ]

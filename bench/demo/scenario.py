@@ -14,6 +14,7 @@ from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import Delivered, HandlerStarted, ReportAnswered
+from timeball.client.api.base import wall_ms
 from timeball.client.messages import At, ExecutionView, NewJob, Retry
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import WaitTimedOut, waiting_for
@@ -50,7 +51,7 @@ class Scenario:
         await self.watch.ready(*[await self.workers.add() for _ in range(WORKERS)])
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
-            begin_ms = self._now_ms()
+            begin_ms = wall_ms()
             self._show("Submitting immediate, delayed, interval and every-second jobs")
             await workload.submit_base_load(self._client, begin_ms, begin_ms + LOAD_MS)
             group.create_task(workload.submit_stream(self._client, stop))
@@ -65,7 +66,7 @@ class Scenario:
             await asyncio.sleep(STREAM_AFTER_RETURN_S)
             stop.set()
         self._show("Waiting for the last executions")
-        await asyncio.sleep(max(0, begin_ms + LOAD_MS - self._now_ms()) / 1000)
+        await asyncio.sleep(max(0, begin_ms + LOAD_MS - wall_ms()) / 1000)
         await self._nodes.idle(STEP_S)
 
     # --- steps -------------------------------------------------------------------------------
@@ -77,7 +78,7 @@ class Scenario:
         keyed = NewJob(payload={"label": workload.KEYED}, idempotency_key=workload.KEY)
         for _ in range(2):
             await self._one(workload.KEYED, keyed)
-        later = workload.job(workload.UNWANTED, At(self._now_ms() + FAR_MS))
+        later = workload.job(workload.UNWANTED, At(wall_ms() + FAR_MS))
         await self._client.cancel(await self._one(workload.UNWANTED, later))
 
     async def _fail_twice(self) -> None:
@@ -124,7 +125,7 @@ class Scenario:
         self._show("Starting a workflow")
         workflow_id = await workload.submit_workflow(self._client)
         await self._start_of(workload.STEP)
-        await workload.submit_wave(self._client, self._now_ms())
+        await workload.submit_wave(self._client, wall_ms())
         await self._start_of(workload.WAVE)
         self._show(f"SIGKILL to the leader, {leader.node}, under load")
         self._recorder.record_signal(leader.node, "kill", led=True)
@@ -180,6 +181,3 @@ class Scenario:
                 async for execution in self._client.dead():
                     return execution
                 await asyncio.sleep(POLL_S)
-
-    def _now_ms(self) -> int:
-        return self._recorder.clock_us() // 1000

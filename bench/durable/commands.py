@@ -9,21 +9,20 @@ import click
 from timeball.bench.durable import faults, sleepers, speed
 from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.runner import Report, Runner, run_trial
+from timeball.client.cli.options import option
 
 _COUNTS = {"speed": 200, "length": 1_000, "sleepers": 100_000, "faults": 1_000}
 _MAX_COUNTS = {"speed": 10_000, "length": 10_000, "sleepers": 1_000_000, "faults": 100_000}
 
 
 @click.command()
-@click.option(
-    "--mode", type=click.Choice(list(_COUNTS)), default="speed", help="What to measure; see above."
-)
-@click.option("--count", type=click.IntRange(min=faults.MIN_RUNS), help="Replaces a mode's number.")
-@click.option(
+@option("--mode", "What to measure; see above.", click.Choice(list(_COUNTS)), default="speed")
+@option("--count", "Replaces a mode's number.", click.IntRange(faults.MIN_RUNS))
+@option(
     "--seconds",
-    type=click.FloatRange(min=0.1),
+    "How long the mode `sleepers` measures CPU time.",
+    click.FloatRange(0.1),
     default=20,
-    help="How long the mode `sleepers` measures CPU time.",
 )
 @keep_option("logs and data")
 def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from timeball.bench.growth.session import QUEUE, Json, Refused, Session
@@ -114,15 +113,8 @@ class ByteLoad:
             held += await self.session.claim(queue=queue, max_executions=ITEMS)
         return held
 
-    async def _report(self, verb: str, held: Sequence[Json], **fields: Any) -> list[Json]:
-        """Return the deliveries whose report was accepted."""
-        items = [{"execution_id": o["execution_id"], "token": o["token"], **fields} for o in held]
-        reports = await self.session.request("POST", f"/v1/executions/{verb}", {"items": items})
-        verdicts = [report["verdict"] for report in reports["results"]]
-        return [one for one, verdict in zip(held, verdicts, strict=True) if verdict == "accepted"]
-
     async def _succeed(self, queue: str, held: Sequence[Json], result: str | None) -> None:
-        accepted = await self._report("complete", held, result=result)
+        accepted = await self.session.report("complete", held, result=result)
         for one in accepted:
             self._waiting[queue].pop(one["payload"]["n"], None)
         if accepted and result is not None:
@@ -133,7 +125,7 @@ class ByteLoad:
         await self._create(queue, None)
         for _ in range(_FAILURES):
             held = await self._claim_round(queue)
-            await self._report("fail", held, error_type="Error", retry_after_ms=0, **fields)
+            await self.session.report("fail", held, error_type="Error", retry_after_ms=0, **fields)
 
 
 class ByteDimension(NamedTuple):
@@ -142,21 +134,14 @@ class ByteDimension(NamedTuple):
     one_round: Callable[[ByteLoad], Awaitable[None]]
     max_size: int
 
-    @property
-    def workload(self) -> Callable[[Session, int], Awaitable[None]]:
-        """The workload of `timeball bench growth`, which takes a size."""
-        return partial(_store_and_drain, self.one_round)
-
-
-async def _store_and_drain(
-    one_round: Callable[[ByteLoad], Awaitable[None]], session: Session, size: int
-) -> None:
-    load = ByteLoad(session, size)
-    for _ in range(ROUNDS):
-        await one_round(load)
-    await session.observe()
-    if lost := await load.drain():
-        raise WorkloadFailed(f"{lost} acknowledged jobs or results were lost")
+    async def workload(self, session: Session, size: int) -> None:
+        """Store values of this size, and drain them, for `timeball bench growth`."""
+        load = ByteLoad(session, size)
+        for _ in range(ROUNDS):
+            await self.one_round(load)
+        await session.observe()
+        if lost := await load.drain():
+            raise WorkloadFailed(f"{lost} acknowledged jobs or results were lost")
 
 
 BYTE_DIMENSIONS: Final = {

@@ -22,22 +22,22 @@ from timeball.bench.harness.console import (
     report_and_exit,
     run_or_exit,
 )
+from timeball.client.cli.options import option
 from timeball.cluster.runtime.resources import raise_open_files_limit
 
 
 @click.command()
-@click.option(
-    "--dimension",
-    "-d",
-    "dimensions",
-    type=click.Choice([*DIMENSIONS, *BYTE_DIMENSIONS]),
+@option(
+    "--dimension, -d",
+    "Measure only this; may be repeated. Default: all.",
+    click.Choice([*DIMENSIONS, *BYTE_DIMENSIONS]),
+    to="dimensions",
     multiple=True,
-    help="Measure only this; may be repeated. Default: all.",
 )
-@click.option(
+@option(
     "--count",
-    type=click.IntRange(min=FACTOR),
-    help="The larger of the two counts, or sizes in bytes. Default: 5,000 to 65,000, by dimension.",
+    "The larger of the two counts, or sizes in bytes. Default: 5,000 to 65,000, by dimension.",
+    click.IntRange(FACTOR),
 )
 @json_option
 def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
@@ -105,20 +105,14 @@ def _growth_row(result: Growth) -> Sequence[str]:
 
 
 @click.command()
-@click.option(
-    "--dimension",
-    "-d",
-    "dimensions",
-    type=click.Choice(list(BYTE_DIMENSIONS)),
+@option(
+    "--dimension, -d",
+    "Fill the nodes only with this; may be repeated. Default: each in turn.",
+    click.Choice(list(BYTE_DIMENSIONS)),
+    to="dimensions",
     multiple=True,
-    help="Fill the nodes only with this; may be repeated. Default: each in turn.",
 )
-@click.option(
-    "--memory-mib",
-    type=click.IntRange(min=256),
-    default=512,
-    help="The address space of each node.",
-)
+@option("--memory-mib", "The address space of each node.", click.IntRange(256), default=512)
 @json_option
 def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
     """Fill three nodes with little memory until they refuse; kill, restart and drain them.

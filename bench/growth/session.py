@@ -100,11 +100,14 @@ class Session:
     async def complete(self, held: Sequence[Json]) -> None:
         """Report success."""
         for start in range(0, len(held), MAX_BATCH):
-            items = [
-                {"execution_id": one["execution_id"], "token": one["token"]}
-                for one in held[start : start + MAX_BATCH]
-            ]
-            await self.request("POST", "/v1/executions/complete", {"items": items})
+            await self.report("complete", held[start : start + MAX_BATCH])
+
+    async def report(self, verb: str, held: Sequence[Json], **fields: Any) -> list[Json]:
+        """Return the deliveries whose report was accepted."""
+        items = [{"execution_id": o["execution_id"], "token": o["token"], **fields} for o in held]
+        reports = await self.request("POST", f"/v1/executions/{verb}", {"items": items})
+        verdicts = [report["verdict"] for report in reports["results"]]
+        return [one for one, verdict in zip(held, verdicts, strict=True) if verdict == "accepted"]
 
     async def claim_each(self, claims: Sequence[Json]) -> None:
         """Make each claim, `IN_FLIGHT` at a time, and complete what they get."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import time
 from typing import Final
 
 import aiohttp
@@ -16,6 +15,7 @@ from timeball.bench.growth.session import Send, Session
 from timeball.bench.harness.console import WorkloadFailed
 from timeball.bench.harness.probes import LONGEST_STALL, Usage, read_usage, scrape
 from timeball.bench.harness.runner import temporary_cluster
+from timeball.client.api.base import wall_ms
 from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed
 from timeball.cluster.dev.time_limits import waiting_for
 
@@ -150,7 +150,7 @@ def session_with(http: aiohttp.ClientSession, leader: str) -> Session:
         except aiohttp.ClientError as error:
             raise WorkloadFailed(f"{method} {path} got no response: {error!r}") from error
 
-    return Session(send, lambda: time.time_ns() // 1_000_000)
+    return Session(send, wall_ms)
 
 
 async def _measure(

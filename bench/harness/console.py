@@ -20,11 +20,11 @@ from rich.console import Console, RenderableType
 from rich.progress import Progress, SpinnerColumn, TimeElapsedColumn
 from rich.table import Table
 
+from timeball.client.cli.options import Decorator, flag, option
 from timeball.client.errors import TimeballError
 from timeball.cluster.dev.local_cluster import ChangeRefused, NodeFailed
 
 T = TypeVar("T")
-Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
 EXIT_BROKEN = 1
 EXIT_INTERRUPTED = 130
@@ -32,9 +32,7 @@ WIDTH = 140
 """Of a report that does not go to a terminal."""
 _BENCH = str(Path(__file__).parent.parent)
 
-json_option = click.option(
-    "--json", "as_json", is_flag=True, help="Print the report as one JSON object."
-)
+json_option = flag("--json", "Print the report as one JSON object.", to="as_json")
 
 
 class Show(Protocol):
@@ -69,11 +67,11 @@ def keep_option(what: str) -> Decorator:
             raise click.BadParameter(f"{keep} is not empty")
         return keep.absolute()
 
-    return click.option(
+    return option(
         "--keep",
-        type=click.Path(file_okay=False, path_type=Path),
+        f"Keep {what} in this new or empty directory.",
+        click.Path(file_okay=False, path_type=Path),
         callback=prepare,
-        help=f"Keep {what} in this new or empty directory.",
     )
 
 

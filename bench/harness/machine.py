@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import os
 import platform
-import time
-from collections.abc import Callable
+import timeit
 from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
@@ -49,7 +48,7 @@ class Processors(msgspec.Struct, frozen=True):
 def measure_speed(directory: Path) -> Speed:
     """Measure CPU and disk speed. Takes about a quarter of a second."""
     load = round(os.getloadavg()[0], 2)
-    loop_ns = min(_timed(_loop) for _ in range(ROUNDS)) / LOOPS
+    loop_ns = min(timeit.repeat(_loop, number=1, repeat=ROUNDS)) * 1e9 / LOOPS
     path = directory / "sync-speed"
     with path.open("wb", buffering=0) as file:
 
@@ -57,7 +56,7 @@ def measure_speed(directory: Path) -> Speed:
             file.write(b"\0" * SYNC_BYTES)
             make_durable(file.fileno())
 
-        syncs = sorted(_timed(sync) / 1e6 for _ in range(SYNCS))
+        syncs = sorted(took_s * 1e3 for took_s in timeit.repeat(sync, number=1, repeat=SYNCS))
     path.unlink()
     at = {"p50": syncs[SYNCS // 2], "max": syncs[-1]}
     return Speed(round(loop_ns, 1), {name: round(value, 2) for name, value in at.items()}, load)
@@ -128,9 +127,3 @@ def _loop() -> None:
     total = 0
     for number in range(LOOPS):
         total += number
-
-
-def _timed(work: Callable[[], None]) -> int:
-    began = time.perf_counter_ns()
-    work()
-    return time.perf_counter_ns() - began

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
@@ -29,6 +29,7 @@ from timeball.cluster.dev.time_limits import waiting_for
 POLL_S = 0.02
 """How often a condition is checked."""
 IDLE_POLL_S = 0.1
+ELECTION_S = 15.0
 PAGE_SIZE = 500
 """Page size for listing the final state."""
 ANSWER_MS = 600
@@ -93,27 +94,22 @@ class Nodes:
         with contextlib.suppress(TimeballError):
             await self._clients[name].take_snapshot()
 
-    async def leader(self, *, above_term: int = 0, timeout_s: float = 15.0) -> ClusterView:
+    async def leader(self, *, above_term: int = 0) -> ClusterView:
         """Wait for a serving leader in a later term, and record it."""
-        async with waiting_for("the nodes to elect a leader", timeout_s):
+        async with waiting_for("the nodes to elect a leader", ELECTION_S):
             while (view := await self._first_leader(above_term)) is None:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
-        observed = LeaderObserved(**self._recorder.stamp(), leader=view.node, term=view.term)
-        self._recorder.record(observed)
+        self._recorder.record(LeaderObserved(leader=view.node, term=view.term))
         return view
 
     async def _first_leader(self, above_term: int) -> ClusterView | None:
         """Query all nodes at once and return the first leader, so a dead node causes no delay."""
-        queries = [asyncio.create_task(self.view(name)) for name in self._clients]
-        try:
+        async with running(*map(self.view, self._clients)) as queries:
             for answer in asyncio.as_completed(queries):
-                view = await answer
+                view: ClusterView | None = await answer
                 if view and view.role == "leader" and view.serving and view.term > above_term:
                     return view
-            return None
-        finally:
-            for task in queries:
-                task.cancel()
+        return None
 
     async def agreed(self, timeout_s: float) -> list[ClusterView]:
         """Return views with digests once all nodes are at one index, or when time runs out."""
@@ -157,3 +153,15 @@ def client_credentials(cluster: LocalCluster) -> Iterator[None]:
     finally:
         os.environ.clear()
         os.environ.update(before)
+
+
+@contextlib.asynccontextmanager
+async def running(*work: Coroutine[Any, Any, Any]) -> AsyncIterator[list[asyncio.Task[Any]]]:
+    """Run tasks during a block, which may add more to the list. Its end cancels and awaits them."""
+    tasks = [asyncio.create_task(each) for each in work]
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -79,11 +79,7 @@ class RecordingClient(Client):
         assert 1 <= len(jobs) <= messages.MAX_BATCH
         request_id = request_id or self.name_request()
         sent_us = self.recorder.clock_us()
-        self.recorder.record(
-            CreateSent(
-                at_us=sent_us, source=self.recorder.source, request_id=request_id, jobs=len(jobs)
-            )
-        )
+        self.recorder.record(CreateSent(at_us=sent_us, request_id=request_id, jobs=len(jobs)))
         if single:
             (job,) = jobs
             fields = {name: getattr(job, name) for name in job.__struct_fields__}
@@ -99,7 +95,6 @@ class RecordingClient(Client):
                 continue
             self.recorder.record(
                 JobAcknowledged(
-                    **self.recorder.stamp(),
                     request_id=request_id,
                     position=position,
                     job_id=created.job_id,
@@ -120,12 +115,7 @@ class RecordingClient(Client):
         sent_us = self.recorder.clock_us()
         answer = await super().cancel(job_id, **options)
         self.recorder.record(
-            CancelAcknowledged(
-                **self.recorder.stamp(),
-                job_id=job_id,
-                status=answer.status,
-                sent_us=sent_us,
-            )
+            CancelAcknowledged(job_id=job_id, status=answer.status, sent_us=sent_us)
         )
         return answer
 
@@ -138,10 +128,7 @@ class RecordingClient(Client):
         for answer in answers:
             self.recorder.record(
                 ReplayAcknowledged(
-                    **self.recorder.stamp(),
-                    execution_id=answer.execution_id,
-                    status=answer.status,
-                    sent_us=sent_us,
+                    execution_id=answer.execution_id, status=answer.status, sent_us=sent_us
                 )
             )
         return answers
@@ -157,11 +144,11 @@ class RecordingClient(Client):
         claimed = await super().claim(**options)
         if request_id is not None:
             self._first_sent_us.pop(request_id, None)
-        received = self.recorder.stamp()
+        received_us = self.recorder.clock_us()
         for delivery in claimed.executions:
             self.recorder.record(
                 Delivered(
-                    **received,
+                    at_us=received_us,
                     execution_id=delivery.execution_id,
                     job_id=delivery.job_id,
                     token=delivery.token,
@@ -176,11 +163,8 @@ class RecordingClient(Client):
 
     def record_start(self, context: ExecutionContext, label: str = "") -> None:
         """Record that a handler has started."""
-        stamp = self.recorder.stamp()
         self.recorder.record(
-            HandlerStarted(
-                **stamp, execution_id=context.execution_id, token=context.token, label=label
-            )
+            HandlerStarted(execution_id=context.execution_id, token=context.token, label=label)
         )
 
     async def complete(self, items: Sequence[Success], **options: Any) -> list[messages.Report]:
@@ -201,22 +185,24 @@ class RecordingClient(Client):
         items: Sequence[Hold | Success | Failure],
         request: Awaitable[list[messages.Report]],
     ) -> list[messages.Report]:
-        sent = self.recorder.stamp()
+        sent_us = self.recorder.clock_us()
         for item in items:
             self.recorder.record(
-                ReportSent(**sent, kind=kind, execution_id=item.execution_id, token=item.token)
+                ReportSent(
+                    at_us=sent_us, kind=kind, execution_id=item.execution_id, token=item.token
+                )
             )
         reports = await request
-        answered = self.recorder.stamp()
+        answered_us = self.recorder.clock_us()
         for item, report in zip(items, reports, strict=True):
             self.recorder.record(
                 ReportAnswered(
-                    **answered,
+                    at_us=answered_us,
                     kind=kind,
                     execution_id=item.execution_id,
                     token=item.token,
                     verdict=report.verdict,
-                    sent_us=sent["at_us"],
+                    sent_us=sent_us,
                 )
             )
         return reports

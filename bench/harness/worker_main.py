@@ -92,5 +92,5 @@ async def work(setup: WorkerSetup) -> None:
                 lease_ms=setup.lease_ms,
                 name=setup.name,
             )
-            recorder.record(WorkerReady(**recorder.stamp()))
+            recorder.record(WorkerReady())
             await worker.run(grace_ms=DRAIN_MS)

@@ -17,7 +17,6 @@ from rich.text import Text
 
 from timeball.bench.harness.console import (
     EXIT_BROKEN,
-    Decorator,
     Show,
     progress_printer,
     run_in_directory,
@@ -25,12 +24,13 @@ from timeball.bench.harness.console import (
 from timeball.bench.load import peak as peaks
 from timeball.bench.load import scenarios
 from timeball.bench.load.driver import Observed
+from timeball.bench.load.plan import ClientKind, Mode
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, violations
 from timeball.bench.load.scale import scale as measure_scale
 from timeball.bench.load.wheel_benchmark import compare_wheels
+from timeball.client.cli.options import combined, flag, option
 
-Command = Callable[..., None]
 Measure = Callable[
     [Path, scenarios.Options, Show], Coroutine[Any, Any, Figures | tuple[Figures, Observed]]
 ]
@@ -46,155 +46,127 @@ def bench() -> None:
     """
 
 
-def _options(*names: str) -> Decorator:
-    """Combine shared options into those of one benchmark."""
+_rate = option(
+    "--rate", "Executions due per second.", click.FloatRange(1, 1_000_000), default=1_000.0
+)
+_seconds = option(
+    "--seconds", "Duration of the measurement.", click.FloatRange(0.5, 86_400), default=10.0
+)
+_warmup = option(
+    "--warmup",
+    "Seconds of load before the measurement. Checked for correctness, but not measured.",
+    click.FloatRange(0.5, 600),
+    to="warmup_s",
+    default=3.0,
+)
+_mode = option(
+    "--mode",
+    "steady: submit jobs during the run. preloaded: submit all before the first is due.",
+    Mode,
+    default="steady",
+)
+_client = option(
+    "--client",
+    "raw: minimal load generators, which show the server's own limit. library: the public"
+    " Client, @task and Worker, which show what an application gets.",
+    ClientKind,
+    default="raw",
+)
+_concurrency = option(
+    "--concurrency",
+    "With --client library: the concurrency of each Worker.  [default: the Worker's own]",
+    click.IntRange(1, 100_000),
+)
+_workers = option("--workers", "Number of worker processes.", click.IntRange(1, 64), default=2)
+_submitters = option(
+    "--submitters", "Number of submitter processes.", click.IntRange(1, 64), default=1
+)
+_batch = option(
+    "--batch",
+    "Jobs per create request. 1 disables batching, also for claims.  [default: 10 ms "
+    "worth of jobs, at least 100]",
+    click.IntRange(1, 1_000),
+)
+_claim_size = option(
+    "--claim",
+    f"Maximum executions per claim.  [default: {scenarios.CLAIM}, or 1 with --batch 1]",
+    click.IntRange(1, 1_000),
+)
+_executions = option(
+    "--executions", "Number of executions.", click.IntRange(1, 20_000_000), default=10_000
+)
+_pending = option(
+    "--pending",
+    "Number of additional jobs that stay pending throughout, due far in the future.",
+    click.IntRange(0, 20_000_000),
+    default=0,
+)
+_kill = option(
+    "--kill-leader-every",
+    "Kill the leader (SIGKILL) and restart it at this interval, in seconds.",
+    click.FloatRange(0, 86_400),
+    to="kill_leader_every_s",
+    default=0.0,
+    show_default=False,
+)
+_snapshot = flag(
+    "--snapshot-meanwhile",
+    "Make each node take a snapshot during the measurement; fail if none was taken.",
+)
+_secure = flag("--secure", "Run the cluster with TLS and API keys.")
+_archive = option(
+    "--archive/--no-archive",
+    "Whether the nodes keep an archive. Its processes count towards their CPU time.",
+    default=True,
+)
+_urls = option(
+    "--urls",
+    "Use an existing cluster: node URLs, separated by commas.",
+    default="",
+    show_default=False,
+)
+_plot_file = option(
+    "--plot",
+    "Plot the results to this PNG file.",
+    click.Path(dir_okay=False, writable=True, path_type=Path),
+    to="plot_path",
+)
+_p99 = option(
+    "--p99-ms",
+    "A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
+    click.FloatRange(0.1),
+    default=25.0,
+)
+_from = option(
+    "--from",
+    "First rate to try, in executions per second.",
+    click.FloatRange(1, 1_000_000),
+    to="lowest",
+    default=10_000.0,
+)
+_to = option(
+    "--to",
+    "Highest rate to try, in executions per second.",
+    click.FloatRange(1, 1_000_000),
+    to="highest",
+    default=60_000.0,
+)
+_json_file = option(
+    "--json",
+    "Write the results as JSON to this file, or with `-` to stdout instead of the table.",
+    click.Path(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
+    to="json_path",
+)
 
-    def add(command: Command) -> Command:
-        for name in reversed((*names, "json")):
-            command = _SHARED[name](command)
-        return command
-
-    return add
-
-
-_SHARED: dict[str, Decorator] = {
-    "rate": click.option(
-        "--rate",
-        type=click.FloatRange(min=1, max=1_000_000),
-        default=1_000.0,
-        help="Executions due per second.",
-    ),
-    "seconds": click.option(
-        "--seconds",
-        type=click.FloatRange(min=0.5, max=86_400),
-        default=10.0,
-        help="Duration of the measurement.",
-    ),
-    "warmup": click.option(
-        "--warmup",
-        "warmup_s",
-        type=click.FloatRange(min=0.5, max=600),
-        default=3.0,
-        help="Seconds of load before the measurement. Checked for correctness, but not measured.",
-    ),
-    "mode": click.option(
-        "--mode",
-        type=click.Choice(["steady", "preloaded"]),
-        default="steady",
-        help="steady: submit jobs during the run. preloaded: submit all before the first is due.",
-    ),
-    "client": click.option(
-        "--client",
-        type=click.Choice(["raw", "library"]),
-        default="raw",
-        help="raw: minimal load generators, which show the server's own limit. library: the public"
-        " Client, @task and Worker, which show what an application gets.",
-    ),
-    "concurrency": click.option(
-        "--concurrency",
-        type=click.IntRange(1, 100_000),
-        help="With --client library: the concurrency of each Worker.  [default: the Worker's own]",
-    ),
-    "workers": click.option(
-        "--workers",
-        type=click.IntRange(1, 64),
-        default=2,
-        help="Number of worker processes.",
-    ),
-    "submitters": click.option(
-        "--submitters",
-        type=click.IntRange(1, 64),
-        default=1,
-        help="Number of submitter processes.",
-    ),
-    "batch": click.option(
-        "--batch",
-        type=click.IntRange(1, 1_000),
-        help="Jobs per create request. 1 disables batching, also for claims.  [default: 10 ms "
-        "worth of jobs, at least 100]",
-    ),
-    "claim": click.option(
-        "--claim",
-        type=click.IntRange(1, 1_000),
-        help=f"Maximum executions per claim.  [default: {scenarios.CLAIM}, or 1 with --batch 1]",
-    ),
-    "executions": click.option(
-        "--executions",
-        type=click.IntRange(1, 20_000_000),
-        default=10_000,
-        help="Number of executions.",
-    ),
-    "pending": click.option(
-        "--pending",
-        type=click.IntRange(0, 20_000_000),
-        default=0,
-        help="Number of additional jobs that stay pending throughout, due far in the future.",
-    ),
-    "kill": click.option(
-        "--kill-leader-every",
-        "kill_leader_every_s",
-        type=click.FloatRange(min=0, max=86_400),
-        default=0.0,
-        show_default=False,
-        help="Kill the leader (SIGKILL) and restart it at this interval, in seconds.",
-    ),
-    "snapshot": click.option(
-        "--snapshot-meanwhile",
-        is_flag=True,
-        help="Make each node take a snapshot during the measurement; fail if none was taken.",
-    ),
-    "secure": click.option("--secure", is_flag=True, help="Run the cluster with TLS and API keys."),
-    "archive": click.option(
-        "--archive/--no-archive",
-        default=True,
-        help="Whether the nodes keep an archive. Its processes count towards their CPU time.",
-    ),
-    "urls": click.option(
-        "--urls",
-        default="",
-        show_default=False,
-        help="Use an existing cluster: node URLs, separated by commas.",
-    ),
-    "plot": click.option(
-        "--plot",
-        "plot_path",
-        type=click.Path(dir_okay=False, writable=True, path_type=Path),
-        help="Plot the results to this PNG file.",
-    ),
-    "p99": click.option(
-        "--p99-ms",
-        type=click.FloatRange(min=0.1),
-        default=25.0,
-        help="A rate counts as sustained if its p99 fire lag is at most this many milliseconds.",
-    ),
-    "from": click.option(
-        "--from",
-        "lowest",
-        type=click.FloatRange(min=1, max=1_000_000),
-        default=10_000.0,
-        help="First rate to try, in executions per second.",
-    ),
-    "to": click.option(
-        "--to",
-        "highest",
-        type=click.FloatRange(min=1, max=1_000_000),
-        default=60_000.0,
-        help="Highest rate to try, in executions per second.",
-    ),
-    "json": click.option(
-        "--json",
-        "json_path",
-        type=click.Path(dir_okay=False, writable=True, allow_dash=True, path_type=Path),
-        help="Write the results as JSON to this file, or with `-` to stdout instead of the table.",
-    ),
-}
-_LOAD = ("rate", "seconds", "warmup", "mode", "workers", "submitters", "batch", "claim", "pending")
-_SEARCH = ("p99", "from", "to", "seconds", "warmup", "workers", "submitters", "batch", "claim")
-_CLIENT = ("client", "concurrency")
+_generators = combined(_workers, _submitters, _batch, _claim_size)
+_open_loop = combined(_rate, _seconds, _warmup, _mode, _generators)
+_client_options = combined(_client, _concurrency)
+_search = combined(_p99, _from, _to, _seconds, _warmup, _generators, _client_options)
 
 
 @bench.command("fire-lag")
-@_options(*_LOAD, *_CLIENT, "kill", "snapshot", "secure", "archive", "urls", "plot")
+@combined(_open_loop, _pending, _client_options, _kill, _snapshot, _secure, _archive)
+@combined(_urls, _plot_file, _json_file)
 def fire_lag(**given: Any) -> None:
     """Measure fire lag at a fixed rate: the time from a job's due time until a worker has it.
 
@@ -204,63 +176,62 @@ def fire_lag(**given: Any) -> None:
 
 
 @bench.command()
-@_options(*_SEARCH, *_CLIENT, "urls", "plot")
+@combined(_search, _urls, _plot_file, _json_file)
 def peak(**given: Any) -> None:
     """Find the highest sustainable rate. Each rate is tried on a new cluster."""
     _run("Peak", peaks.peak, **given)
 
 
 @bench.command()
-@click.option(
+@option(
     "--held",
-    type=click.FloatRange(min=2, max=250_000),
-    help="The highest held rate, if it is known.  [default: search for it, as `peak` does]",
+    "The highest held rate, if it is known.  [default: search for it, as `peak` does]",
+    click.FloatRange(2, 250_000),
 )
-@_options(*_SEARCH, *_CLIENT, "plot")
+@combined(_search, _plot_file, _json_file)
 def overload(held: float | None, **given: Any) -> None:
     """Measure the delivered rate at half, once, twice and four times the highest held rate."""
     _run("Overload", partial(peaks.overload, held=held), **given)
 
 
 @bench.command()
-@_options("executions", "submitters", "batch", "urls")
+@combined(_executions, _submitters, _batch, _urls, _json_file)
 def submit(**given: Any) -> None:
     """Measure how many jobs per second can be created."""
     _run("Submit", scenarios.submit, **given)
 
 
 @bench.command()
-@_options("executions", "workers", "batch", "claim", "urls")
+@combined(_executions, _workers, _batch, _claim_size, _urls, _json_file)
 def claim(**given: Any) -> None:
     """Measure how many executions per second can be claimed from a backlog."""
     _run("Claim", scenarios.claim, **given)
 
 
 @bench.command()
-@_options("executions", "workers", "batch", "claim", "urls")
+@combined(_executions, _workers, _batch, _claim_size, _urls, _json_file)
 def burst(**given: Any) -> None:
     """Make all executions due at the same time, and measure how long delivering them takes."""
     _run("Burst", scenarios.burst, **given)
 
 
 @bench.command()
-@click.option(
-    "--executions",
-    "--pending",
-    "pending",
-    type=click.IntRange(0, 20_000_000),
+@option(
+    "--executions, --pending",
+    "Number of pending one-shot jobs, due far in the future.",
+    click.IntRange(0, 20_000_000),
+    to="pending",
     default=100_000,
-    help="Number of pending one-shot jobs, due far in the future.",
 )
-@click.option("--keyed", is_flag=True, help="Also measure jobs with idempotency keys.")
-@_options(*(name for name in _LOAD if name != "pending"), "plot")
+@flag("--keyed", "Also measure jobs with idempotency keys.")
+@combined(_open_loop, _plot_file, _json_file)
 def scale(**given: Any) -> None:
     """Measure memory, fire lag, snapshots and restarts with many pending executions."""
     _run("Scale", measure_scale, **given)
 
 
 @bench.command()
-@_options(*_LOAD, *_CLIENT, "kill", "plot")
+@combined(_open_loop, _pending, _client_options, _kill, _plot_file, _json_file)
 def failover(**given: Any) -> None:
     """Kill the leader repeatedly (by default every 10 s), and measure the gaps in delivery."""
     given["kill_leader_every_s"] = given["kill_leader_every_s"] or 10.0
@@ -268,14 +239,14 @@ def failover(**given: Any) -> None:
 
 
 @bench.command()
-@click.option(
+@option(
     "--entries",
-    type=click.IntRange(1_000, 10_000_000),
+    "Number of timers. Repeatable.",
+    click.IntRange(1_000, 10_000_000),
     multiple=True,
     default=(10_000, 100_000, 1_000_000),
-    help="Number of timers. Repeatable.",
 )
-@_options()
+@_json_file
 def wheel(json_path: Path | None, entries: tuple[int, ...]) -> None:
     """Compare the timing wheel with a heap and a sorted list. Starts no cluster."""
     with progress_printer() as show:
@@ -295,12 +266,9 @@ def _run(
     options = scenarios.Options(urls=urls.replace(",", " ").split(), **given)
     if options.lowest > options.highest:
         raise click.BadParameter("--from is higher than --to")
-    if options.secure and options.urls:
-        raise click.UsageError("--secure starts its own cluster, so it cannot be used with --urls")
-    if not options.archive and options.urls:
-        raise click.UsageError(
-            "--no-archive starts its own cluster, so it cannot be used with --urls"
-        )
+    if options.urls and (options.secure or not options.archive):
+        own = "--secure" if options.secure else "--no-archive"
+        raise click.UsageError(f"{own} starts its own cluster, so it cannot be used with --urls")
     if options.client == "library" and options.claim is not None:
         raise click.UsageError("--claim requires --client raw: a Worker sizes its own claims")
     if options.client == "raw" and options.concurrency is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import pickle
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -31,16 +32,18 @@ from timeball.bench.harness.probes import (
     scrape,
 )
 from timeball.bench.harness.runner import Runner
+from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.load.accounting import Merged
-from timeball.bench.load.generator_process import Generator
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import SubmitterRecord, WorkerRecord
+from timeball.client.api.base import wall_ms
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
-from timeball.cluster.dev.time_limits import waiting_for
+from timeball.cluster.dev.time_limits import in_time, waiting_for
 
 LOOK_S = 0.05
 REQUEST_S = 5.0
+READY_S = 30.0
 VIEW_S = 30.0
 """Timeout for finding a leader."""
 SCRAPE_AHEAD_S = 0.4
@@ -165,17 +168,75 @@ class Driver:
         return {name: usage for name, usage in usages.items() if usage is not None}
 
 
+class Generator(WorkerProcess):
+    """One worker or submitter process; see `generators.control` for the protocol."""
+
+    def __init__(self, role: str, number: int, plan: Plan, directory: Path) -> None:
+        super().__init__(f"{role}-{number}", directory)
+        self.role = role
+        self._record = directory / f"{self.name}.record"
+        module = f"{__package__}.generators.{role if plan.client == 'raw' else f'library_{role}'}"
+        encoded = msgspec.json.encode(plan).decode()
+        self._arguments = ("-m", module, encoded, str(number), str(self._record))
+        self._ready = asyncio.Event()
+        self._is_done = False
+        self.progress = 0
+        """Executions acknowledged or completed, as last reported."""
+        self.sent = False
+        """Whether a submitter's last create has a response."""
+
+    async def prepare(self) -> None:
+        """Start it and wait until it is ready; raises WorkloadFailed."""
+        process = await self.start(*self._arguments, piped=True)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._commands = process.stdin
+        self._reading = asyncio.create_task(self._read(process.stdout))
+        await in_time(f"the load generator {self.name} to start", self._ready.wait(), READY_S)
+        self.check()
+
+    def go(self, start_ms: int) -> None:
+        """Start the load. The first execution is due at `start_ms`."""
+        self._commands.write(b"go %d\n" % start_ms)
+
+    async def stop(self) -> Any:
+        """Let it finish its requests in flight, and return its record; raises WorkloadFailed."""
+        self._commands.write(b"stop\n")
+        await self._reading
+        self.check()
+        return pickle.loads(self._record.read_bytes())
+
+    def check(self) -> None:
+        """Raise WorkloadFailed when it has ended before its record was written."""
+        if self._reading.done() and not self._is_done:
+            end = self.log.read_text("utf-8", "replace")[-2_000:]
+            raise WorkloadFailed(f"{self.name} ended: {end.strip() or 'its log is empty'}")
+
+    async def _read(self, output: asyncio.StreamReader) -> None:
+        async for line in output:
+            match line.decode().split():
+                case ["ready"]:
+                    self._ready.set()
+                case ["progress", count]:
+                    self.progress = int(count)
+                case ["sent"]:
+                    self.sent = True
+                case ["done"]:
+                    self._is_done = True
+                    break
+        self._ready.set()
+
+
 class LoadRun:
     """One run of a plan."""
 
     def __init__(self, driver: Driver, plan: Plan) -> None:
         self._driver = driver
         self._plan = plan
-        path = Path(tempfile.mkdtemp(prefix="run-", dir=driver.runner.directory), "plan.json")
-        plan.save(path)
-        self._workers = [Generator("worker", n, path, plan.client) for n in range(plan.workers)]
+        directory = Path(tempfile.mkdtemp(prefix="run-", dir=driver.runner.directory))
+        self._workers = [Generator("worker", n, plan, directory) for n in range(plan.workers)]
         self._submitters = [
-            Generator("submitter", n, path, plan.client) for n in range(plan.submitters)
+            Generator("submitter", n, plan, directory) for n in range(plan.submitters)
         ]
         self._generators = self._workers + self._submitters
         self._kills: list[Kill] = []
@@ -202,7 +263,7 @@ class LoadRun:
         for generator in self._generators:
             driver.runner.push_async_callback(generator.end)
         await asyncio.gather(*(generator.prepare() for generator in self._generators))
-        start_ms = _now_ms() + lead_ms
+        start_ms = wall_ms() + lead_ms
         first, last = (start_ms + int(seconds * 1000) for seconds in window_s)
         for generator in self._submitters:
             generator.go(start_ms)
@@ -258,7 +319,7 @@ class LoadRun:
             await _sleep_until(start_ms + hold_workers_ms)
         for generator in self._workers:
             generator.go(start_ms)
-        return _now_ms()
+        return wall_ms()
 
     async def _preloaded(self, start_ms: int) -> None:
         """Wait until everything is submitted; raises WorkloadFailed when that took too long."""
@@ -267,7 +328,7 @@ class LoadRun:
             done = sum(submitter.progress for submitter in self._submitters)
             self._driver.show(f"Submitting ({done:,})", done / self._plan.total)
             await asyncio.sleep(LOOK_S)
-        if self._workers and _now_ms() > start_ms:
+        if self._workers and wall_ms() > start_ms:
             raise WorkloadFailed(
                 "the first execution became due before all were submitted; preloading was too slow"
             )
@@ -275,7 +336,7 @@ class LoadRun:
     async def _until(self, instant_ms: float, start_ms: int, end_ms: int) -> None:
         while (left_ms := instant_ms - time.time_ns() / 1e6) > 0:
             self._check()
-            gone = (_now_ms() - start_ms) / max(1, end_ms - start_ms)
+            gone = (wall_ms() - start_ms) / max(1, end_ms - start_ms)
             done = sum(worker.progress for worker in self._workers)
             self._driver.show(f"Running ({done:,} done)", min(1.0, max(0.0, gone)))
             await asyncio.sleep(min(left_ms / 1000, 0.2))
@@ -302,14 +363,12 @@ class LoadRun:
             return
         assert cluster is not None
         following_ms = begin_ms + every_s * 1000
-        while max(following_ms, _now_ms()) < end_ms:
+        while max(following_ms, wall_ms()) < end_ms:
             await _sleep_until(following_ms)
             leader = await cluster.leader()
             at_us = time.time_ns() // 1000
             await cluster.kill(leader)
-            began = time.monotonic()
-            await cluster.restart(leader, timeout_s=RESTART_S)
-            self._kills.append(Kill(leader, at_us, round(time.monotonic() - began, 3)))
+            self._kills.append(Kill(leader, at_us, await timed_restart(cluster, leader)))
             following_ms += every_s * 1000
 
     async def _take_snapshots(
@@ -322,7 +381,7 @@ class LoadRun:
             await _sleep_until(begin_ms + (end_ms - begin_ms) * place / len(urls))
             until_ms = begin_ms + (end_ms - begin_ms) * (place + 1) / len(urls)
             while not await begin_snapshot(self._driver.session, url):
-                if _now_ms() + SNAPSHOT_PAUSE_S * 1000 > until_ms:
+                if wall_ms() + SNAPSHOT_PAUSE_S * 1000 > until_ms:
                     break
                 await asyncio.sleep(SNAPSHOT_PAUSE_S)
 
@@ -343,10 +402,14 @@ class LoadRun:
         return Moment(self._driver.usage(), generators, read_processors())
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+async def timed_restart(cluster: LocalCluster, *names: str) -> float:
+    """Start nodes that have ended. Return the seconds until all are ready and one serves."""
+    began = time.monotonic()
+    await cluster.restart(*names, timeout_s=RESTART_S)
+    return round(time.monotonic() - began, 3)
 
 
 async def _sleep_until(instant_ms: float) -> None:
-    while (left_ms := instant_ms - time.time_ns() / 1e6) > 0:  # noqa: ASYNC110 - the wall clock
+    """Sleep until the wall clock reaches a time."""
+    while (left_ms := instant_ms - time.time_ns() / 1e6) > 0:  # noqa: ASYNC110
         await asyncio.sleep(left_ms / 1000)

@@ -8,7 +8,6 @@ everything that was due during it.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Literal
 
 import msgspec
@@ -28,7 +27,7 @@ RAW_WORKER_SETTINGS = (
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What the load generators need to know; written to a file that each of them reads."""
+    """What the load generators need to know; each gets it as an argument."""
 
     urls: list[str]
     name: str
@@ -90,15 +89,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """The executions of one POST."""
         first = batch * self.jobs_per_post
         return range(first, min(first + self.jobs_per_post, self.total))
-
-    def save(self, path: Path) -> None:
-        """Write the plan for the generators to read."""
-        path.write_bytes(msgspec.json.encode(self))
-
-    @staticmethod
-    def load(path: Path) -> Plan:
-        """Read a plan."""
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
 
 
 def write_payload(number: int) -> str:

@@ -9,7 +9,10 @@ from __future__ import annotations
 from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+
+import msgspec
+
+from timeball.client.messages import Delivery
 
 NEVER = 0xFFFF_FFFF
 """In an array of lags: not delivered."""
@@ -20,20 +23,15 @@ ACKNOWLEDGED = 1
 REFUSED = 2
 
 
-class Delivered(Protocol):
-    """The recorded fields of a delivery."""
+class Delivered(msgspec.Struct, frozen=True, gc=False):
+    """The fields of a delivery that the load generators use."""
 
-    @property
-    def job_id(self) -> str: ...
-
-    @property
-    def token(self) -> int: ...
-
-    @property
-    def attempt(self) -> int: ...
-
-    @property
-    def due_ms(self) -> int: ...
+    execution_id: str
+    job_id: str
+    token: int
+    attempt: int
+    due_ms: int
+    payload: str
 
 
 class Record:
@@ -96,7 +94,7 @@ class WorkerRecord(Record):
         self.arrived_ns.append(now_ns)
         self.sizes.append(executions)
 
-    def delivered(self, numbers: Sequence[int], deliveries: Sequence[Delivered]) -> None:
+    def delivered(self, numbers: Sequence[int], deliveries: Sequence[Delivered | Delivery]) -> None:
         """Record the deliveries that arrived since the last call, in order."""
         self.numbers.extend(numbers)
         self.jobs.extend([int(delivery.job_id) for delivery in deliveries])

@@ -9,10 +9,9 @@ import msgspec
 
 from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.harness.probes import SNAPSHOT_BYTES, SNAPSHOT_S, Samples, take_snapshot
-from timeball.bench.load.driver import RESTART_S, Driver, Observed
+from timeball.bench.load.driver import RESTART_S, Driver, Observed, timed_restart
 from timeball.bench.load.results import Figures, fire_lag_figures, longest_stalls
 from timeball.bench.load.scenarios import Options, fill, observe_fire_lag
-from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time
 
 
@@ -66,10 +65,16 @@ async def _save_and_restart(driver: Driver) -> Figures:
     snapshots = {name: await _snapshot(driver, cluster.url(name)) for name in cluster.names}
     leader = (await driver.view()).node
     follower = next(name for name in cluster.names if name != leader)
+    driver.show("Restarting a follower")
+    await cluster.stop_node(follower)
+    restart_s = await timed_restart(cluster, follower)
+    driver.show("Killing all nodes, and starting them again")
+    for name in cluster.names:
+        await cluster.kill(name)
     return {
         "snapshots": snapshots,
-        "restart_to_ready_s": await _restart(driver, cluster, follower),
-        "power_off_to_serving_s": await _power_off(driver, cluster),
+        "restart_to_ready_s": restart_s,
+        "power_off_to_serving_s": await timed_restart(cluster, *cluster.names),
     }
 
 
@@ -88,22 +93,3 @@ async def _snapshot(driver: Driver, url: str) -> Figures:
 def _longest_stall(before: dict[str, Samples], after: dict[str, Samples]) -> float | None:
     both = {name: (before[name], after[name]) for name in before.keys() & after.keys()}
     return max(longest_stalls(both).values(), default=None)
-
-
-async def _restart(driver: Driver, cluster: LocalCluster, name: str) -> float:
-    """Restart one node gracefully. Return the seconds until it is ready."""
-    driver.show("Restarting a follower")
-    await cluster.stop_node(name)
-    began = time.monotonic()
-    await cluster.restart(name, timeout_s=RESTART_S)
-    return round(time.monotonic() - began, 3)
-
-
-async def _power_off(driver: Driver, cluster: LocalCluster) -> float:
-    """SIGKILL for all at once; seconds from the first start until all are ready and one serves."""
-    driver.show("Killing all nodes, and starting them again")
-    for name in cluster.names:
-        await cluster.kill(name)
-    began = time.monotonic()
-    await cluster.restart(*cluster.names, timeout_s=RESTART_S)
-    return round(time.monotonic() - began, 3)

@@ -23,6 +23,7 @@ from timeball.bench.verify.checkers import check
 from timeball.bench.verify.history import FinalState, history_files, read_history, wall_clock_us
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client import Client
+from timeball.client.cli.options import option
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
 from timeball.cluster.dev.local_cluster import LOOPBACK, LocalCluster, free_ports
@@ -224,12 +225,12 @@ async def _periodic_jobs(client: Client) -> list[str]:
 
 
 @click.command()
-@click.option("--rate", type=click.IntRange(1, 10_000), default=1_000, help="Jobs per second.")
-@click.option(
+@option("--rate", "Jobs per second.", click.IntRange(1, 10_000), default=1_000)
+@option(
     "--pause",
-    type=click.FloatRange(1, 600),
+    "Seconds of load before each change, and after the last.",
+    click.FloatRange(1, 600),
     default=10,
-    help="Seconds of load before each change, and after the last.",
 )
 @keep_option("logs, data and recorded histories")
 def members(rate: int, pause: float, keep: Path | None) -> None:

@@ -29,6 +29,7 @@ from timeball.bench.timetables.report import render, summarise
 from timeball.bench.verify.checkers import Finding
 from timeball.bench.verify.history import wall_clock_us
 from timeball.bench.verify.run import Run
+from timeball.client.cli.options import option
 
 CREATED_WITHIN_MS = 5_000
 """A timetable whose only time is sooner may be created after it."""
@@ -86,38 +87,25 @@ class TimetablesRound(Round):
 
 
 @click.command()
-@click.option(
-    "--minutes",
-    type=click.FloatRange(min=0.2, max=120),
-    default=10.0,
-    help="How long the recurring jobs run.",
+@option("--minutes", "How long the recurring jobs run.", click.FloatRange(0.2, 120), default=10.0)
+@option("--seed", "Random seed. It reproduces the sequence of faults.", click.IntRange(0))
+@option(
+    "--each-second", "Number of jobs that fire every second.", click.IntRange(1, 500), default=20
 )
-@click.option(
-    "--seed", type=click.IntRange(min=0), help="Random seed. It reproduces the sequence of faults."
+@option(
+    "--each-minute", "Number of jobs that fire every minute.", click.IntRange(0, 500), default=20
 )
-@click.option(
-    "--each-second",
-    type=click.IntRange(min=1, max=500),
-    default=20,
-    help="Number of jobs that fire every second.",
-)
-@click.option(
-    "--each-minute",
-    type=click.IntRange(min=0, max=500),
-    default=20,
-    help="Number of jobs that fire every minute.",
-)
-@click.option(
+@option(
     "--spacing",
-    type=click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
+    "Seconds between faults.",
+    click.Choice(["5", "6", "10", "12", "15", "20", "30", "60"]),
     default=str(SPACING_S),
-    help="Seconds between faults.",
 )
-@click.option(
+@option(
     "--pause",
-    type=click.FloatRange(min=3, max=60),
+    "Seconds for which a paused leader stays stopped (SIGSTOP).",
+    click.FloatRange(3, 60),
     default=PAUSE_S,
-    help="Seconds for which a paused leader stays stopped (SIGSTOP).",
 )
 @keep_option("logs, data and recorded histories")
 @json_option

@@ -13,12 +13,10 @@ from timeball.bench.harness.console import Show, run_in_directory
 from timeball.bench.load.scenarios import Options
 from timeball.bench.ui.open_overviews import compare_fire_lag
 from timeball.bench.ui.page_loads import SMALL, compare_page_loads
+from timeball.client.cli.options import option
 
-_rounds = click.option(
-    "--rounds",
-    type=click.IntRange(min=1),
-    default=5,
-    help="How often each side of the comparison is measured.",
+_rounds = option(
+    "--rounds", "How often each side of the comparison is measured.", click.IntRange(1), default=5
 )
 
 
@@ -28,11 +26,11 @@ def ui() -> None:
 
 
 @ui.command()
-@click.option(
+@option(
     "--size",
-    type=click.IntRange(min=SMALL, max=5_000_000),
+    "Number of pending, and of archived, executions in the large cluster.",
+    click.IntRange(SMALL, 5_000_000),
     default=1_000_000,
-    help="Number of pending, and of archived, executions in the large cluster.",
 )
 @_rounds
 def pages(size: int, rounds: int) -> None:
@@ -41,18 +39,8 @@ def pages(size: int, rounds: int) -> None:
 
 
 @ui.command()
-@click.option(
-    "--rate",
-    type=click.IntRange(min=1),
-    default=10_000,
-    help="Executions per second.",
-)
-@click.option(
-    "--seconds",
-    type=click.IntRange(min=5),
-    default=20,
-    help="Measured duration of each run.",
-)
+@option("--rate", "Executions per second.", click.IntRange(1), default=10_000)
+@option("--seconds", "Measured duration of each run.", click.IntRange(5), default=20)
 @_rounds
 def overviews(rate: int, seconds: int, rounds: int) -> None:
     """Compare p99 fire lag with and without five open overviews."""

@@ -15,9 +15,10 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Literal, Self, TypedDict
+from typing import Literal, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client.messages import (
     ClusterView,
@@ -42,10 +43,10 @@ def wall_clock_us() -> int:
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event"):
-    """Something seen by `source` at `at_us`."""
+    """Something seen by `source` at `at_us`. A `Recorder` fills in those that are left out."""
 
-    at_us: int
-    source: str
+    at_us: int = 0
+    source: str = ""
 
 
 class CreateSent(Event, frozen=True, kw_only=True, tag="create_sent"):
@@ -234,13 +235,6 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     workflows: list[WorkflowView] = []
 
 
-class Stamp(TypedDict):
-    """Fields common to all events: the observer and the time."""
-
-    at_us: int
-    source: str
-
-
 class Recorder:
     """Appends events to one process's file, each durable against the death of the process."""
 
@@ -252,13 +246,10 @@ class Recorder:
         self._encoder = msgspec.json.Encoder()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
-    def stamp(self) -> Stamp:
-        """Return the source and time for an event that occurs now."""
-        return Stamp(at_us=self.clock_us(), source=self.source)
-
     def record(self, event: AnyEvent) -> None:
         """Write one event before returning; raises OSError when the file can't take it."""
-        line = self._encoder.encode(event) + b"\n"
+        at_us, source = event.at_us or self.clock_us(), event.source or self.source
+        line = self._encoder.encode(replace(event, at_us=at_us, source=source)) + b"\n"
         assert len(line) <= MAX_LINE_BYTES
         written = os.write(self._file, line)
         if written != len(line):
@@ -266,7 +257,7 @@ class Recorder:
 
     def record_signal(self, process: str, signal: Signal, *, led: bool = False) -> None:
         """Record that the harness starts or signals a node or a worker now."""
-        self.record(ProcessSignalled(**self.stamp(), process=process, signal=signal, led=led))
+        self.record(ProcessSignalled(process=process, signal=signal, led=led))
 
     def close(self) -> None:
         """Close the file. The recorder cannot be used afterwards."""

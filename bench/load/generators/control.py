@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import uvloop
 
 from timeball.bench.load.plan import Plan
@@ -77,7 +78,7 @@ class Control:
 
 
 def run_generator(generate: Generate) -> None:
-    """Run a raw generator process, given its plan's file, its number and its record's file."""
+    """Run a raw generator process, given its plan, its number and its record's file."""
     # A garbage collection pause in the generator would be measured as cluster lag. It creates no
     # reference cycles, and the process is short-lived.
     gc.disable()
@@ -90,7 +91,7 @@ def run_application(generate: Generate) -> None:
 
 
 async def _main(generate: Generate) -> None:
-    plan, number = Plan.load(Path(sys.argv[1])), int(sys.argv[2])
+    plan, number = msgspec.json.decode(sys.argv[1], type=Plan), int(sys.argv[2])
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)

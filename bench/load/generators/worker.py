@@ -23,7 +23,7 @@ from timeball.bench.load.generators.http_client import (
     watching,
 )
 from timeball.bench.load.plan import NUMBER_DIGITS, Plan
-from timeball.bench.load.records import WorkerRecord
+from timeball.bench.load.records import Delivered, WorkerRecord
 from timeball.client.messages import Claim, ReportVerdict
 
 OK = 200
@@ -34,19 +34,8 @@ FINISH_S = 10.0
 """How long the last completions may take after the stop signal."""
 
 
-class _Delivery(msgspec.Struct, frozen=True, gc=False):
-    """The fields of a delivery that the load generator uses."""
-
-    execution_id: str
-    job_id: str
-    token: int
-    attempt: int
-    due_ms: int
-    payload: str
-
-
 class _Claimed(msgspec.Struct, frozen=True, gc=False):
-    executions: list[_Delivery]
+    executions: list[Delivered]
 
 
 class _Success(msgspec.Struct, frozen=True, gc=False):
@@ -98,7 +87,7 @@ class LoadWorker:
         self._claim_head = _encoder.encode(fields)[:-REQUEST_DIGITS]
         """A claim up to the number that ends its request id."""
         self.log = WorkerRecord()
-        self._arrived: list[_Delivery] = []
+        self._arrived: list[Delivered] = []
         """Timestamped deliveries that are not recorded yet. Recording in batches is cheaper."""
         self._numbers: list[int] = []
         self._successes: list[_Success] = []
@@ -139,7 +128,7 @@ class LoadWorker:
         finally:
             self._record_deliveries()
 
-    def _deliver(self, executions: list[_Delivery]) -> None:
+    def _deliver(self, executions: list[Delivered]) -> None:
         self.log.arrived(time.time_ns(), len(executions))
         self._arrived += executions
         if not self._gathering:

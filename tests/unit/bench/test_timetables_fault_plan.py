@@ -167,9 +167,6 @@ class Notes:
     def clock_us(self) -> int:
         return T0 * 1000
 
-    def stamp(self) -> dict[str, Any]:
-        return {"at_us": T0 * 1000, "source": self.source}
-
     def record(self, event: AnyEvent) -> None:
         self.events.append(event)
 
