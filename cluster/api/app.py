@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final, cast
@@ -26,7 +27,7 @@ from timeball.client.errors import (
     Unavailable,
     UnsupportedMediaType,
 )
-from timeball.cluster.api.auth.permissions import Principal
+from timeball.cluster.api.auth.permissions import Permission, Principal
 from timeball.cluster.api.auth.revocation import OpenRequests
 from timeball.cluster.api.encoding.codec import (
     CONTENT_TYPES,
@@ -71,7 +72,7 @@ RENDER_BATCH_BYTES: Final = 16_384
 the CPU caches; a larger batch would delay its first response."""
 
 
-BeforeHandler = Callable[[Route, Request], Awaitable[None] | None]
+BeforeHandler = Callable[[Permission | None, Request], Awaitable[None] | None]
 
 
 class _MustWait(Exception):
@@ -129,7 +130,7 @@ class ApiApplication(Application):
         It rejects the request by raising, and may set `request.principal`. If it has to wait
         before it can decide, it returns an awaitable that does either.
         """
-        self._router = Router(routes)
+        self.router: Final = Router(routes)
         self.group: Final = group
         self._origins = origins or OriginPolicy()
         self._checks_host: bool = self._origins.checks_host
@@ -173,14 +174,10 @@ class ApiApplication(Application):
             return self._origins.check(request)
         return ""
 
-    def route(self, request: Request) -> Route:
-        """Find a request's route. Raises NotFound, MethodNotAllowed or InvalidRequest."""
-        route, request.parameters = self._router.find(request.method, request.path)
-        return route
-
     def check(self, route: Route, request: Request) -> Awaitable[None] | None:
         """Run the step before the handler, which raises to reject the request."""
-        return None if self._before_handler is None else self._before_handler(route, request)
+        before = self._before_handler
+        return None if before is None else before(route.permission, request)
 
     def error_response(self, request: Request, error: Exception) -> Response:
         """Render the problem document for `error` in the format that the client accepts."""
@@ -219,20 +216,6 @@ class ApiApplication(Application):
 class RequestTask(PendingResponse, Watcher):
     """Takes one request through the pipeline."""
 
-    __slots__ = (
-        "_application",
-        "_checked",
-        "_deferred",
-        "_forwarded",
-        "_origin",
-        "_rendered",
-        "_reserved",
-        "_route",
-        "_running",
-        "_wanted_bytes",
-        "_watched_for",
-    )
-
     def __init__(self, application: ApiApplication, request: Request) -> None:
         super().__init__(request)
         self._application = application
@@ -263,7 +246,8 @@ class RequestTask(PendingResponse, Watcher):
                 self._rendered = preflight
                 self.deliver()
                 return
-            route = self._route = application.route(request)
+            route, request.parameters = application.router.find(request.method, request.path)
+            self._route = route
             checking = None if self._checked else application.check(route, request)
             if checking is not None:
                 request.long_poll = route.long_poll
@@ -520,11 +504,8 @@ def _negotiate(request: Request) -> None:
 def _error_format(request: Request) -> Format:
     """Negotiate the format of an error. Never fails: JSON is the fallback."""
     default: Format = "json"
-    try:
-        if request.headers.get("content-type"):
-            default = body_format(request.headers["content-type"])
-    except TimeballError:
-        default = "json"
+    with suppress(TimeballError):
+        default = body_format(request.headers.get("content-type", ""))
     try:
         return response_format(request.headers.get("accept", ""), default)
     except NotAcceptable:

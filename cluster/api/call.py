@@ -13,13 +13,13 @@ from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES
 from timeball.cluster.api.errors import no_such_job
 from timeball.cluster.api.handler import Answer, Deferred
-from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.http.buffers import ByteSemaphore
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.indexes.listings import SortedNames
 from timeball.cluster.state.model.records import Job
+from timeball.cluster.wire.ids import decode_job_id
 from timeball.cluster.wire.query import QueryString, parse_query
 
 _NO_QUERY: Final = QueryString()
@@ -30,8 +30,6 @@ _SMALL_BODY_BYTES: Final = 4_096
 
 class Call(ScopedCall):
     """One request to one endpoint."""
-
-    __slots__ = ("_decoder", "action", "principal", "query", "request")
 
     def __init__(
         self,
@@ -116,21 +114,19 @@ class Call(ScopedCall):
         return sorted([name for name in visible if name > after])[:limit]
 
 
+def parse_job_id(request: Request) -> int:
+    """Return the job id in the path. Raises NotFound if it is malformed."""
+    try:
+        return decode_job_id(request.parameters["job_id"])
+    except ValueError as error:
+        raise no_such_job(request) from error
+
+
 EndpointHandler = Callable[[Call], Deferred | Awaitable[Answer]]
 
 
 class BoundHandler:
     """An endpoint's handler, bound to the services of a Raft group."""
-
-    __slots__ = (
-        "_action",
-        "_bodies",
-        "_decoder",
-        "_handler",
-        "_paged",
-        "_query_names",
-        "_services",
-    )
 
     def __init__(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import get_args
 
-from timeball.client.errors import InvalidRequest, NotFound, Unavailable
+from timeball.client.errors import NotFound, Unavailable
 from timeball.client.messages import MAX_INDEX, Consistency
 from timeball.cluster.api.handler import Handler, HandlerResult, respond
 from timeball.cluster.api.problems import ELECTION_MS
@@ -12,7 +12,22 @@ from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.observer import Applied, Observer
-from timeball.cluster.wire.query import QueryString
+from timeball.cluster.wire.query import Parameter, QueryString, number_parameter
+
+_MIN_INDEX = number_parameter(
+    "min_index", range(MAX_INDEX + 1), "Wait until the node has applied the log up to this index."
+)
+CONSISTENCY = (
+    _MIN_INDEX,
+    Parameter(
+        "consistency",
+        Consistency,
+        "`applied`: read the node's current state, which may lag. `strong`: include every write"
+        " that was acknowledged before this request.",
+        default="applied",
+    ),
+)
+"""Accepted by every read."""
 
 
 class CatchUp(Observer):
@@ -55,7 +70,7 @@ async def wait_until_fresh(query: QueryString, replica: Replica) -> None:
     waiting, and whatever `Replica.read` raises.
     """
     strong = query.choice("consistency", get_args(Consistency)) == "strong"
-    min_index = parse_min_index(query)
+    min_index = query.number(_MIN_INDEX)
     if strong or min_index > replica.applied_index:
         await replica.read(min_index, strong=strong)
 
@@ -78,15 +93,3 @@ def confirming_not_found(handler: Handler, replica: Replica) -> Handler:
         return await respond(handler, request)
 
     return handle
-
-
-def parse_min_index(query: QueryString) -> int:
-    """Parse the log index that must be applied; 0 if the query has none."""
-    text = query.get("min_index")
-    if text is None:
-        return 0
-    if text.isascii() and text.isdigit() and len(text) <= 16 and int(text) <= MAX_INDEX:
-        return int(text)
-    raise InvalidRequest.at(
-        "min_index", f"expected an integer from 0 to {MAX_INDEX}, got {text[:50]!r}"
-    )

@@ -95,7 +95,7 @@ async def _move_some(
     call: Call, action: Action, named: Sequence[tuple[int, int]], start: int, from_checkpoint: str
 ) -> list[ItemResult]:
     services = call.services
-    write = _write(call, start)
+    write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved), start)
     read: list[Target] = []
 
     def submit(operation: AdminOperation) -> Awaitable[LettersMoved]:
@@ -134,7 +134,7 @@ async def move_matching(
     may have those letters left alone, and replay them by id after its last page.
     """
     services = call.services
-    write = _write(call, 0)
+    write: Write[LettersMoved] = Write(call, cast("Any", LettersMoved))
     read: list[Target] = []
     has_level = services.state.level >= feature_levels.DEFERRED_REPLAYS
     defers = action is Replay and has_level and prefers_deferring(call.request)
@@ -202,10 +202,6 @@ async def _warn_of_lost_children(call: Call, action: Action, targets: Sequence[T
     for job_id, _, dead, _ in targets:
         if action is Replay and job_id != NO_JOB and dead and dead.state is ExecutionState.DEAD:
             await children_of(call, dead.table)
-
-
-def _write(call: Call, part: int) -> Write[LettersMoved]:
-    return Write(call, cast("Any", LettersMoved), part)
 
 
 async def _until_current(

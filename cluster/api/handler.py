@@ -30,8 +30,6 @@ MINIMAL: Final = "return=minimal"
 class HandlerResult:
     """A message that has yet to be encoded in the negotiated format, with status and headers."""
 
-    __slots__ = ("headers", "message", "status", "undelivered")
-
     def __init__(
         self,
         message: Any,
@@ -49,8 +47,6 @@ class HandlerResult:
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Deferred:
     """What a handler returns if it waits for exactly one promise. It needs no coroutine."""
-
-    __slots__ = ("promise",)
 
     def __init__(self, promise: Promise[Any]) -> None:
         self.promise = promise

@@ -202,25 +202,16 @@ def _parameter(parameter: Parameter, schemas: _Schemas) -> dict[str, Any]:
 
 
 def _reply(reply: Reply, schemas: _Schemas, *, idempotent: bool) -> dict[str, Any]:
+    names = ("Timeball-Applied-Index", *reply.headers, *([IDEMPOTENT] if idempotent else []))
     if reply.message is None:
         kind = "object" if reply.media_type == CONTENT_TYPES["json"] else "string"
-        content = {reply.media_type: {"schema": {"type": kind}}}
-        headers = {"headers": _headers(*reply.headers)} if reply.headers else {}
-        return {"description": reply.description, **headers, "content": content}
-    schema = schemas.of(reply.message)
-    if reply.media_type == EVENT_STREAM:
-        content = {EVENT_STREAM: {"schema": _frame(schema)}}
-        return {
-            "description": reply.description,
-            "headers": _headers("Timeball-Applied-Index", *reply.headers),
-            "content": content,
-        }
-    marks = (IDEMPOTENT,) if idempotent else ()
-    return {
-        "description": reply.description,
-        "headers": _headers("Timeball-Applied-Index", *reply.headers, *marks),
-        "content": {media: {"schema": schema} for media in CONTENT_TYPES.values()},
-    }
+        content, names = {reply.media_type: {"schema": {"type": kind}}}, reply.headers
+    elif reply.media_type == EVENT_STREAM:
+        content = {EVENT_STREAM: {"schema": _frame(schemas.of(reply.message))}}
+    else:
+        content = {media: {"schema": schemas.of(reply.message)} for media in CONTENT_TYPES.values()}
+    headers = {"headers": _headers(*names)} if names else {}
+    return {"description": reply.description, **headers, "content": content}
 
 
 def _frame(schema: dict[str, Any]) -> dict[str, Any]:

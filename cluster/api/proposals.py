@@ -21,8 +21,6 @@ _OVERHEAD_BYTES: Final = 256
 class _Proposal(Promise[Any]):
     """The result of one operation, which is written even if its waiter disconnects."""
 
-    __slots__ = ("_proposals", "_started")
-
     def __init__(self, proposals: Proposals, started: float) -> None:
         super().__init__()
         self._proposals: Final = proposals

@@ -84,9 +84,12 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
     """Derive an endpoint's route from its declaration."""
     action = endpoint.id if endpoint.is_admin_action else ""
     keeps_body = endpoint.handler is not jobs.create_jobs  # which has turns, and sheds load
-    bound = BoundHandler(
-        services, endpoint.handler, _query_names(endpoint), _decoder(endpoint), action, keeps_body
+    query = frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
+    names, body = None if endpoint.ignores_query else query, endpoint.body
+    decoder = (
+        None if body is None else BodyDecoder(body, None if endpoint.body_required else body())
     )
+    bound = BoundHandler(services, endpoint.handler, names, decoder, action, keeps_body)
     handler: Handler = bound.handle
     if endpoint.idempotent:
         handler = marking_idempotent(handler, services)
@@ -103,15 +106,3 @@ def route_of(endpoint: Endpoint, services: Services) -> Route:
         plain=endpoint.kind == "plain",
         write=endpoint.kind == "write",
     )
-
-
-def _query_names(endpoint: Endpoint) -> frozenset[str] | None:
-    if endpoint.ignores_query:
-        return None
-    return frozenset(each.name for each in endpoint.all_parameters() if each.location == "query")
-
-
-def _decoder(endpoint: Endpoint) -> BodyDecoder | None:
-    if endpoint.body is None:
-        return None
-    return BodyDecoder(endpoint.body, None if endpoint.body_required else endpoint.body())

@@ -18,6 +18,7 @@ from timeball.client import errors, messages
 from timeball.client.errors import TimeballError
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission
 from timeball.cluster.api.call import EndpointHandler
+from timeball.cluster.api.consistency import CONSISTENCY
 from timeball.cluster.wire.query import Identifier, Parameter
 
 Kind = Literal["read", "write", "leader", "local", "plain"]
@@ -31,22 +32,10 @@ Kind = Literal["read", "write", "leader", "local", "plain"]
 """
 H = TypeVar("H", bound=EndpointHandler)
 
-Index = Annotated[int, Meta(ge=0, le=messages.MAX_INDEX)]
 _TAG = r'(W/)?"[!#-~]*"'
 EntityTags = Annotated[str, Meta(pattern=rf"\A(\*|{_TAG}( ?, ?{_TAG})*)\Z")]
 """The value of `If-Match` (RFC 9110)."""
 
-CONSISTENCY = (
-    Parameter("min_index", Index, "Wait until the node has applied the log up to this index."),
-    Parameter(
-        "consistency",
-        messages.Consistency,
-        "`applied`: read the node's current state, which may lag. `strong`: include every write"
-        " that was acknowledged before this request.",
-        default="applied",
-    ),
-)
-"""Accepted by every read."""
 PATHS = {
     parameter.name: parameter
     for parameter in (
@@ -61,6 +50,18 @@ PATHS = {
     )
 }
 """The variable segments of all paths, by name."""
+
+
+def prefer(description: str) -> Parameter:
+    """Declare the preferences that an endpoint honours."""
+    return Parameter("Prefer", str, description, "header")
+
+
+def boolean(name: str, description: str, default: str | None = None) -> Parameter:
+    """Declare a query parameter that is `true` or `false`."""
+    return Parameter(name, Literal["true", "false"], description, default=default)
+
+
 IDEMPOTENCY_KEY_HEADER = Parameter(
     "Idempotency-Key",
     messages.Key,
@@ -74,17 +75,9 @@ REQUEST_ID_HEADER = Parameter(
     " Printable UTF-8.",
     "header",
 )
-PREFER_MINIMAL = Parameter(
-    "Prefer",
-    str,
-    "`return=minimal`: omit the items that succeeded from the response.",
-    "header",
-)
-PREFER_DEFERRING = Parameter(
-    "Prefer",
-    str,
-    "`debounced=deferred`: list the debounced dead letters in `deferred` and leave them dead.",
-    "header",
+PREFER_MINIMAL = prefer("`return=minimal`: omit the items that succeeded from the response.")
+PREFER_DEFERRING = prefer(
+    "`debounced=deferred`: list the debounced dead letters in `deferred` and leave them dead."
 )
 IF_MATCH_HEADER = Parameter(
     "If-Match",
@@ -121,7 +114,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """Segments in braces match any one segment. Each is described in `PATHS`."""
     handler: EndpointHandler
     id: str
-    """The OpenAPI `operationId`. Generated clients use it, so it never changes."""
+    """The OpenAPI `operationId`. Generated clients use it, so it never changes. The default is the
+    handler's name in camel case."""
     summary: str
     tag: str
     """The OpenAPI tag that groups it with related endpoints."""
@@ -130,8 +124,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """What an API key needs, if the cluster requires keys."""
     replies: dict[int, Reply]
     problems: tuple[type[TimeballError] | ErrorReply, ...] = ()
-    """Errors in addition to those that every endpoint of its kind can return. A class stands for
-    its default status."""
+    """Errors in addition to those of its kind, and to NotFound for an id or name in its path. A
+    class stands for its default status."""
     parameters: tuple[Parameter, ...] = ()
     """Query parameters and headers. Any other query parameter is rejected."""
     body: type[msgspec.Struct] | None = None
@@ -174,6 +168,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
             *BY_KIND[self.kind],
             *([errors.KeyReused] if self.idempotent else []),
         ]
+        if re.search(r"{(?!worker|request_id)", self.path):  # any worker or claim may be named
+            shared.append(errors.NotFound)
         if self.permission is not PUBLIC:
             shared += [errors.Unauthenticated, errors.PermissionDenied, errors.Unavailable]
         replies = {
@@ -199,14 +195,15 @@ class Endpoints(list[Endpoint]):
         """Return a decorator that adds its function as a handler. `fields` are `Endpoint`'s."""
 
         def add(handler: H) -> H:
-            given = {"tag": self._tag, "kind": "read" if method == "GET" else "write", **fields}
+            name = re.sub("_(.)", lambda found: found[1].upper(), handler.__name__)
+            kind = "read" if method == "GET" else "write"
+            given = {"id": name, "tag": self._tag, "kind": kind, **fields}
             self.append(Endpoint(method=method, path=path, handler=handler, **given))
             return handler
 
         return add
 
 
-CONFLICT = errors.Conflict
 LIMIT_REACHED = ErrorReply(errors.Overloaded, 429)
 
 ANY_REQUEST = (

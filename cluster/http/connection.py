@@ -28,11 +28,19 @@ from timeball.cluster.http.interface import (
     bad_request,
     half_close_error,
     no_memory_error,
+    peer_key,
 )
-from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
+from timeball.cluster.http.messages import (
+    CONTINUE,
+    LAST_CHUNK,
+    Request,
+    Response,
+    Stream,
+    StreamBroken,
+    render_chunk,
+    render_head,
+)
 from timeball.cluster.http.parser import ParsedRequest, RequestParser
-from timeball.cluster.http.peers import peer_key
-from timeball.cluster.http.writer import CONTINUE, LAST_CHUNK, render_chunk, render_head
 from timeball.cluster.runtime.deadline import Deadline
 from timeball.cluster.runtime.eager_task import EagerTask
 from timeball.cluster.runtime.promise import Watcher
@@ -88,33 +96,6 @@ class ConnectionOwner:
 
 class Connection(Watcher):
     """Serves one client of an HttpServer. Implements `asyncio.Protocol` without inheriting."""
-
-    __slots__ = (
-        "_current",
-        "_deadline",
-        "_dispatching",
-        "_drained",
-        "_ending",
-        "_half_closed",
-        "_holds_input",
-        "_input_bytes",
-        "_keep_alive",
-        "_lane",
-        "_long_poll",
-        "_loop",
-        "_lost",
-        "_parser",
-        "_reading_paused",
-        "_responded_at",
-        "_server",
-        "_stage",
-        "_transport",
-        "_undelivered",
-        "_unparsed",
-        "_unsent",
-        "before_watched_write",
-        "peer",
-    )
 
     def __init__(self, server: ConnectionOwner) -> None:
         self._server = server

@@ -33,17 +33,6 @@ _LAST_VISIBLE: Final = 0x7E
 class CachedHead:
     """The parsed form of one head."""
 
-    __slots__ = (
-        "_after",
-        "_before",
-        "_headers",
-        "_length",
-        "_method",
-        "_path",
-        "_query",
-        "_varying",
-    )
-
     def __init__(self, request: Request, before: bytes, varying: str, after: bytes) -> None:
         """`before` and `after` surround the value of the header `varying`.
 
@@ -78,8 +67,6 @@ class CachedHead:
 
 class HeadCache:
     """The heads that any connection of a server has parsed."""
-
-    __slots__ = ("_heads", "_varying")
 
     def __init__(self, varying_headers: tuple[str, ...]) -> None:
         self._varying = [(name, f"\r\n{name.title()}: ".encode()) for name in varying_headers]

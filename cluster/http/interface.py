@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 from http import HTTPStatus
 from typing import Final
 
@@ -64,8 +65,6 @@ class RequestRules:
 class PendingResponse(Promise[Response | None]):
     """The response to one request. It settles with None if it is cancelled, and never fails."""
 
-    __slots__ = ("request",)
-
     def __init__(self, request: Request) -> None:
         super().__init__()
         self.request = request
@@ -94,3 +93,17 @@ class Application:
     def reject(self, request: Request, error: HttpError) -> Response:
         """Render an error of the server. The request may be incomplete."""
         raise NotImplementedError
+
+
+def peer_key(name: object) -> str:
+    """Return the key that identifies a peer: its address, or its /64 network for IPv6.
+
+    An IPv6 host usually has a whole /64 to itself.
+    """
+    host = name[0] if isinstance(name, tuple) and name else ""
+    if ":" not in host:
+        return str(host)
+    address = ipaddress.IPv6Address(host.partition("%")[0])
+    if address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return str(ipaddress.IPv6Network((address, 64), strict=False))

@@ -1,11 +1,14 @@
-"""HTTP requests and responses as plain values, independent of sockets."""
+"""HTTP requests and responses as plain values, and the bytes that frame a response."""
 
 # Compiled with mypyc.
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
+from http import HTTPStatus
 from typing import Final, Literal
+
+from librt.strings import StringWriter
 
 Format = Literal["json", "msgpack"]
 """The two encodings of every message."""
@@ -15,21 +18,6 @@ NO_PARAMETERS: Final[dict[str, str]] = {}
 
 class Request:
     """One request, with its complete body."""
-
-    __slots__ = (
-        "accepts_chunked",
-        "body",
-        "body_format",
-        "headers",
-        "lane",
-        "long_poll",
-        "method",
-        "parameters",
-        "path",
-        "principal",
-        "query",
-        "response_format",
-    )
 
     def __init__(
         self,
@@ -92,8 +80,6 @@ class Stream:
     only `StreamBroken`. `stalled` is called if the client stops reading.
     """
 
-    __slots__ = ("parts", "stalled")
-
     def __init__(self, parts: AsyncGenerator[bytes, None], stalled: Callable[[], None]) -> None:
         self.parts = parts
         self.stalled = stalled
@@ -101,8 +87,6 @@ class Stream:
 
 class Response:
     """One response, with either a body or a stream."""
-
-    __slots__ = ("body", "content_type", "headers", "status", "stream", "undelivered")
 
     def __init__(
         self,
@@ -120,3 +104,54 @@ class Response:
         self.headers = {} if headers is None else headers
         self.undelivered = undelivered
         self.stream = stream
+
+
+# --- writing a response --------------------------------------------------------------------------
+
+_STATUS_LINES: Final = {
+    status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus
+}
+_WITHOUT_LENGTH: Final = frozenset({HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED})
+_VARY: Final = "Vary: Accept, Content-Type, Prefer\r\n"
+CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+LAST_CHUNK = b"0\r\n\r\n"
+
+
+def render_chunk(part: bytes) -> bytes:
+    """Render one chunk of a streamed body. An empty chunk would end the body."""
+    return b"%x\r\n%b\r\n" % (len(part), part)
+
+
+def render_head(request: Request, response: Response, date: str, keep_alive: bool) -> bytes:
+    """Render a response head, omitting `date` if it is empty.
+
+    A stream to a client that does not accept chunks ends with the connection.
+    """
+    head = StringWriter()
+    head.write(_STATUS_LINES.get(response.status) or f"HTTP/1.1 {response.status} \r\n")
+    if date:
+        _write_header(head, "Date", date)
+    if response.content_type:
+        _write_header(head, "Content-Type", response.content_type)
+        head.write(_VARY)
+    if not keep_alive:
+        _write_header(head, "Connection", "close")
+    elif request.headers.get("connection", "").lower() == "keep-alive":
+        _write_header(head, "Connection", "keep-alive")  # HTTP/1.0 clients need this
+    if response.stream is not None:
+        if request.accepts_chunked:
+            _write_header(head, "Transfer-Encoding", "chunked")
+    elif response.status not in _WITHOUT_LENGTH:
+        _write_header(head, "Content-Length", str(len(response.body)))
+    for name, value in response.headers.items():
+        assert value.isprintable(), "no header may smuggle in another one"
+        _write_header(head, name, value)
+    head.write("\r\n")
+    return head.getvalue().encode()
+
+
+def _write_header(head: StringWriter, name: str, value: str) -> None:
+    head.write(name)
+    head.write(": ")
+    head.write(value)
+    head.write("\r\n")

@@ -45,8 +45,6 @@ _NOT_HTTP: Final = (
 class ParsedRequest:
     """A complete request, or one that is rejected before the application sees it."""
 
-    __slots__ = ("error", "keep_alive", "request")
-
     def __init__(
         self, request: Request, error: HttpError | None = None, keep_alive: bool = False
     ) -> None:
@@ -62,27 +60,6 @@ class RequestParser:
     `in_head` or `in_body` (never both) means that a request is incomplete. Once `closed` is set, no
     further request can be parsed.
     """
-
-    __slots__ = (
-        "_body",
-        "_bytes_without_progress",
-        "_fields",
-        "_heads",
-        "_http",
-        "_keep_alive",
-        "_last_head",
-        "_made_progress",
-        "_request",
-        "_rules",
-        "_sends_key",
-        "_target",
-        "awaits_continue",
-        "closed",
-        "in_body",
-        "in_head",
-        "max_body_bytes",
-        "parsed",
-    )
 
     def __init__(self, rules: RequestRules, heads: HeadCache) -> None:
         """`heads` is shared by all connections of a server."""

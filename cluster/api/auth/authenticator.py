@@ -14,7 +14,6 @@ from timeball.client.errors import PermissionDenied, Unauthenticated
 from timeball.cluster.api.auth.permissions import PUBLIC, Permission, Principal
 from timeball.cluster.api.auth.revocation import KeyFreshness, cannot_verify
 from timeball.cluster.api.handler import AUTHORIZATION
-from timeball.cluster.api.router import Route
 from timeball.cluster.config.schema import StaticKey
 from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
@@ -36,12 +35,11 @@ class Authenticator:
         self._principals: dict[bytes, tuple[ApiKey, Principal]] = {}
         """By digest, with the record that each was made from. Validity is checked at each use."""
 
-    def check(self, route: Route, request: Request) -> Awaitable[None] | None:
+    def check(self, permission: Permission | None, request: Request) -> Awaitable[None] | None:
         """Set `request.principal`, or raise Unauthenticated or PermissionDenied.
 
         If this node must catch up before it can tell, returns an awaitable that does the same.
         """
-        permission = route.permission
         if permission is PUBLIC:
             return None
         digest = _key_digest(request)

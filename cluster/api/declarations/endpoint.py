@@ -20,7 +20,6 @@ endpoints = Endpoints("timetables")
 
 @endpoints.post(
     "/v1/schedules/check",
-    id="checkSchedules",
     summary="Find out what putting up to 1,000 named jobs would do",
     permission=permissions.SUBMIT,
     kind="read",
@@ -40,7 +39,6 @@ async def check_schedules(call: Call) -> messages.ScheduleChecked:
 
 @endpoints.post(
     "/v1/schedules/apply",
-    id="applySchedules",
     summary="Put up to 1,000 named jobs, and prune the other jobs of an owner",
     permission=permissions.SUBMIT,
     body=messages.ScheduleApply,
@@ -64,7 +62,6 @@ async def apply_schedules(call: Call) -> messages.SchedulesApplied:
 
 @endpoints.post(
     "/v1/schedules/declare",
-    id="declareSchedules",
     summary="Declare the recurring jobs of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.ScheduleDeclaration,

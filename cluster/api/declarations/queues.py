@@ -39,7 +39,6 @@ _REFUSALS = {
 
 @endpoints.post(
     "/v1/queues",
-    id="declareQueues",
     summary="Declare the queue limits of a program's code",
     permission=permissions.WORK_OR_SUBMIT,
     body=messages.QueueDeclarations,

@@ -19,11 +19,16 @@ from timeball.client.errors import (
     TimeballError,
     TooLarge,
 )
-from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import pack_value
-from timeball.cluster.api.endpoints.reports import MAX_OPERATION_BYTES, pack_output, render_report
+from timeball.cluster.api.endpoints.reports import (
+    MAX_OPERATION_BYTES,
+    annotate,
+    other_warnings,
+    pack_output,
+    render_report,
+)
 from timeball.cluster.api.errors import (
     BEYOND_LIMITS,
     MAX_ID_SHOWN,
@@ -93,14 +98,13 @@ async def write_checkpoints(call: Call) -> messages.CheckpointResults:
 
 @endpoints.post(
     "/v1/executions/suspend",
-    id="suspendExecutions",
     summary="End leases without using an attempt, to resume later (batch)",
     permission=permissions.WORK,
     body=messages.Suspensions,
     replies={200: Reply(messages.Reports, "One verdict per item, in order.")},
     problems=(Conflict,),
 )
-async def suspend(call: Call) -> messages.Reports:
+async def suspend_executions(call: Call) -> messages.Reports:
     items: list[messages.Suspension] = call.body().items
     annotate(call, [(item.execution_id, item) for item in items])
     outcomes = await _propose(call, items, _parse_suspension, operations.Suspend)

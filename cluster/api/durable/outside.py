@@ -56,7 +56,6 @@ _CONTAINS = Parameter("contains", str, "Only those whose name contains this text
 
 @endpoints.post(
     "/v1/messages",
-    id="sendMessage",
     summary="Send a message to an execution",
     permission=permissions.SUBMIT,
     body=messages.NewMessage,
@@ -243,14 +242,13 @@ async def _latest_with(call: Call, key: str, queue: str | None) -> Execution | N
 
 @endpoints.post(
     "/v1/executions/{execution_id}/end-sleep",
-    id="endSleep",
     summary="End an execution's sleep or snooze now",
     permission=permissions.ADMIN,
     idempotent=True,
     body=messages.EndSleep,
     body_required=False,
     replies={200: Reply(messages.SleepEnded, "The sleep has ended.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def end_sleep(call: Call) -> messages.SleepEnded:
     services, text = call.services, call.request.parameters["execution_id"]
@@ -285,12 +283,10 @@ def _ended(execution: Execution, consequence: str) -> Conflict:
 
 @endpoints.get(
     "/v1/executions/{execution_id}/checkpoints",
-    id="listCheckpoints",
     summary="List an execution's checkpoints",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(_ORDER, _CONTAINS, LIMIT, CURSOR),
     replies={200: Reply(messages.CheckpointList, "One page of checkpoints.")},
-    problems=(NotFound,),
 )
 async def list_checkpoints(call: Call) -> messages.CheckpointList:
     form = call.request.response_format
@@ -313,12 +309,10 @@ async def list_checkpoints(call: Call) -> messages.CheckpointList:
 
 @endpoints.get(
     "/v1/executions/{execution_id}/messages",
-    id="listMessages",
     summary="List an execution's unread messages, oldest first",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(LIMIT, CURSOR),
     replies={200: Reply(messages.MessageList, "One page of messages.")},
-    problems=(NotFound,),
 )
 async def list_messages(call: Call) -> messages.MessageList:
     # A message that a replay has returned has a later time than those behind it, so do not sort.

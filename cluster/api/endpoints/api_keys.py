@@ -29,7 +29,6 @@ endpoints = Endpoints("apikeys")
 
 @endpoints.post(
     "/v1/apikeys",
-    id="createApiKey",
     summary="Create an API key",
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
@@ -70,7 +69,6 @@ async def create_api_key(call: Call) -> HandlerResult:
 
 @endpoints.get(
     "/v1/apikeys",
-    id="listApiKeys",
     summary="List API keys by name, without their secrets",
     permission=permissions.ADMIN_CLUSTER,
     parameters=(LIMIT, CURSOR),
@@ -92,7 +90,6 @@ async def list_api_keys(call: Call) -> messages.ApiKeyList:
 
 @endpoints.get(
     "/v1/identity",
-    id="getIdentity",
     summary="Get the name, roles and queues of the caller's API key",
     kind="local",
     permission=permissions.ANY_KEY,
@@ -109,12 +106,11 @@ async def get_identity(call: Call) -> messages.Identity:
 
 @endpoints.post(
     "/v1/apikeys/{name}/revoke",
-    id="revokeApiKey",
     summary="Revoke an API key permanently",
     permission=permissions.ADMIN_CLUSTER,
     idempotent=True,
     replies={200: Reply(messages.ApiKeyView, "The key is revoked.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def revoke_api_key(call: Call) -> messages.ApiKeyView:
     services, name = call.services, call.request.parameters["name"]

@@ -56,7 +56,6 @@ _PROBLEM_TITLES = {
 
 @endpoints.get(
     "/v1/attention",
-    id="listFindings",
     summary="List what needs attention in the cluster, its queues, schedules and dead letters",
     permission=permissions.READ,
     prefers_leader=True,

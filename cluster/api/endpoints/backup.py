@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from typing import Literal
 
 from timeball.client.errors import Conflict, NotCaughtUp, Overloaded, Unavailable
 from timeball.client.messages.backup import ARCHIVE, BACKUP_MEDIA_TYPE, BackupEncoder
@@ -14,14 +13,13 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.backup.archive import archive_frames
 from timeball.cluster.backup.export import StateReplaced, export_state
 from timeball.cluster.http.messages import Response, Stream, StreamBroken
 from timeball.cluster.services.node import Services
-from timeball.cluster.wire.query import Parameter
 
 _log = logging.getLogger(__name__)
 
@@ -36,17 +34,10 @@ PAUSE_FACTOR = 3
 
 @endpoints.post(
     "/v1/cluster/backup",
-    id="takeBackup",
     summary="Download a backup that contains every acknowledged write",
     kind="plain",
     permission=permissions.ADMIN_CLUSTER,
-    parameters=(
-        Parameter(
-            "archive",
-            Literal["true", "false"],
-            "Include this node's archive. Default: if it keeps one.",
-        ),
-    ),
+    parameters=(boolean("archive", "Include this node's archive. Default: if it keeps one."),),
     replies={200: Reply(None, "The backup file.", media_type=BACKUP_MEDIA_TYPE)},
     problems=(Conflict, NotCaughtUp, Unavailable),
 )

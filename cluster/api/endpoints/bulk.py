@@ -73,7 +73,6 @@ _WAIT = number_parameter("wait_ms", range(5_001), "Wait up to this long for the 
 
 @endpoints.post(
     "/v1/bulk/preview",
-    id="previewBulk",
     summary="Count what a bulk action would change, one part per request",
     permission=permissions.READ,
     kind="leader",
@@ -126,7 +125,6 @@ def _require_open(call: Call, queue: str) -> None:
 
 @endpoints.post(
     "/v1/bulk",
-    id="startBulk",
     summary="Start to cancel, run, retry or move the executions that match a filter",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -153,7 +151,6 @@ async def start_bulk(call: Call) -> HandlerResult:
 
 @endpoints.get(
     "/v1/bulk",
-    id="listBulk",
     summary="List the running and the latest bulk actions, newest first",
     permission=permissions.READ,
     replies={200: Reply(messages.BulkActionList, "All actions that the cluster remembers.")},
@@ -166,12 +163,10 @@ async def list_bulk(call: Call) -> messages.BulkActionList:
 
 @endpoints.get(
     "/v1/bulk/{bulk_id}",
-    id="getBulk",
     summary="Get a bulk action's progress",
     permission=permissions.READ,
     parameters=(_WAIT,),
     replies={200: _ACTION},
-    problems=(NotFound,),
 )
 async def get_bulk(call: Call) -> messages.BulkAction:
     wait_ms = call.query.number(_WAIT)
@@ -185,12 +180,10 @@ async def get_bulk(call: Call) -> messages.BulkAction:
 
 @endpoints.post(
     "/v1/bulk/{bulk_id}/stop",
-    id="stopBulk",
     summary="Stop a bulk action; what it has done stays done",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={200: _ACTION},
-    problems=(NotFound,),
 )
 async def stop_bulk(call: Call) -> messages.BulkAction:
     await call.services.confirm_current()

@@ -23,7 +23,13 @@ from timeball.cluster.api.handler import (
 )
 from timeball.cluster.api.parsing.tasks import task_set
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
+from timeball.cluster.api.spec import (
+    LIMIT_REACHED,
+    REQUEST_ID_HEADER,
+    Endpoints,
+    Reply,
+    prefer,
+)
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
@@ -32,7 +38,6 @@ from timeball.cluster.http.messages import Format
 from timeball.cluster.services.node import PARTLY_APPLIED, Services
 from timeball.cluster.state.schema import operations
 from timeball.cluster.wire.ids import encode_execution_id
-from timeball.cluster.wire.query import Parameter
 from timeball.wheel import NOTHING
 
 endpoints: Final = Endpoints("workers")
@@ -46,8 +51,6 @@ Hold = tuple[int, int, int]
 
 class _PendingClaim(Deferred):
     """A claim that is waiting for its leases."""
-
-    __slots__ = ("_call", "_claim", "_format", "_request_id", "_services")
 
     def __init__(self, call: Call, claim: ClaimRequest, request_id: str) -> None:
         """`request_id` is the claim's as the client knows it."""
@@ -95,20 +98,16 @@ class _PendingClaim(Deferred):
 
 @endpoints.post(
     "/v1/claims",
-    id="claimExecutions",
     summary="Lease due executions, waiting for some if necessary",
     permission=permissions.WORK,
     long_poll=True,
     body=messages.Claim,
     parameters=(
         REQUEST_ID_HEADER,
-        Parameter(
-            "Prefer",
-            str,
+        prefer(
             "`lease=reserved`: ask for leases that the worker may buffer before it starts them. "
             "`delivery=ahead`: with those, accept executions shortly before they are due. "
-            "`share=N`: beyond N executions, take only an equal share with other waiting workers.",
-            "header",
+            "`share=N`: beyond N executions, take only an equal share with other waiting workers."
         ),
     ),
     replies={
@@ -147,7 +146,6 @@ def claim_executions(call: Call) -> Deferred:
 
 @endpoints.post(
     "/v1/claims/{request_id}/withdraw",
-    id="withdrawClaim",
     summary="Release the leases that a claim still holds",
     permission=permissions.WORK,
     replies={200: _WITHDRAWN},
@@ -158,7 +156,6 @@ async def withdraw_claim(call: Call) -> HandlerResult:
 
 @endpoints.post(
     "/v1/claims/withdraw",
-    id="withdrawClaims",
     summary="Release the leases that claims still hold (batch)",
     permission=permissions.WORK,
     body=messages.Withdrawals,

@@ -7,7 +7,6 @@ from contextlib import closing
 from dataclasses import asdict
 from functools import partial
 from http import HTTPStatus
-from typing import Literal
 
 import msgspec
 
@@ -18,18 +17,17 @@ from timeball.cluster.api.call import Call
 from timeball.cluster.api.consistency import wait_until_fresh
 from timeball.cluster.api.handler import AUTHORIZATION, HandlerResult
 from timeball.cluster.api.problems import RETRY_MS
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.config import NodeSettings
 from timeball.cluster.http.messages import Request
 from timeball.cluster.log_time import ClocksDisagree
 from timeball.cluster.node_health.monitor import IN_TOUCH_S
-from timeball.cluster.raft.interface import PeerStatus, Replica
+from timeball.cluster.raft.interface import PeerStatus
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import describe_shortage, memory_warning, queue_details
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.snapshot.writer import new_digest
-from timeball.cluster.wire.query import Parameter
 from timeball.cluster.wire.timestamps import render_optional
 
 endpoints = Endpoints("cluster")
@@ -40,13 +38,11 @@ MAX_QUEUES_SHOWN = 1_000
 
 @endpoints.get(
     "/v1/cluster",
-    id="getCluster",
     summary="Get the cluster's status as this node sees it",
     permission=permissions.ANY_KEY,
     parameters=(
-        Parameter(
+        boolean(
             "digest",
-            Literal["true", "false"],
             "`true`: include a hash of the replicated state, to compare nodes.",
             default="false",
         ),
@@ -209,7 +205,6 @@ def _queue_views(call: Call) -> list[messages.QueueView]:
 
 @endpoints.get(
     "/v1/cluster/nodes",
-    id="listNodes",
     summary="Get every node's own status: its version, disk and view of the cluster",
     permission=permissions.READ_CLUSTER,
     kind="local",
@@ -258,12 +253,10 @@ async def _status_of(node: NodeSettings, call: Call) -> messages.NodeStatus:
 
 @endpoints.get(
     "/v1/cluster/nodes/{name}",
-    id="getNode",
     summary="Get a node's replication progress, for example after replacing its disk",
     permission=permissions.READ_CLUSTER,
     kind="leader",
     replies={200: Reply(messages.Replacement, "The leader's view of the node.")},
-    problems=(NotFound,),
 )
 async def get_node(call: Call) -> messages.Replacement:
     services, name = call.services, call.request.parameters["name"]
@@ -273,7 +266,8 @@ async def get_node(call: Call) -> messages.Replacement:
         known = ", ".join(node.name for node in nodes)
         raise NotFound.at("name", f"no node is named {name[:80]!r}; the nodes are {known}")
     peers = {peer.name: peer for peer in replica.peers()}
-    status = peers.get(name) or _own_status(me, replica)
+    own = PeerStatus(me, True, replica.last_index, 0.0, replica.standing, replica.incarnation)
+    status = peers.get(name, own)
     voters = [me, *(peer.name for peer in peers.values() if is_live_voter(services, peer))]
     share = status.snapshot_share
     return messages.Replacement(
@@ -289,11 +283,6 @@ async def get_node(call: Call) -> messages.Replacement:
     )
 
 
-def _own_status(name: str, replica: Replica) -> PeerStatus:
-    """Describe the leader itself like one of its peers."""
-    return PeerStatus(name, True, replica.last_index, 0.0, replica.standing, replica.incarnation)
-
-
 def is_live_voter(services: Services, peer: PeerStatus) -> bool:
     """Whether a peer counts toward the leader's quorum now."""
     age_s = peer.last_response_age_s
@@ -303,7 +292,6 @@ def is_live_voter(services: Services, peer: PeerStatus) -> bool:
 
 @endpoints.post(
     "/v1/cluster/snapshot",
-    id="takeSnapshot",
     summary="Start a snapshot on the node that receives the request",
     permission=permissions.ADMIN_CLUSTER,
     kind="local",
@@ -318,7 +306,6 @@ async def take_snapshot(call: Call) -> HandlerResult:
 
 @endpoints.post(
     "/v1/cluster/repair-time",
-    id="repairTime",
     summary="Set log time back to the present, if wrong clocks have moved it ahead",
     permission=permissions.ADMIN_CLUSTER,
     replies={200: Reply(messages.TimeRepaired, "Log time is no longer ahead.")},

@@ -80,6 +80,12 @@ _Key = tuple[str, str, str]
 _TRUNCATED = "only the newest dead letters were counted: filter by queue, task or error type alone"
 
 
+def _death_range(after: str | int | None, before: str | int | None) -> dict[str, Any]:
+    """Return the given bounds as arguments of `DeadFilter`."""
+    given = {"died_after": after, "died_before": before}
+    return {f"{name}_ms": parse_timestamp(at, name) for name, at in given.items() if at is not None}
+
+
 def parse_dead_filter(call: Call) -> DeadFilter:
     """Parse `DEAD_FILTERS`."""
     query = call.query
@@ -90,26 +96,12 @@ def parse_dead_filter(call: Call) -> DeadFilter:
         error_type=query.text(ERROR_TYPE),
         reason=query.choice("reason", get_args(messages.DeadReason)),
         visible=call.visible,
-        **parse_death_range(
-            query.timestamp("died_after"),
-            query.timestamp("died_before"),
-        ),
+        **_death_range(query.timestamp("died_after"), query.timestamp("died_before")),
     )
-
-
-def parse_death_range(after: str | int | None, before: str | int | None) -> dict[str, Any]:
-    """Return the given bounds as arguments of `DeadFilter`."""
-    bounds = {}
-    if after is not None:
-        bounds["died_after_ms"] = parse_timestamp(after, "died_after")
-    if before is not None:
-        bounds["died_before_ms"] = parse_timestamp(before, "died_before")
-    return bounds
 
 
 @endpoints.get(
     "/v1/dead",
-    id="listDead",
     summary="List dead letters, most recent first",
     permission=permissions.READ,
     parameters=(*DEAD_FILTERS, LIMIT, CURSOR),
@@ -133,7 +125,6 @@ async def list_dead(call: Call) -> messages.ExecutionList:
 
 @endpoints.post(
     "/v1/dead/replay",
-    id="replayDead",
     summary="Replay dead letters by id, with a fresh set of attempts",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -152,7 +143,6 @@ async def replay_dead(call: Call) -> messages.ReplayAnswers:
 
 @endpoints.post(
     "/v1/dead/purge",
-    id="purgeDead",
     summary="Delete dead letters by id",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -168,7 +158,6 @@ async def purge_dead(call: Call) -> messages.PurgeAnswers:
 
 @endpoints.post(
     "/v1/dead/replay-matching",
-    id="replayMatchingDead",
     summary="Replay the dead letters that match a filter, one page per request",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -177,13 +166,12 @@ async def purge_dead(call: Call) -> messages.PurgeAnswers:
     replies={200: _MOVED},
     problems=(LIMIT_REACHED, NotFound),
 )
-async def replay_matching(call: Call) -> messages.DeadMoved:
+async def replay_matching_dead(call: Call) -> messages.DeadMoved:
     return await _act_on_matching(call, Replay)
 
 
 @endpoints.post(
     "/v1/dead/purge-matching",
-    id="purgeMatchingDead",
     summary="Delete the dead letters that match a filter, one page per request",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -191,7 +179,7 @@ async def replay_matching(call: Call) -> messages.DeadMoved:
     replies={200: _MOVED},
     problems=(NotFound,),
 )
-async def purge_matching(call: Call) -> messages.DeadMoved:
+async def purge_matching_dead(call: Call) -> messages.DeadMoved:
     return await _act_on_matching(call, PurgeDead)
 
 
@@ -237,14 +225,13 @@ def _parse_selection(
         error_type=body.error_type,
         reason=body.reason,
         visible=call.visible,
-        **parse_death_range(body.died_after, body.died_before),
+        **_death_range(body.died_after, body.died_before),
     )
     return wanted, parse_dead_cursor(body.cursor)
 
 
 @endpoints.get(
     "/v1/dead/groups",
-    id="groupDead",
     summary="Count dead letters by queue, task and error type",
     permission=permissions.READ,
     parameters=(*DEAD_FILTERS, LIMIT),

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator
-from typing import Annotated, Any, Literal, cast, get_args
+from typing import Annotated, Any, cast, get_args
 
 import msgspec
 from msgspec import Meta
@@ -32,7 +32,7 @@ from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.handler import APPLIED_INDEX
 from timeball.cluster.api.problems import RETRY_MS, as_timeball_error
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.event_log import LoggedEvent, Position, Reader, behind
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.raft import errors as consensus
@@ -162,7 +162,6 @@ def _is_number(text: str, digits: int) -> bool:
 
 @endpoints.get(
     "/v1/events",
-    id="followEvents",
     summary="Stream changes to executions and jobs as Server-Sent Events",
     permission=permissions.READ,
     kind="plain",
@@ -191,9 +190,8 @@ def _is_number(text: str, digits: int) -> bool:
             Annotated[str, Meta(pattern=rf"\A({_STATES})(,({_STATES}))*\Z")],
             "Only events that led to these execution states, separated by commas.",
         ),
-        Parameter(
+        boolean(
             "follow",
-            Literal["true", "false"],
             "`false`: close the stream after the events that have already happened.",
             default="true",
         ),
@@ -292,7 +290,7 @@ class _Subscription:
                 self._require_valid_key()
                 frames = self._next_frames()
                 if reader.at_end and (not follow or clock() - sent_s >= KEEP_ALIVE_S):
-                    frames.append(frame_position(reader.read_index))
+                    frames.append(b"id: %d\n\n" % reader.read_index)  # a reconnect resumes here
                 if frames:
                     sent_s = clock()
                     yield b"".join(frames)
@@ -352,11 +350,6 @@ def frame_event(event: LoggedEvent) -> bytes:
     """Encode one event as a frame."""
     view = event_view(event)
     return b"id: %b\ndata: %b\n\n" % (view.id.encode(), _encode(view))
-
-
-def frame_position(index: int) -> bytes:
-    """Encode a frame without an event. A client that reconnects resumes after `index`."""
-    return b"id: %d\n\n" % index
 
 
 def event_view(event: LoggedEvent) -> messages.Event:

@@ -15,7 +15,7 @@ from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import MAY_BE_GONE, no_such_execution
 from timeball.cluster.api.handler import APPLIED, HandlerResult, preferred_wait_s
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, prefer
 from timeball.cluster.api.views.executions import execution_view, rendered_size
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.history.lookups import (
@@ -55,7 +55,6 @@ endpoints: Final = Endpoints("executions")
 
 @endpoints.get(
     "/v1/executions",
-    id="listExecutions",
     summary="List executions, those of the newest jobs first",
     permission=permissions.READ,
     parameters=(
@@ -175,19 +174,12 @@ def render_page(
 
 @endpoints.get(
     "/v1/executions/{execution_id}",
-    id="getExecution",
     summary="Get an execution and its attempts",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(
-        Parameter(
-            "Prefer",
-            str,
-            "`wait=SECONDS` (at most 60): respond when the execution ends, or after that long.",
-            "header",
-        ),
+        prefer("`wait=SECONDS` (at most 60): respond when the execution ends, or after that long."),
     ),
     replies={200: Reply(messages.ExecutionView, "The execution.")},
-    problems=(NotFound,),
 )
 async def get_execution(call: Call) -> HandlerResult:
     services, request = call.services, call.request

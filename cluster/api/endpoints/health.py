@@ -20,7 +20,6 @@ _UTF8_TEXT = "text/plain; charset=utf-8"
 
 @endpoints.get(
     "/healthz",
-    id="getHealth",
     summary="Liveness probe",
     permission=permissions.PUBLIC,
     kind="plain",
@@ -33,7 +32,6 @@ async def get_health(_call: Call) -> Response:
 
 @endpoints.get(
     "/readyz",
-    id="getReadiness",
     summary="Readiness probe",
     permission=permissions.PUBLIC,
     kind="local",
@@ -56,7 +54,6 @@ async def get_readiness(call: Call) -> Response:
 
 @endpoints.get(
     INSTANCE_PATH,
-    id="getInstance",
     summary="Get the random id by which other nodes recognise this node at its address",
     permission=permissions.PUBLIC,
     kind="plain",
@@ -68,7 +65,6 @@ async def get_instance(call: Call) -> Response:
 
 @endpoints.get(
     "/metrics",
-    id="getMetrics",
     summary="Get this node's metrics",
     permission=permissions.READ_CLUSTER,
     kind="plain",
@@ -81,11 +77,10 @@ async def get_metrics(call: Call) -> Response:
 
 @endpoints.get(
     "/v1/openapi.json",
-    id="getDescription",
     summary="Get this OpenAPI document",
     permission=permissions.ANY_KEY,
     kind="plain",
     replies={200: Reply(None, "The OpenAPI 3.1 document.", media_type="application/json")},
 )
-async def get_openapi(call: Call) -> Response:
+async def get_description(call: Call) -> Response:
     return Response(200, call.services.openapi_document, "application/json")

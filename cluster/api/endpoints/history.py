@@ -74,7 +74,6 @@ class _Part(NamedTuple):
 
 @endpoints.get(
     "/v1/history/executions",
-    id="searchExecutions",
     summary="Search executions in any state, by content or by filters",
     permission=permissions.READ,
     parameters=(
@@ -219,7 +218,6 @@ def _found_view(call: Call, execution: Execution, now_ms: int) -> messages.Found
 
 @endpoints.get(
     "/v1/history/names",
-    id="completeNames",
     summary="Complete the name of a task or queue",
     permission=permissions.READ,
     parameters=(

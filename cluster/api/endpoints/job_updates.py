@@ -11,14 +11,13 @@ from timeball.client import messages
 from timeball.client.errors import (
     Conflict,
     InvalidRequest,
-    NotFound,
     PreconditionFailed,
     QueueDraining,
     Unavailable,
 )
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.errors import change_error, no_such_job, version_mismatch
 from timeball.cluster.api.handler import HandlerResult
@@ -29,7 +28,7 @@ from timeball.cluster.api.parsing.job_changes import (
     require_same_keys,
 )
 from timeball.cluster.api.parsing.job_options import parse_changed_options
-from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id, parse_retry_policy
+from timeball.cluster.api.parsing.jobs import JobParser, parse_retry_policy
 from timeball.cluster.api.parsing.preconditions import (
     IF_NONE_MATCH,
     Condition,
@@ -77,7 +76,6 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
 
 @endpoints.put(
     "/v1/jobs/by-name/{name}",
-    id="putJob",
     summary="Create or replace a named recurring job",
     permission=permissions.SUBMIT,
     idempotent=True,
@@ -87,7 +85,7 @@ _CANCEL_STATUSES = api_names(CancelStatus, messages.CancelStatusName)
         201: Reply(messages.JobChanged, "The job was created.", ("ETag", "Location")),
         200: _CHANGED,
     },
-    problems=(NotFound, Conflict, QueueDraining, PreconditionFailed, LIMIT_REACHED),
+    problems=(Conflict, QueueDraining, PreconditionFailed, LIMIT_REACHED),
 )
 async def put_job(call: Call) -> HandlerResult:
     call.services.require_capacity()
@@ -149,14 +147,13 @@ def _parse_name(request: Request) -> str:
 
 @endpoints.patch(
     "/v1/jobs/{job_id}",
-    id="updateJob",
     summary="Change some fields of a job",
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.JobUpdate,
     parameters=(IF_MATCH_HEADER,),
     replies={200: _CHANGED},
-    problems=(NotFound, Conflict, PreconditionFailed),
+    problems=(Conflict, PreconditionFailed),
 )
 async def update_job(call: Call) -> HandlerResult:
     services, request = call.services, call.request
@@ -209,18 +206,15 @@ def _parse_change(body: messages.JobUpdate, job: Job, services: Services) -> ope
     permission=permissions.SUBMIT,
     idempotent=True,
     replies={200: _CANCELLED},
-    problems=(NotFound,),
 )
 @endpoints.post(
     "/v1/jobs/{job_id}/cancel",
-    id="cancelJob",
     summary="Cancel a job",
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.JobCancel,
     body_required=False,
     replies={200: _CANCELLED},
-    problems=(NotFound,),
 )
 async def cancel_job(call: Call) -> messages.JobCancelled:
     reject_conditions(call.request)
@@ -257,7 +251,6 @@ async def _executions_of(call: Call, job_id: int) -> list[Execution]:
 
 @endpoints.post(
     "/v1/jobs/{job_id}/pause",
-    id="pauseJob",
     summary="Pause a recurring job",
     permission=permissions.SUBMIT,
     tag="timetables",
@@ -265,7 +258,7 @@ async def _executions_of(call: Call, job_id: int) -> list[Execution]:
     body=messages.PauseRequest,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def pause_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)
@@ -276,7 +269,6 @@ async def pause_job(call: Call) -> HandlerResult:
 
 @endpoints.post(
     "/v1/jobs/{job_id}/resume",
-    id="resumeJob",
     summary="Resume a paused or parked recurring job",
     permission=permissions.SUBMIT,
     tag="timetables",
@@ -284,7 +276,7 @@ async def pause_job(call: Call) -> HandlerResult:
     body=messages.ResumeRequest,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def resume_job(call: Call) -> HandlerResult:
     reject_conditions(call.request)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from timeball.client import messages
 from timeball.client.errors import DuplicateJob, InvalidRequest, KeyReused, NotFound, QueueDraining
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, parse_job_id
 from timeball.cluster.api.errors import create_error, no_such_job, request_id_reused
 from timeball.cluster.api.handler import (
     APPLIED,
@@ -23,7 +23,7 @@ from timeball.cluster.api.handler import (
     parse_request_id,
     prefers_minimal,
 )
-from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob, parse_job_id
+from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.parsing.preconditions import etag_of, named_etag_of, with_etag
 from timeball.cluster.api.spec import (
     IDEMPOTENCY_KEY_HEADER,
@@ -88,8 +88,6 @@ class _PendingBatch:
 class PendingCreate(Deferred):
     """The creation of a single job, waiting for its commit."""
 
-    __slots__ = ("_over", "_recurs", "_services", "_warnings")
-
     def __init__(
         self, services: Services, request_id: str, parsed: ParsedJob, checksum: int
     ) -> None:
@@ -113,7 +111,6 @@ class PendingCreate(Deferred):
 
 @endpoints.post(
     "/v1/jobs",
-    id="createJob",
     summary="Create a job",
     permission=permissions.SUBMIT,
     body=messages.NewJob,
@@ -144,7 +141,6 @@ def create_job(call: Call) -> Deferred:
 
 @endpoints.post(
     "/v1/jobs/batch",
-    id="createJobs",
     summary="Create up to 1,000 jobs",
     permission=permissions.SUBMIT,
     body=messages.NewJobs,
@@ -322,7 +318,6 @@ def _split(jobs: list[ParsedJob]) -> Iterator[list[operations.NewJob]]:
 
 @endpoints.get(
     "/v1/jobs",
-    id="listJobs",
     summary="List jobs, newest first",
     permission=permissions.READ,
     parameters=(
@@ -385,11 +380,9 @@ async def list_jobs(call: Call) -> messages.JobList:
 
 @endpoints.get(
     "/v1/jobs/{job_id}",
-    id="getJob",
     summary="Get a job",
     permission=permissions.READ_OR_SUBMIT,
     replies={200: Reply(messages.JobView, "The job. The ETag holds its version.", ("ETag",))},
-    problems=(NotFound,),
 )
 async def get_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()
@@ -404,13 +397,11 @@ async def get_job(call: Call) -> HandlerResult:
 
 @endpoints.get(
     "/v1/jobs/by-name/{name}",
-    id="getNamedJob",
     summary="Get a recurring job by its name",
     permission=permissions.READ_OR_SUBMIT,
     replies={
         200: Reply(messages.JobView, "The job. The ETag holds its id and version.", ("ETag",))
     },
-    problems=(NotFound,),
 )
 async def get_named_job(call: Call) -> HandlerResult:
     await call.wait_until_fresh()

@@ -13,7 +13,6 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
-from typing import Literal
 
 from timeball.client import messages
 from timeball.client.errors import Conflict, InvalidRequest, NotFound, Unavailable
@@ -21,7 +20,7 @@ from timeball.client.messages import ArchiveView, ClusterView
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.endpoints.cluster import is_live_voter, node_statuses
-from timeball.cluster.api.spec import Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
 from timeball.cluster.api.writes import record_action
 from timeball.cluster.config import Address
 from timeball.cluster.config.address import parse_address
@@ -30,7 +29,6 @@ from timeball.cluster.raft.errors import NotLeader
 from timeball.cluster.raft.members import ClusterMember
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import feature_levels
-from timeball.cluster.wire.query import Parameter
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +44,6 @@ MAX_LAG = 1_000
 
 @endpoints.get(
     "/v1/cluster/members",
-    id="listMembers",
     summary="List the members, with the progress of those that are catching up",
     permission=permissions.READ_CLUSTER,
     kind="leader",
@@ -58,7 +55,6 @@ async def list_members(call: Call) -> messages.Membership:
 
 @endpoints.post(
     "/v1/cluster/members",
-    id="addMember",
     summary="Add a node, which gets its vote once it has caught up",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.NewMember,
@@ -78,12 +74,11 @@ async def add_member(call: Call) -> messages.Membership:
 
 @endpoints.patch(
     "/v1/cluster/members/{name}",
-    id="moveMember",
     summary="Change a node's addresses",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.MemberMove,
     replies={200: Reply(messages.Membership, "The other nodes use the new addresses.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def move_member(call: Call) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
@@ -108,19 +103,17 @@ async def move_member(call: Call) -> messages.Membership | Response:
 
 @endpoints.delete(
     "/v1/cluster/members/{name}",
-    id="removeMember",
     summary="Remove a node, whether it is running, dead or the leader",
     permission=permissions.ADMIN_CLUSTER,
     parameters=(
-        Parameter(
+        boolean(
             "lose_history",
-            Literal["true", "false"],
             "`true`: remove it even if it may have history that no other node has.",
             default="false",
         ),
     ),
     replies={200: Reply(messages.Membership, "The node is no longer a member.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def remove_member(call: Call) -> messages.Membership | Response:
     services, name = call.services, call.request.parameters["name"]
@@ -139,7 +132,6 @@ async def remove_member(call: Call) -> messages.Membership | Response:
 
 @endpoints.post(
     "/v1/cluster/transfer",
-    id="transferLeadership",
     summary="Make a node the leader",
     permission=permissions.ADMIN_CLUSTER,
     body=messages.LeadershipTransfer,

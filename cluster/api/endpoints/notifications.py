@@ -19,6 +19,7 @@ from timeball.cluster.api.parsing.job_options import as_set
 from timeball.cluster.api.parsing.jobs import parse_retry_policy
 from timeball.cluster.api.problems import cluster_full
 from timeball.cluster.api.spec import LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.views.jobs import render_policy
 from timeball.cluster.api.writes import Write
 from timeball.cluster.background.notifications import Composer, latest_error
 from timeball.cluster.log_time import format_duration
@@ -71,7 +72,6 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
 
 @endpoints.put(
     "/v1/notification-rules/{name}",
-    id="putNotificationRule",
     summary="Create or replace a notification rule",
     permission=permissions.ADMIN,
     idempotent=True,
@@ -80,9 +80,9 @@ class _MailArguments(msgspec.Struct, forbid_unknown_fields=True):
         200: Reply(messages.NotificationRuleChanged, "The rule existed."),
         201: Reply(messages.NotificationRuleChanged, "The rule was created."),
     },
-    problems=(NotFound, Conflict, LIMIT_REACHED),
+    problems=(Conflict, LIMIT_REACHED),
 )
-async def put_rule(call: Call) -> HandlerResult:
+async def put_notification_rule(call: Call) -> HandlerResult:
     body: messages.NotificationRulePut = call.body()
     definition = _parse_rule(call, _parse_name(call), body)
     status = await Write(call, ChangeStatus).propose(operations.PutNotificationRule(definition))
@@ -117,14 +117,13 @@ async def list_rules(call: Call) -> messages.NotificationRuleList:
 
 @endpoints.delete(
     "/v1/notification-rules/{name}",
-    id="deleteNotificationRule",
     summary="Delete a notification rule, and cancel its undelivered notifications",
     permission=permissions.ADMIN,
     idempotent=True,
     replies={200: Reply(messages.NotificationRuleChanged, "The rule is deleted.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
-async def delete_rule(call: Call) -> messages.NotificationRuleChanged:
+async def delete_notification_rule(call: Call) -> messages.NotificationRuleChanged:
     name = _parse_name(call)
     operation = operations.DeleteNotificationRule(name, call.patterns or ())
     if await Write(call, ChangeStatus).propose(operation) is ChangeStatus.UNKNOWN:
@@ -139,7 +138,7 @@ async def delete_rule(call: Call) -> messages.NotificationRuleChanged:
     permission=permissions.ADMIN,
     idempotent=True,
     replies={201: Reply(messages.NotificationTestSent, "The job was created.")},
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def send_test(call: Call) -> HandlerResult:
     name, write = _parse_name(call), Write(call, Changed)
@@ -269,7 +268,7 @@ def rule_view(services: Services, rule: NotificationRule) -> messages.Notificati
             args=msgspec.msgpack.decode(job.payload),
             queue=job.queue,
             priority=job.priority,
-            retry=messages.Retry(**asdict(job.retry or DEFAULT_POLICY)),
+            retry=render_policy(job.retry or DEFAULT_POLICY),
             timeout_ms=job.timeout_ms or None,
             requires=(options or NO_OPTIONS).requires,
         ),

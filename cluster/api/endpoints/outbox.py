@@ -15,7 +15,7 @@ from timeball.cluster.api.handler import HandlerResult
 from timeball.cluster.api.parsing.job_changes import CHANGE_STATUSES, require_name_prefix
 from timeball.cluster.api.parsing.jobs import JobParser, ParsedJob
 from timeball.cluster.api.problems import cluster_full
-from timeball.cluster.api.spec import CONFLICT, Endpoints, Reply
+from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.workflows.scheduled import parse_put, parse_steps
 from timeball.cluster.history.lookups import may_see_workflow
 from timeball.cluster.runtime.promise import Promise
@@ -46,17 +46,15 @@ _SCHEDULE_REFUSALS = {
 }
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/outbox/send",
-    id="sendOutboxRows",
     summary="Create the job or workflow of each outbox row, unless the row has one",
     permission=permissions.SUBMIT,
     body=messages.OutboxRows,
     replies={200: Reply(messages.RowsSent, "One result per row, in order.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def send_rows(call: Call) -> HandlerResult:
+async def send_outbox_rows(call: Call) -> HandlerResult:
     services = call.services
     outcomes: list[object] = []
     jobs: dict[int, ParsedJob] = {}
@@ -66,7 +64,7 @@ async def send_rows(call: Call) -> HandlerResult:
     try:
         await services.time_slice.begin()
         body: messages.OutboxRows = call.body()
-        _require_level(services)
+        services.require_level(feature_levels.OUTBOX, "the outbox")
         _require_scope(call, body.rows)
         for place, row in enumerate(body.rows):
             outcome: object
@@ -219,22 +217,16 @@ def _holds_most_rows(services: Services) -> bool:
     return len(state.row_receipts.held) >= state.settings.idempotency_keys_held
 
 
-@endpoints.declare(
-    "POST",
+@endpoints.post(
     "/v1/outbox/release",
-    id="releaseOutboxRows",
     summary="Let the cluster forget outbox rows that are marked as sent",
     permission=permissions.SUBMIT,
     body=messages.RowKeys,
     replies={200: Reply(messages.RowsReleased, "The keys are released.")},
-    problems=(CONFLICT,),
+    problems=(Conflict,),
 )
-async def release_rows(call: Call) -> HandlerResult:
+async def release_outbox_rows(call: Call) -> HandlerResult:
     body: messages.RowKeys = call.body()
-    _require_level(call.services)
+    call.services.require_level(feature_levels.OUTBOX, "the outbox")
     await call.services.propose(operations.ReleaseRows(body.keys))
     return HandlerResult(messages.RowsReleased(call.services.state.applied_index))
-
-
-def _require_level(services: Services) -> None:
-    services.require_level(feature_levels.OUTBOX, "the outbox")

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import InvalidRequest, NotFound, PreconditionFailed
+from timeball.client.errors import InvalidRequest, PreconditionFailed
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.errors import BEYOND_LIMITS
@@ -45,14 +45,13 @@ _CONFIGURES: dict[str, Any] = {
             messages.QueueDetails, "The updated queue. The ETag versions its settings.", ("ETag",)
         )
     },
-    "problems": (NotFound, PreconditionFailed, LIMIT_REACHED),
+    "problems": (PreconditionFailed, LIMIT_REACHED),
 }
 """What all endpoints that change settings declare."""
 
 
 @endpoints.get(
     "/v1/queues",
-    id="listQueues",
     summary="List queues by name",
     permission=permissions.READ,
     prefers_leader=True,
@@ -76,14 +75,12 @@ async def list_queues(call: Call) -> messages.QueueList:
 
 @endpoints.get(
     "/v1/queues/{queue}",
-    id="getQueue",
     summary="Get a queue's settings and counts",
     permission=permissions.READ,
     prefers_leader=True,
     replies={
         200: Reply(messages.QueueDetails, "The queue. The ETag versions its settings.", ("ETag",))
     },
-    problems=(NotFound,),
 )
 async def get_queue(call: Call) -> HandlerResult:
     """A name that no job has used yet is an empty queue."""
@@ -97,7 +94,6 @@ async def get_queue(call: Call) -> HandlerResult:
 
 @endpoints.put(
     "/v1/queues/{queue}",
-    id="putQueue",
     summary="Replace a queue's settings; omitted ones get their defaults",
     permission=permissions.ADMIN,
     body=messages.QueueSettings,
@@ -122,7 +118,6 @@ async def put_queue(call: Call) -> HandlerResult:
 
 @endpoints.patch(
     "/v1/queues/{queue}",
-    id="updateQueue",
     summary="Change some of a queue's settings",
     permission=permissions.ADMIN,
     body=messages.QueueUpdate,

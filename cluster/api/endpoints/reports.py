@@ -19,26 +19,28 @@ from timeball.client.errors import (
     Conflict,
     InvalidRequest,
     LeaseLost,
-    NotFound,
     OutcomeUnknown,
     TimeballError,
 )
-from timeball.cluster.api.annotations import annotate, other_warnings
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_value
 from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
 from timeball.cluster.api.spec import PREFER_MINIMAL, Endpoints, Reply
+from timeball.cluster.api.views.durable import warnings_of
 from timeball.cluster.api.workflows.follow_ups import Refused, complete_with_follow_ups
 from timeball.cluster.api.workflows.repeated_names import repeated_name_errors
 from timeball.cluster.http.messages import Request
 from timeball.cluster.runtime.promise import Promise
 from timeball.cluster.services.node import PARTLY_APPLIED, Propose, all_results
+from timeball.cluster.services.scope import NO_JOB
 from timeball.cluster.state.model.backoff import backoff_ms
 from timeball.cluster.state.model.records import retry_of
 from timeball.cluster.state.schema import feature_levels, operations
+from timeball.cluster.state.schema.durable import MAX_WARNING_CHARS, WARNINGS_KEPT, Annotation
 from timeball.cluster.state.schema.notifications import NOTIFICATION_TAG
+from timeball.cluster.state.schema.operations import Annotate
 from timeball.cluster.state.schema.results import ItemResult
 from timeball.cluster.wire.ids import decode_execution_id
 
@@ -124,7 +126,7 @@ def _declare_report(
         permission=permissions.WORK,
         body=single,
         replies={200: Reply(messages.Report, "The report was accepted.")},
-        problems=(NotFound, Conflict, LeaseLost),
+        problems=(Conflict, LeaseLost),
     )(handle_single)
 
 
@@ -136,10 +138,6 @@ async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None
             with contextlib.suppress(TimeballError):
                 pack_value(value, "", "", max_bytes)
             await time_slice.begin()
-
-
-def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
-    return _report(call, ids, items, _hold, operations.Start)
 
 
 def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
@@ -224,6 +222,10 @@ def _fail(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     return _report(call, ids, items, build, operations.Fail)
 
 
+def _start(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
+    return _report(call, ids, items, _hold, operations.Start)
+
+
 def _release(call: Call, ids: Ids, items: Items, _prefix: str) -> PendingVerdicts:
     return _report(call, ids, items, _hold, operations.Release)
 
@@ -238,13 +240,12 @@ _declare_report(
 
 @endpoints.post(
     "/v1/executions/heartbeat",
-    id="heartbeatExecutions",
     summary="Extend leases (batch)",
     permission=permissions.WORK,
     body=messages.Heartbeats,
     replies={200: Reply(messages.HeartbeatAnswers, "One verdict per item, in order.")},
 )
-async def heartbeat_batch(call: Call) -> HandlerResult:
+async def heartbeat_executions(call: Call) -> HandlerResult:
     items = call.body().items
     if call.is_large:
         await _pack_in_slices(call, [item.progress for item in items], messages.MAX_PROGRESS_BYTES)
@@ -254,14 +255,13 @@ async def heartbeat_batch(call: Call) -> HandlerResult:
 
 @endpoints.post(
     "/v1/executions/{execution_id}/heartbeat",
-    id="heartbeatExecution",
     summary="Extend a lease",
     permission=permissions.WORK,
     body=messages.SingleBeat,
     replies={200: Reply(messages.Heartbeat, "The lease was extended.")},
-    problems=(NotFound, Conflict, LeaseLost),
+    problems=(Conflict, LeaseLost),
 )
-async def heartbeat(call: Call) -> HandlerResult:
+async def heartbeat_execution(call: Call) -> HandlerResult:
     (result,) = _heartbeat(call, [call.request.parameters["execution_id"]], [call.body()], "")
     return _single_result(result)
 
@@ -294,6 +294,56 @@ def _pack_progress(item: Any, prefix: str, place: int) -> bytes | None:
         return None
     at = prefix.format(place)
     return pack_value(item.progress, "progress", at, messages.MAX_PROGRESS_BYTES)
+
+
+# --- progress and warnings -----------------------------------------------------------------------
+
+_ANNOTATE_BYTES: Final = 128 * 1024
+"""An operation ends with the item that makes it this large."""
+_ANNOTATION_BYTES: Final = 64
+
+
+def annotate(call: Call, reports: list[tuple[str, Any]]) -> None:
+    """Propose what these reports add, each given with its execution id.
+
+    They are proposed just before the outcomes that they belong to, so a report without them costs
+    nothing more. A report counts even if they cannot be stored.
+    """
+    if call.services.state.level < feature_levels.ANNOTATIONS:
+        return
+    items: list[Annotation] = []
+    size = 0
+    for execution_id, report in reports:
+        if (item := _annotation(call, execution_id, report)) is not None:
+            items.append(item)
+            size += _ANNOTATION_BYTES + len(item.progress) + 4 * sum(map(len, item.warnings))
+        if size >= _ANNOTATE_BYTES:
+            call.services.propose(Annotate(items))
+            items, size = [], 0
+    if items:
+        call.services.propose(Annotate(items))
+
+
+def _annotation(call: Call, execution_id: str, report: Any) -> Annotation | None:
+    progress, warnings = b"", list(report.warnings or ())
+    if report.progress is not None:
+        try:
+            progress = pack_value(report.progress, "progress", "", messages.MAX_PROGRESS_BYTES)
+        except TimeballError as error:
+            warnings.append(f"the last progress was not stored: {error.detail}")
+    job, nominal_ms = call.identity(execution_id)
+    if job == NO_JOB or not (progress or warnings):
+        return None
+    texts = tuple(text[:MAX_WARNING_CHARS] for text in warnings[-WARNINGS_KEPT:])
+    return Annotation(job, nominal_ms, report.token, progress, texts)
+
+
+def other_warnings(call: Call, execution_id: str, sent: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the warnings of a reported execution, apart from those that its worker has sent."""
+    execution = call.services.state.execution(*call.identity(execution_id))
+    if execution is None:
+        return ()
+    return tuple(text for text in warnings_of(execution) if text not in sent)
 
 
 # --- proposing ---------------------------------------------------------------------------------

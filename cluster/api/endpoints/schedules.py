@@ -8,12 +8,11 @@ from typing import get_args
 import msgspec
 
 from timeball.client import messages
-from timeball.client.errors import Conflict, InvalidRequest, NotFound
+from timeball.client.errors import Conflict, InvalidRequest
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, parse_job_id
 from timeball.cluster.api.errors import no_such_job, not_recurring
-from timeball.cluster.api.parsing.jobs import parse_job_id
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_schedule
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.jobs import job_size, job_state, job_view, timetable_view
@@ -62,7 +61,6 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
 
 @endpoints.get(
     "/v1/jobs/{job_id}/explain",
-    id="explainJob",
     summary="Explain a recurring job's past and upcoming runs",
     permission=permissions.READ_OR_SUBMIT,
     prefers_leader=True,
@@ -74,7 +72,7 @@ _OUTCOMES = number_parameter("outcomes", _COUNTS, "Number of outcomes in each `r
     replies={
         200: Reply(messages.JobExplained, "Past outcomes, newest first, and the upcoming runs.")
     },
-    problems=(NotFound, Conflict),
+    problems=(Conflict,),
 )
 async def explain_job(call: Call) -> messages.JobExplained:
     services, request = call.services, call.request
@@ -124,7 +122,6 @@ async def explain_job(call: Call) -> messages.JobExplained:
 
 @endpoints.post(
     "/v1/schedules/preview",
-    id="previewSchedule",
     summary="Preview a schedule without creating a job",
     permission=permissions.READ_OR_SUBMIT,
     kind="local",
@@ -173,7 +170,6 @@ def _preview_one_shot(plan: SchedulePlan, now_ms: int) -> messages.SchedulePrevi
 
 @endpoints.get(
     "/v1/schedules",
-    id="listSchedules",
     summary="List the recurring jobs that have not ended, by name",
     permission=permissions.READ,
     prefers_leader=True,

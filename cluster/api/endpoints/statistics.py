@@ -42,7 +42,6 @@ _SERIES = number_parameter("limit", range(1, 101), "Maximum number of series.", 
 
 @endpoints.get(
     "/v1/history/statistics",
-    id="getStatistics",
     summary="Get counts by outcome, fire lag, duration and backlog over time",
     permission=permissions.READ,
     parameters=(

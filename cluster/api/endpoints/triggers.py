@@ -14,7 +14,6 @@ from timeball.client.errors import (
     Conflict,
     InvalidRequest,
     KeyReused,
-    NotFound,
     Overloaded,
     QueueDraining,
     Unavailable,
@@ -22,7 +21,7 @@ from timeball.client.errors import (
 from timeball.client.messages.schedule_list import OWNER_TAG
 from timeball.client.messages.warnings import warnings_for
 from timeball.cluster.api.auth import permissions
-from timeball.cluster.api.call import Call
+from timeball.cluster.api.call import Call, parse_job_id
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
 from timeball.cluster.api.endpoints.jobs import PendingCreate
 from timeball.cluster.api.errors import (
@@ -35,12 +34,12 @@ from timeball.cluster.api.errors import (
 )
 from timeball.cluster.api.handler import HandlerResult, parse_request_id
 from timeball.cluster.api.parsing.edited_payloads import keeping_unchanged, with_arguments
-from timeball.cluster.api.parsing.jobs import JobParser, parse_job_id
+from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
-from timeball.cluster.api.views.jobs import render_policy
+from timeball.cluster.api.views.jobs import render_policy, render_settings
 from timeball.cluster.api.writes import Write
 from timeball.cluster.history.lookups import find_execution, find_job, not_found, required
 from timeball.cluster.http.messages import Request
@@ -78,7 +77,6 @@ _OWN_TAGS = (OWNER_TAG, "django:")
 
 @endpoints.post(
     "/v1/jobs/{job_id}/trigger",
-    id="triggerJob",
     summary="Run a recurring job now",
     permission=permissions.SUBMIT,
     body=messages.TriggerRequest,
@@ -91,7 +89,7 @@ _OWN_TAGS = (OWNER_TAG, "django:")
             "The request id was used before, or the job's overlap policy skipped the run.",
         ),
     },
-    problems=(NotFound, Conflict, KeyReused, LIMIT_REACHED),
+    problems=(Conflict, KeyReused, LIMIT_REACHED),
 )
 async def trigger_job(call: Call) -> HandlerResult:
     services, request = call.services, call.request
@@ -134,7 +132,6 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
 
 @endpoints.post(
     "/v1/jobs/{job_id}/backfill",
-    id="backfillJob",
     summary="Run a recurring job's occurrences in a past time range",
     permission=permissions.SUBMIT,
     idempotent=True,
@@ -144,7 +141,7 @@ def _trigger_error(status: TriggerStatus, request: Request, job: Job | None) -> 
             messages.JobBackfilled, "The executions created, and those that already existed."
         )
     },
-    problems=(NotFound, Conflict, LIMIT_REACHED),
+    problems=(Conflict, LIMIT_REACHED),
 )
 async def backfill_job(call: Call) -> messages.JobBackfilled:
     services, request = call.services, call.request
@@ -227,7 +224,6 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
 
 @endpoints.post(
     "/v1/jobs/{job_id}/rerun",
-    id="rerunJob",
     summary="Submit a copy of a finished or recurring job, optionally with other arguments",
     permission=permissions.SUBMIT,
     tag="jobs",
@@ -238,7 +234,7 @@ def _execution_ids(job_id: int, nominals: Sequence[int]) -> list[str]:
         201: Reply(messages.JobCreated, "The copy, which is due immediately.", ("Location",)),
         200: Reply(messages.JobCreated, "The copy that this request id created.", ("Location",)),
     },
-    problems=(NotFound, Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
+    problems=(Conflict, QueueDraining, KeyReused, LIMIT_REACHED),
 )
 async def rerun_job(call: Call) -> HandlerResult:
     services = call.services
@@ -247,22 +243,10 @@ async def rerun_job(call: Call) -> HandlerResult:
     request_id = call.scoped(parse_request_id(call.request))
     job = await _find_original(call)
     payload = _payload(job, body)
-    options = job.options
-    copy = messages.NewJob(
-        queue=job.queue,
-        payload=payload,
-        priority=job.priority,
-        partition_key=job.partition_key,
-        retry=render_policy(job.retry),
-        timeout_ms=job.timeout_ms or None,
-        concurrency_key=options.concurrency_key,
-        requires=options.requires,
-        tags=tuple(tag for tag in options.tags if not tag.startswith(_OWN_TAGS)),
-        expires_after_ms=options.expires_after_ms or None,
-        cleanup_timeout_ms=options.cleanup_timeout_ms or None,
-        hold_key=options.hold_key,
-        task="" if called_task(payload) else options.task,
-    )
+    settings = render_settings(job, job.options)
+    settings["tags"] = tuple(tag for tag in job.options.tags if not tag.startswith(_OWN_TAGS))
+    settings["task"] = "" if called_task(payload) else job.options.task
+    copy = messages.NewJob(payload=payload, retry=render_policy(job.retry), **settings)
     parser = JobParser(services, request_id, checksummed=True)
     pending = PendingCreate(services, request_id, parser.build(copy, ""), parser.checksum)
     await all_results([pending.promise])

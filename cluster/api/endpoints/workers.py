@@ -64,7 +64,6 @@ _WAIT = number_parameter("wait_ms", range(60_001), "How long to wait.", 0)
 
 @endpoints.get(
     "/v1/workers",
-    id="listWorkers",
     summary="List workers by name",
     permission=permissions.READ,
     kind="leader",
@@ -107,7 +106,6 @@ async def list_workers(call: Call) -> messages.WorkerList:
 
 @endpoints.get(
     "/v1/workers/{worker}/executions",
-    id="listWorkerExecutions",
     summary="List the executions that a worker holds, in the order of their claims",
     permission=permissions.READ,
     parameters=(LIMIT, CURSOR),
@@ -129,7 +127,6 @@ async def list_worker_executions(call: Call) -> messages.ExecutionList:
 
 @endpoints.get(
     "/v1/workers/{worker}/cancellations",
-    id="awaitCancellations",
     summary="Wait until one of a worker's leases is cancelled",
     permission=permissions.WORK,
     kind="local",
@@ -154,7 +151,6 @@ async def await_cancellations(call: Call) -> messages.Cancellations:
 
 @endpoints.put(
     "/v1/workers/{worker}",
-    id="describeWorker",
     summary="Describe a worker for the list of workers",
     permission=permissions.WORK,
     kind="leader",
@@ -189,7 +185,6 @@ async def describe_worker(call: Call) -> messages.WorkerRegistered:
 
 @endpoints.delete(
     "/v1/workers/{worker}",
-    id="removeWorker",
     summary="Remove a worker that has stopped from the list of workers",
     permission=permissions.WORK,
     kind="leader",
@@ -210,7 +205,6 @@ def _entries(call: Call, name: str) -> list[Presence]:
 
 @endpoints.get(
     "/v1/workers/{worker}",
-    id="getWorker",
     summary="Get a worker's pending instruction",
     permission=permissions.READ_CLUSTER,
     replies={200: Reply(messages.WorkerDetails, "The instruction, if any. Any name is accepted.")},
@@ -330,7 +324,6 @@ def worker_view(
         seen_ms = now_ms - (clock_ms - max(one.seen_ms for one in entries))
     else:
         seen_ms = min(held[-1][1].claimed_ms, now_ms)
-    instruction, _ = state.instructions.get(name, _NO_INSTRUCTION)
     queues = {one.queue for one in entries} | {execution.job.queue for execution, _ in held}
     return messages.WorkerView(
         name=name,
@@ -342,7 +335,7 @@ def worker_view(
         running=len(held),
         executions=[_running_view(*one) for one in held[:EXECUTIONS_SHOWN]],
         last_seen_at=render_timestamp(seen_ms),
-        instruction=cast("messages.Instruction | None", instruction or None),
+        instruction=instruction_of(state.instructions, name),
         stuck=sum(attempt.error is not None for _, attempt in held),
     )
 

@@ -19,7 +19,13 @@ from timeball.cluster.api.handler import (
     parse_idempotency_key,
     preferred_wait_s,
 )
-from timeball.cluster.api.spec import IDEMPOTENCY_KEY_HEADER, LIMIT_REACHED, Endpoints, Reply
+from timeball.cluster.api.spec import (
+    IDEMPOTENCY_KEY_HEADER,
+    LIMIT_REACHED,
+    Endpoints,
+    Reply,
+    prefer,
+)
 from timeball.cluster.api.views import workflows as views
 from timeball.cluster.api.views.parents import parents_page, render_parents
 from timeball.cluster.api.workflows.graphs import parse_graph, upload_draft
@@ -72,7 +78,6 @@ _PARENTS = number_parameter(
 
 @endpoints.post(
     "/v1/workflows",
-    id="createWorkflow",
     summary="Create a workflow: all its steps, or none",
     permission=permissions.SUBMIT,
     idempotent=True,
@@ -131,7 +136,6 @@ async def parse_workflow(
 
 @endpoints.get(
     "/v1/workflows",
-    id="listWorkflows",
     summary="List workflows, newest first",
     permission=permissions.READ,
     parameters=(
@@ -170,7 +174,6 @@ async def list_workflows(call: Call) -> messages.WorkflowList:
 
 @endpoints.get(
     "/v1/workflows/{workflow_id}",
-    id="getWorkflow",
     summary="Get a workflow and its steps",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(
@@ -178,15 +181,9 @@ async def list_workflows(call: Call) -> messages.WorkflowList:
         Parameter("step", str, "Only the step with this name."),
         _STEPS,
         CURSOR,
-        Parameter(
-            "Prefer",
-            str,
-            "`wait=SECONDS` (at most 60): respond when the workflow ends, or after that long.",
-            "header",
-        ),
+        prefer("`wait=SECONDS` (at most 60): respond when the workflow ends, or after that long."),
     ),
     replies={200: Reply(messages.WorkflowView, "The workflow, with one page of steps.")},
-    problems=(NotFound,),
 )
 async def get_workflow(call: Call) -> HandlerResult:
     services, request, query = call.services, call.request, call.query
@@ -234,12 +231,10 @@ def _named_step(call: Call, workflow: Workflow, wanted: int | None) -> list[view
 
 @endpoints.get(
     "/v1/workflows/{workflow_id}/graph",
-    id="getWorkflowGraph",
     summary="Get a workflow's shape and the states of all its steps, compactly",
     permission=permissions.READ_OR_SUBMIT,
     parameters=(_START,),
     replies={200: Reply(messages.WorkflowGraph, "All states, and the shape of some steps.")},
-    problems=(NotFound,),
 )
 async def get_workflow_graph(call: Call) -> messages.WorkflowGraph:
     start = call.query.number(_START)
@@ -256,14 +251,12 @@ async def get_workflow_graph(call: Call) -> messages.WorkflowGraph:
 
 @endpoints.post(
     "/v1/workflows/{workflow_id}/cancel",
-    id="cancelWorkflow",
     summary="Cancel a workflow",
     permission=permissions.SUBMIT,
     idempotent=True,
     body=messages.WorkflowCancel,
     body_required=False,
     replies={200: _CHANGED},
-    problems=(NotFound,),
 )
 async def cancel_workflow(call: Call) -> messages.WorkflowChanged:
     body: messages.WorkflowCancel = call.body()
@@ -280,12 +273,11 @@ async def cancel_workflow(call: Call) -> messages.WorkflowChanged:
 
 @endpoints.post(
     "/v1/workflows/{workflow_id}/retry",
-    id="retryWorkflow",
     summary="Run a failed or cancelled workflow again, from its failed steps",
     permission=permissions.SUBMIT,
     idempotent=True,
     replies={200: _CHANGED},
-    problems=(NotFound, Conflict, LIMIT_REACHED),
+    problems=(Conflict, LIMIT_REACHED),
 )
 async def retry_workflow(call: Call) -> messages.WorkflowChanged:
     write = Write(call, WorkflowResult)
@@ -347,7 +339,6 @@ def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChang
 
 @endpoints.get(
     "/v1/executions/{execution_id}/parents",
-    id="listParents",
     summary="Get the results of the parents of a workflow step",
     permission=permissions.WORK_OR_READ,
     parameters=(
@@ -355,7 +346,6 @@ def _render_change(call: Call, result: WorkflowResult) -> messages.WorkflowChang
         CURSOR,
     ),
     replies={200: Reply(messages.ParentResults, "One page of parents.")},
-    problems=(NotFound,),
 )
 async def list_parents(call: Call) -> messages.ParentResults:
     """They are the step's input, so its own queue is enough, as for its payload."""

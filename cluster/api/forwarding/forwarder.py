@@ -8,6 +8,8 @@ applies every write that it has received completely.
 A partitioned or suspended leader neither responds nor closes its connections. So a request is
 abandoned as soon as its target stops being the leader. The client then retries at the new leader,
 long before its own timeout.
+
+Each request is sent in a Task, which aiohttp needs. Handlers do not run in one.
 """
 
 from __future__ import annotations
@@ -17,9 +19,8 @@ import io
 import logging
 import ssl
 import uuid
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext
-from typing import Any
 
 import aiohttp
 from yarl import URL
@@ -95,7 +96,7 @@ class Forwarder:
         `tls_context` returns the current context that verifies an https:// leader. The connections
         take at most `memory_bytes`.
         """
-        self._leader_url = leader_url
+        self.leader_url = leader_url
         self._me = me
         self._tls_context = tls_context
         each = CONNECTION_BYTES if tls_context is None else TLS_CONNECTION_BYTES
@@ -112,10 +113,6 @@ class Forwarder:
         self._in_flight: dict[asyncio.Timeout, str] = {}
         """The timeout of each request in flight, and the node that it was sent to."""
         self._leader_timer: asyncio.TimerHandle | None = None
-
-    def leader_url(self) -> str | None:
-        """Return the leader's base URL, or None if no leader is known."""
-        return self._leader_url()
 
     async def start(self) -> None:
         """Open the connection pool. Must be called in the running loop."""
@@ -146,12 +143,12 @@ class Forwarder:
         Raises Unavailable if no other node is known to lead or the leader is unreachable. Raises
         OutcomeUnknown if a write was sent and then the connection or the leader was lost.
         """
-        url = self._leader_url()
+        url = self.leader_url()
         if url is None or url == self._me:
             raise Unavailable("no leader is known", retry_after_ms=ELECTION_MS)
         if request.path == "/v1/claims":
             return await self._claim(url, request)
-        sending = self._start(self._send(url, request, write=write))
+        sending = asyncio.create_task(self._send(url, request, write=write))
         if not write:
             return await sending
         try:
@@ -162,7 +159,7 @@ class Forwarder:
 
     async def ask(self, url: str, request: Request) -> Response:
         """Send a GET to any node, leader or not. Raises Unavailable unless it responds soon."""
-        return await self._start(self._ask(url, request))
+        return await asyncio.create_task(self._ask(url, request))
 
     async def _ask(self, url: str, request: Request) -> Response:
         assert self._session is not None, "start() comes first"
@@ -179,10 +176,6 @@ class Forwarder:
         except (aiohttp.ClientError, TimeoutError) as error:
             cause = "the TLS handshake failed" if isinstance(error, aiohttp.ClientSSLError) else ""
             raise Unavailable(f"{url}: {cause or 'no response'}") from error
-
-    def _start(self, sending: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
-        """Send in a Task, which aiohttp needs. Handlers do not run in one."""
-        return asyncio.get_running_loop().create_task(sending)
 
     async def _send(self, url: str, request: Request, *, write: bool) -> Response:
         assert self._session is not None, "start() comes first"
@@ -212,7 +205,7 @@ class Forwarder:
             raise Unavailable("the leader cannot be reached", retry_after_ms=ELECTION_MS) from error
         except (aiohttp.ClientError, TimeoutError) as error:
             # If the next leader is already known, the client can retry at once.
-            pause_ms = ELECTION_MS if self._leader_url() in (None, url) else 0
+            pause_ms = ELECTION_MS if self.leader_url() in (None, url) else 0
             if write:
                 raise OutcomeUnknown(
                     "the connection to the leader was lost after the request was sent",
@@ -252,7 +245,7 @@ class Forwarder:
 
     def _check_leader(self) -> None:
         loop = asyncio.get_running_loop()
-        leader = self._leader_url()
+        leader = self.leader_url()
         if leader is None and self._closing:
             self._leader_timer = None  # a stopping node names no leader; let requests finish
             return
@@ -278,10 +271,11 @@ class Forwarder:
                 leader=url,
             )
         self._claimed_at = url
-        claim = self._named_claim(request)
+        # By its request id, the claim's leases can be found again.
+        claim = request.with_headers({REQUEST_ID: uuid.uuid4().hex, **request.headers})
         if self._withdrawals and (request_id := self._request_id(claim)):
             self._withdrawals.forget(request_id, claim.headers.get(AUTHORIZATION, ""))
-        sending = self._start(self._send(url, claim, write=True))
+        sending = asyncio.create_task(self._send(url, claim, write=True))
         self._claims.add(sending)
         sending.add_done_callback(self._claims.discard)
         try:
@@ -301,11 +295,6 @@ class Forwarder:
             response.undelivered = lambda: self._withdraw(claim)
         return response
 
-    def _named_claim(self, request: Request) -> Request:
-        """Return the claim with a request id, by which its leases can be found again."""
-        headers = {REQUEST_ID: uuid.uuid4().hex, **request.headers}
-        return request.with_headers(headers)
-
     def _withdraw(self, claim: Request) -> None:
         if request_id := self._request_id(claim):
             self._withdrawals.add(request_id, claim.headers.get(AUTHORIZATION, ""))
@@ -320,7 +309,7 @@ class Forwarder:
             return ""
 
     async def _send_withdrawals(self, request: Request) -> Response:
-        url = self._leader_url()
+        url = self.leader_url()
         if url is None and self._closing:  # a stopping node names no leader
             url = self._claimed_at
         if url is None:

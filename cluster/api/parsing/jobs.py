@@ -1,4 +1,4 @@
-"""Converts job definitions in requests to log operations, and resolves job ids in paths."""
+"""Converts job definitions in requests to log operations."""
 
 # Compiled with mypyc.
 
@@ -15,9 +15,11 @@ from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
 from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
 from timeball.cluster.api.encoding.payloads import decode_value, pack_value
-from timeball.cluster.api.errors import no_such_job
-from timeball.cluster.api.parsing.debounce import parse_debounce
-from timeball.cluster.api.parsing.job_options import parse_options, weight_of_options
+from timeball.cluster.api.parsing.job_options import (
+    parse_debounce,
+    parse_options,
+    weight_of_options,
+)
 from timeball.cluster.api.parsing.schedules import SchedulePlan, parse_one_shot, parse_schedule
 from timeball.cluster.api.parsing.tasks import (
     TaskNamer,
@@ -28,11 +30,9 @@ from timeball.cluster.api.parsing.tasks import (
     without_headers,
     without_mark,
 )
-from timeball.cluster.http.messages import Request
 from timeball.cluster.services.node import Services
 from timeball.cluster.state.schema import definitions, feature_levels, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_KEY_RULE, DEFAULT_POLICY, NO_OPTIONS
-from timeball.cluster.wire.ids import decode_job_id
 
 # Module constants: an attribute of another module would be looked up on each use.
 _NewJob: Final = operations.NewJob
@@ -74,8 +74,6 @@ class ParsedJob:
     Such a job is still proposed, because the request may be a retry of one that created it in time.
     """
 
-    __slots__ = ("job", "over", "recurs", "slow", "warnings", "weight")
-
     def __init__(
         self,
         job: operations.NewJob,
@@ -97,8 +95,6 @@ class ParsedJob:
 @mypyc_attr(acyclic=True)
 class _Settings:
     """A job's retry policy and options in log form. The next jobs of a batch often share them."""
-
-    __slots__ = ("_given", "_reusable", "_source", "_stored", "options", "policy", "weight")
 
     def __init__(
         self,
@@ -349,11 +345,3 @@ def _weight_of_settings(
 ) -> int:
     errors = 0 if retry is None else sum(4 * len(name) for name in retry.non_retryable_errors)
     return errors + weight_of_options(options)
-
-
-def parse_job_id(request: Request) -> int:
-    """Return the job id in the path. Raises NotFound if it is malformed."""
-    try:
-        return decode_job_id(request.parameters["job_id"])
-    except ValueError as error:
-        raise no_such_job(request) from error

@@ -38,8 +38,6 @@ class SchedulePlan:
     `over` is the error.
     """
 
-    __slots__ = ("delay_ms", "first_ms", "meaning", "over", "timetable")
-
     def __init__(
         self,
         meaning: tuple[Any, ...],

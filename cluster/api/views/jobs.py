@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -25,7 +25,14 @@ from timeball.cluster.state.model.records import (
     Recurrence,
     origin_of,
 )
-from timeball.cluster.state.schema.definitions import At, Dates, Debounce, RetryPolicy
+from timeball.cluster.state.schema.definitions import (
+    At,
+    Dates,
+    Debounce,
+    NewJob,
+    Options,
+    RetryPolicy,
+)
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
 from timeball.cluster.wire.ids import execution_state
 from timeball.cluster.wire.timestamps import render_timestamp
@@ -75,15 +82,12 @@ def job_view(
         name = execution_state(execution)
         counts[name] = counts.get(name, 0) + 1
     return messages.JobView(
+        **render_settings(job, options),
         job_id=str(job.id),
-        queue=job.queue,
         state=job_state(job),
         payload=render_value(_listed_payload(job.payload) if listed else job.payload, form),
         schedule=_schedule(job, executions),
-        priority=job.priority,
-        partition_key=job.partition_key,
         retry=render_policy(job.retry),
-        timeout_ms=job.timeout_ms or None,
         idempotency_key=job.idempotency_key or None,
         created_at=render_timestamp(job.created_ms),
         next_fires=_next_fires(job, executions, now_ms, fires),
@@ -91,14 +95,7 @@ def job_view(
         version=job.version,
         timetable=None if job.recurrence is None else timetable_view(job.recurrence, executions),
         idempotency=None if key is None else _key_view(key),
-        concurrency_key=options.concurrency_key,
-        requires=options.requires,
-        tags=options.tags,
-        task=options.task,
         expires_at=render_expiry(options.expires_ms),
-        expires_after_ms=options.expires_after_ms or None,
-        cleanup_timeout_ms=options.cleanup_timeout_ms or None,
-        hold_key=options.hold_key,
         step_count=0 if options.workflow is None else options.workflow.step_count,
         debounce=None if options.debounce is None else _debounce_view(options.debounce),
         summary=summarize(job.payload) if listed else "",
@@ -162,6 +159,23 @@ def _runs(recurrence: Recurrence, executions: Sequence[Execution]) -> int:
         elif not execution.attempts and execution.state is not ExecutionState.SKIPPED:
             runs -= 1
     return runs
+
+
+def render_settings(job: Job | NewJob, options: Options) -> dict[str, Any]:
+    """Return the settings that views, copies and steps share, as the API names them."""
+    return {
+        "queue": job.queue,
+        "priority": job.priority,
+        "partition_key": job.partition_key,
+        "timeout_ms": job.timeout_ms or None,
+        "concurrency_key": options.concurrency_key,
+        "requires": options.requires,
+        "tags": options.tags,
+        "task": options.task,
+        "expires_after_ms": options.expires_after_ms or None,
+        "cleanup_timeout_ms": options.cleanup_timeout_ms or None,
+        "hold_key": options.hold_key,
+    }
 
 
 def render_policy(policy: RetryPolicy) -> messages.Retry:

@@ -60,34 +60,31 @@ class ParsedGraph:
 async def parse_graph(
     call: Call,
     steps: dict[str, messages.NewStep],
-    prefix: str = "",
     *,
     hashed: bool = False,
     ignore_headers: bool = False,
 ) -> ParsedGraph:
-    """Check and convert steps. Errors name the step, with `prefix` before the field name.
+    """Check and convert steps. Errors name the step.
 
     Raises InvalidRequest, TooLarge, NotFound or PermissionDenied.
     """
-    time_slice, field = call.services.time_slice, f"{prefix}steps"
+    time_slice = call.services.time_slice
     await time_slice.begin()
-    _check_size(len(steps), workflows.MAX_GRAPH_STEPS, "steps", field)
+    _check_size(len(steps), workflows.MAX_GRAPH_STEPS, "steps")
     if not steps:
-        raise InvalidRequest.at(field, "expected at least one step")
+        raise InvalidRequest.at("steps", "expected at least one step")
     names, specs = list(steps), list(steps.values())
     edges = sum([len(spec.after) for spec in specs])
-    _check_size(edges, workflows.MAX_GRAPH_EDGES, "names in `after`", field)
-    parents = await _parents_of(names, specs, field, time_slice)
-    order = await _parents_first(names, parents, field, time_slice)
+    _check_size(edges, workflows.MAX_GRAPH_EDGES, "names in `after`")
+    parents = await _parents_of(names, specs, time_slice)
+    order = await _parents_first(names, parents, time_slice)
     builder = _Builder(call, len(names), hashed, ignore_headers)
     for count, given in enumerate(order):
-        slow = builder.add(given, names[given], specs[given], parents[given], field)
+        slow = builder.add(given, names[given], specs[given], parents[given])
         if (slow or count % _STEPS_PER_CLOCK_CHECK == 0) and _is_over(time_slice):
             await time_slice.yield_now()
-    _check_size(len(builder.queues), workflows.MAX_WORKFLOW_QUEUES, "queues", field)
-    _check_size(
-        len(builder.requirements), workflows.MAX_GRAPH_REQUIREMENTS, "sets of `requires`", field
-    )
+    _check_size(len(builder.queues), workflows.MAX_WORKFLOW_QUEUES, "queues")
+    _check_size(len(builder.requirements), workflows.MAX_GRAPH_REQUIREMENTS, "sets of `requires`")
     return ParsedGraph(builder.parts, builder.digest.to_bytes(8) if hashed else b"")
 
 
@@ -95,28 +92,28 @@ def _is_over(time_slice: TimeSlice) -> bool:
     return time_slice.clock() >= time_slice.ends_s
 
 
-def _check_size(count: int, most: int, what: str, field: str) -> None:
+def _check_size(count: int, most: int, what: str) -> None:
     if count > most:
         raise TooLarge.at(
-            field, f"{count:,} {what}, more than the limit of {most:,}: split the workflow"
+            "steps", f"{count:,} {what}, more than the limit of {most:,}: split the workflow"
         )
 
 
 async def _parents_of(
-    names: list[str], specs: list[messages.NewStep], field: str, time_slice: TimeSlice
+    names: list[str], specs: list[messages.NewStep], time_slice: TimeSlice
 ) -> list[list[int]]:
     """Return the positions of each step's parents in the request, without repeats."""
     places = {name: place for place, name in enumerate(names)}
     parents: list[list[int]] = []
     for place, name in enumerate(names):
         if _is_name(name) is None:
-            raise InvalidRequest.at(field, f"invalid step name {name[:140]!r}: use {_NAME_RULE}")
+            raise InvalidRequest.at("steps", f"invalid step name {name[:140]!r}: use {_NAME_RULE}")
         found: list[int] = []
         for parent in dict.fromkeys(specs[place].after):
             position = places.get(parent)
             if position is None:
                 detail = f"unknown step {parent[:140]!r}: name a step of this request"
-                raise InvalidRequest.at(f"{field}.{name}.after", detail)
+                raise InvalidRequest.at(f"steps.{name}.after", detail)
             found.append(position)
         parents.append(found)
         if (len(found) > 1 or place % _STEPS_PER_CLOCK_CHECK == 0) and _is_over(time_slice):
@@ -125,7 +122,7 @@ async def _parents_of(
 
 
 async def _parents_first(
-    names: list[str], parents: list[list[int]], field: str, time_slice: TimeSlice
+    names: list[str], parents: list[list[int]], time_slice: TimeSlice
 ) -> list[int]:
     """Sort topologically, keeping the order of the request where possible (Kahn's algorithm)."""
     children: list[list[int]] = [[] for _ in names]
@@ -147,13 +144,11 @@ async def _parents_first(
         if len(order) % _STEPS_PER_CLOCK_CHECK == 0 and _is_over(time_slice):
             await time_slice.yield_now()
     if len(order) < len(names):
-        raise _cycle_error(names, parents, unmet, field)
+        raise _cycle_error(names, parents, unmet)
     return order
 
 
-def _cycle_error(
-    names: list[str], parents: list[list[int]], unmet: list[int], field: str
-) -> InvalidRequest:
+def _cycle_error(names: list[str], parents: list[list[int]], unmet: list[int]) -> InvalidRequest:
     """Name one cycle. Each step that could not be sorted has such a parent, so a walk finds one."""
     place = unmet.index(max(unmet))
     walked: dict[int, int] = {}
@@ -164,7 +159,7 @@ def _cycle_error(
     shown = cycle if len(cycle) <= _CYCLE_SHOWN else [*cycle[:_CYCLE_SHOWN], "…"]
     path = " after ".join([*shown, cycle[0]])
     return InvalidRequest.at(
-        f"{field}.{cycle[0]}.after", f"the steps form a cycle ({path}): remove one of these links"
+        f"steps.{cycle[0]}.after", f"the steps form a cycle ({path}): remove one of these links"
     )
 
 
@@ -193,11 +188,9 @@ class _Builder:
         self.requirements: set[tuple[str, tuple[str, ...]]] = set()
         self.digest = 0
 
-    def add(
-        self, given: int, name: str, spec: messages.NewStep, parents: list[int], field: str
-    ) -> bool:
+    def add(self, given: int, name: str, spec: messages.NewStep, parents: list[int]) -> bool:
         """Convert the step at position `given` of the request. Return whether that took long."""
-        prefix = f"{field}.{name}."
+        prefix = f"steps.{name}."
         if spec.idempotency_key is not None or spec.idempotency is not None:
             detail = "not allowed for a step: give the workflow an idempotency key"
             raise InvalidRequest.at(f"{prefix}idempotency_key", detail)

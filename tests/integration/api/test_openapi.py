@@ -38,7 +38,7 @@ from schemathesis.specs.openapi.checks import (
 
 from timeball.client.messages import Problem
 from timeball.cluster.api.openapi import build
-from timeball.cluster.api.parsing.debounce import NO_EXPIRY
+from timeball.cluster.api.parsing.job_options import NO_EXPIRY
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 

@@ -118,7 +118,7 @@ RULES = (
     Mutant(
         "outbox-schedule-row-overtakes-an-earlier-one",
         "The changes of one schedule are applied in their order.",
-        "cluster/api/endpoints/outbox.py::send_rows",
+        "cluster/api/endpoints/outbox.py::send_outbox_rows",
         "job, None, after, change",
         'job, None, "", change',
         [WAITING_PUT],

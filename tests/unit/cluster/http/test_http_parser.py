@@ -13,7 +13,7 @@ from timeball.client.messages import MAX_BODY_BYTES
 from timeball.cluster.api.handler import REQUEST_RULES
 from timeball.cluster.http.head_cache import HeadCache
 from timeball.cluster.http.interface import HttpError
-from timeball.cluster.http.messages import Request, Response
+from timeball.cluster.http.messages import Request, Response, render_head
 from timeball.cluster.http.parser import (
     MAX_HEAD_BYTES,
     MAX_HEADER_BYTES,
@@ -21,7 +21,6 @@ from timeball.cluster.http.parser import (
     ParsedRequest,
     RequestParser,
 )
-from timeball.cluster.http.writer import render_head
 
 CHUNKED = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
 STREAM = (

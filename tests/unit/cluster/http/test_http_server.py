@@ -25,8 +25,8 @@ from timeball.cluster.http import buffers
 from timeball.cluster.http import connection as connection_module
 from timeball.cluster.http import server as server_module
 from timeball.cluster.http.buffers import BufferPool
+from timeball.cluster.http.interface import peer_key
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
-from timeball.cluster.http.peers import peer_key
 from timeball.cluster.http.server import HttpServer
 
 LIMIT_S = 20.0
