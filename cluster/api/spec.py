@@ -160,22 +160,25 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
             *((REQUEST_ID_HEADER,) if self.idempotent else ()),
         ]
 
+    def own_problems(self) -> list[ErrorReply]:
+        """Return the declared errors and the one that the path implies."""
+        may_be_absent = re.search(r"{(?!worker|request_id)", self.path)  # any of those may be named
+        return _error_replies(*self.problems, *([errors.NotFound] if may_be_absent else []))
+
     def all_problems(self) -> list[ErrorReply]:
-        """Return every error that the endpoint can respond with, sorted by status."""
-        shared: list[type[TimeballError] | ErrorReply] = [
-            *self.problems,
-            *ANY_REQUEST,
-            *BY_KIND[self.kind],
-            *([errors.KeyReused] if self.idempotent else []),
-        ]
-        if re.search(r"{(?!worker|request_id)", self.path):  # any worker or claim may be named
-            shared.append(errors.NotFound)
+        """Return every error that the endpoint can respond with."""
+        shared = [*ANY_REQUEST, *BY_KIND[self.kind]]
+        if self.idempotent:
+            shared.append(errors.KeyReused)
         if self.permission is not PUBLIC:
             shared += [errors.Unauthenticated, errors.PermissionDenied, errors.Unavailable]
-        replies = {
-            one if isinstance(one, ErrorReply) else ErrorReply(one, one.status) for one in shared
-        }
-        return sorted(replies, key=lambda each: (each.status, each.kind.code))
+        return _error_replies(*self.own_problems(), *shared)
+
+
+def _error_replies(*given: type[TimeballError] | ErrorReply) -> list[ErrorReply]:
+    """Return each error once, sorted by status."""
+    replies = {one if isinstance(one, ErrorReply) else ErrorReply(one, one.status) for one in given}
+    return sorted(replies, key=lambda each: (each.status, each.kind.code))
 
 
 class Endpoints(list[Endpoint]):

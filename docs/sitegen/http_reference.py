@@ -63,7 +63,7 @@ class Reference:
             if x["name"] not in READ_PARAMETERS
         ]
         replies = [_reply(status, reply) for status, reply in endpoint.replies.items()]
-        problems = sorted(f"{x.status} `{x.kind.code}`" for x in endpoint.problems)
+        problems = [f"{x.status} `{x.kind.code}`" for x in endpoint.own_problems()]
         body = "Body" if endpoint.body_required else "Optional body"
         parts = [
             f"## {endpoint.summary} {{#{endpoint.id}}}",

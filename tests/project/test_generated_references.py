@@ -100,7 +100,7 @@ def test_the_http_reference_has_each_endpoints_parameters_body_and_responses():
         expected = [f"`{each.name}`" for each in (endpoint, *endpoint.parameters)]
         expected += [f"`{message.__name__}`" for message in messages if message]
         expected += [f"| {status} |" for status in endpoint.replies]
-        expected += [f"{each.status} `{each.kind.code}`" for each in endpoint.problems]
+        expected += [f"{each.status} `{each.kind.code}`" for each in endpoint.own_problems()]
         text = reference.describe(endpoint)
         missing += [f"{endpoint.name}: {word}" for word in expected if word not in text]
     assert missing == []
@@ -109,5 +109,6 @@ def test_the_http_reference_has_each_endpoints_parameters_body_and_responses():
 def test_the_http_reference_gives_types_ranges_and_defaults():
     pages = http_reference.Reference().pages()
     assert "| `limit` | query | integer (1 to 1,000) | `100` |" in pages["jobs.md"]
+    assert "404 `not-found`, 409 `conflict`, 412 `precondition-failed`." in pages["jobs.md"]
     assert "| `worker` | string (1 to 128 characters) | required |" in pages["messages.md"]
     assert "| `rate_limit` | [`RateLimit`](messages.md#ratelimit) or null |" in pages["messages.md"]

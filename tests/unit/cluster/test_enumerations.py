@@ -37,6 +37,8 @@ ROOT = Path(__file__).resolve().parents[3]
 WITHOUT_API_TYPES = ("cluster/raft/", "cluster/state/", "cluster/dispatch/")
 PARTIAL_TABLES = {
     "cluster/api/durable/checkpoints.py:_VERDICTS",
+    "cluster/api/endpoints/dead_letters.py:_PURGED",
+    "cluster/api/endpoints/dead_letters.py:_REPLAYED",
     "cluster/api/endpoints/job_updates.py:_CANCEL_STATUSES",
     "cluster/api/endpoints/reports.py:_VERDICTS",
     "cluster/api/endpoints/triggers.py:_STATUSES",
@@ -45,7 +47,7 @@ PARTIAL_TABLES = {
     "cluster/api/views/timetable_history.py:_REQUESTED",
     "cluster/state/indexes/workflows.py:_ENDED_AS",
 }
-"""Their other values cannot occur there, or become errors before the lookup."""
+"""Their other values cannot occur there, become errors before the lookup, or share a default."""
 
 
 def sources(pattern):

@@ -40,6 +40,7 @@ class Replica:
     """A replica whose reads are always fresh. It counts strong reads."""
 
     applied_index = 7
+    term = 1
 
     def __init__(self) -> None:
         self.strong_reads = 0

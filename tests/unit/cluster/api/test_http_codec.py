@@ -21,6 +21,7 @@ from timeball.client.errors import (
 from timeball.cluster.api.encoding import codec
 from timeball.cluster.api.encoding import payloads as values
 from timeball.cluster.http.messages import Format
+from timeball.cluster.wire.ids import check_queue_name
 
 DECODER = codec.BodyDecoder(messages.NewJobs)
 FORMS: tuple[Format, ...] = ("json", "msgpack")
@@ -35,7 +36,7 @@ def decode_error(body: bytes, form: Format) -> InvalidRequest:
     def read() -> None:
         decoded = DECODER.decode(body, form)
         for place, job in enumerate(decoded.jobs):
-            codec.check_queue_name(job.queue, f"jobs[{place}].")
+            check_queue_name(job.queue, f"jobs[{place}].")
             values.pack_value(job.payload, f"jobs[{place}].payload")
 
     with pytest.raises(InvalidRequest) as caught:
