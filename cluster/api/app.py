@@ -130,7 +130,7 @@ class ApiApplication(Application):
         It rejects the request by raising, and may set `request.principal`. If it has to wait
         before it can decide, it returns an awaitable that does either.
         """
-        self.router: Final = Router(routes)
+        self.router = Router(routes)
         self.group: Final = group
         self._origins = origins or OriginPolicy()
         self._checks_host: bool = self._origins.checks_host

@@ -103,7 +103,7 @@ async def test_repeated_admin_write_has_no_effect_and_gets_the_first_response(ap
 
 
 async def test_every_write_route_has_an_idempotency_mechanism(api):
-    router = api.application._router
+    router = api.application.router
     tested = {router.find(method, path)[0] for method, path, _, _ in (await writes(api)).values()}
     routes = [route for methods in router._literal.values() for route in methods.values()]
     for shapes in router._shapes.values():

@@ -152,5 +152,5 @@ async def test_a_route_without_a_permission_is_denied_to_everyone():
     nodes = await AuthNodes().start()
     await nodes.serving()
     route = Route(method="GET", pattern="/new", handler=pytest.fail)
-    nodes.nodes["a"].application._router = Router([route])
+    nodes.nodes["a"].application.router = Router([route])
     assert (await nodes.ask(ADMIN, "GET", "/new")).status == 403
