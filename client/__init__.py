@@ -133,11 +133,10 @@ if TYPE_CHECKING:
         Signal,
         current_execution,
     )
-    from timeball.client.handlers.durable_methods import BlockingCalls
+    from timeball.client.handlers.durable_methods import BlockingCalls, Snooze, Suspended
     from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
     from timeball.client.handlers.process_pool import ProcessDied
     from timeball.client.handlers.run_hooks import TaskRun
-    from timeball.client.handlers.suspension import Snooze, Suspended
     from timeball.client.handlers.timeouts import AttemptTimedOut
     from timeball.client.hooks.enqueue import OutgoingJob
     from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
@@ -328,8 +327,7 @@ _LAZY = {
     "handlers.context": "ExecutionCancelled ExecutionContext NonRetryable RetryLater Signal"
     " current_execution",
     "durable.errors": "CheckpointError CheckpointMismatch ChildFailed ReceiveTimeout",
-    "handlers.durable_methods": "BlockingCalls",
-    "handlers.suspension": "Snooze Suspended",
+    "handlers.durable_methods": "BlockingCalls Snooze Suspended",
     "handlers.limits.soft_timeouts": "SoftTimeout",
     "handlers.process_pool": "ProcessDied",
     "handlers.timeouts": "AttemptTimedOut",

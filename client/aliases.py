@@ -16,7 +16,7 @@ MOVED = {
     "handlers.durable": "durable",
     "handlers.durable.errors": "durable.errors",
     "handlers.durable.methods": "handlers.durable_methods",
-    "handlers.durable.suspension": "handlers.suspension",
+    "handlers.durable.suspension": "handlers.durable_methods",
     "messages.attention": "messages.cluster",
     "messages.bulk.requests": "messages.bulk",
     "messages.bulk.views": "messages.bulk",

@@ -26,9 +26,9 @@ _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")
 def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncClient:
     """Return the client for `enqueue`. `connection` is the one that was given to `using`."""
     if connection is None and "django.db" in sys.modules:
-        from timeball.client.outbox.adapters import django_transactions
+        from timeball.client.outbox.adapters import django as adapter
 
-        alias = django_transactions.choose_outbox()
+        alias = adapter.choose_outbox()
         if alias is not None:
             return Writer(borrow(alias), ()).sync_client()
     if connection is None:
@@ -41,9 +41,9 @@ def enqueuing_sync_client(connection: Borrowed | None, app: Any = None) -> SyncC
 async def enqueuing_client(connection: Borrowed | None, app: Any = None) -> Client:
     """Return the client for `aenqueue`."""
     if connection is None and "django.db" in sys.modules:
-        from timeball.client.outbox.adapters import django_transactions
+        from timeball.client.outbox.adapters import django as adapter
 
-        alias = await django_transactions.choose_outbox_async()
+        alias = await adapter.choose_outbox_async()
         if alias is not None:
             return Writer(borrow(alias).for_async_caller(), ()).client()
     if connection is None:

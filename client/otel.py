@@ -21,10 +21,9 @@ from functools import partial
 
 import msgspec
 
-from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.context import ExecutionContext, masker_of
+from timeball.client.handlers.executors import PROCESS_SCOPE
 from timeball.client.handlers.outcomes import RemoteError, error_type_of, failed
-from timeball.client.handlers.process_scope import PROCESS_SCOPE
 from timeball.client.hooks.enqueue import PROPAGATORS
 from timeball.client.messages import JobCreated, NewJob, Recurring
 from timeball.client.middleware import Create, CreateMany, Handle, for_create_many

@@ -19,9 +19,8 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, NamedTuple
 
-from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
 from timeball.client.handlers.executors import Handler, HandlerSpec
-from timeball.client.handlers.masking import masker_of
 from timeball.client.handlers.outcomes import RemoteError, original_error
 from timeball.client.handlers.process_pool import ProcessDied
 from timeball.client.handlers.run_hooks import OBSERVED, OBSERVERS

@@ -14,7 +14,6 @@ both create a client; one of them is then dropped.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -28,6 +27,7 @@ from timeball.client.api.connection import ConnectionSettings, FilePath, Urls, r
 from timeball.client.api.create_middleware import CreateMiddleware
 from timeball.client.api.pairs import LoopPair, Pair, shared_pair
 from timeball.client.api.sync_client import SyncClient
+from timeball.client.django_project import backend_options
 from timeball.client.messages.durations import either
 from timeball.client.times import Duration
 
@@ -223,17 +223,11 @@ def _current() -> Pair:
 def _django_configuration() -> Configuration | None:
     """Read the backend "default", or else the first that is Timeball's, if Django is in use."""
     global _of_django
-    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
-    if settings is None or not (settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE")):
-        return None
-    backends = getattr(settings, "TASKS", {})
-    for alias in sorted(backends, key=lambda each: each != "default"):
-        if "timeball" in backends[alias].get("BACKEND", "").lower():
-            option = backends[alias].get("OPTIONS", {}).get
-            where = tuple(map(option, ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")))
-            options = {"timeout_ms": option("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS}
-            known = _of_django
-            if known is None or (known.where, known.options) != (where, options):
-                known = _of_django = Configuration(*where, **options)
-            return known
+    for given in backend_options():
+        where = tuple(map(given.get, ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE")))
+        options = {"timeout_ms": given.get("REQUEST_TIMEOUT_MS") or _DJANGO_TIMEOUT_MS}
+        known = _of_django
+        if known is None or (known.where, known.options) != (where, options):
+            known = _of_django = Configuration(*where, **options)
+        return known
     return None

@@ -57,7 +57,7 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
             Conflict: The execution has ended, or has too many unread messages.
             InvalidRequest: The value would not arrive as it is, or is too large.
         """
-        from timeball.client.values.message_values import encode_message
+        from timeball.client.values.value_types import encode_message
 
         if not isinstance(execution_id, str | None):
             given = type(execution_id).__name__

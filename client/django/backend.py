@@ -7,7 +7,7 @@ import re
 import sys
 import uuid
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
@@ -20,7 +20,8 @@ from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, outbox_rows, values
+from timeball.client.django import jobs, outbox_rows
+from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
 from timeball.client.errors import InvalidRequest, NotFound
@@ -28,8 +29,8 @@ from timeball.client.hooks.enqueue import Call as OutgoingCall
 from timeball.client.hooks.enqueue import prepare
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
-from timeball.client.outbox.adapters import django_transactions as transactions
-from timeball.client.tasks import Envelope
+from timeball.client.outbox.adapters import django as adapter
+from timeball.client.tasks import Envelope, Task
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request
 
@@ -117,7 +118,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             run_after=task.run_after and jobs.to_utc(task.run_after),
             result_id=uuid.uuid4().hex if outbox or waits_for else "",
         )
-        stored = msgspec.to_builtins(call.map_arguments(values.to_stored))
+        stored = msgspec.to_builtins(call.map_arguments(jobs.to_stored))
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         result = jobs.new_result(task, call, "", task.queue_name)
@@ -143,14 +144,14 @@ class TimeballBackend(backends.BaseTaskBackend):
         elif (size := len(encode_request(payload))) > MAX_PAYLOAD_BYTES:  # while it can roll back
             raise InvalidRequest.at("payload", f"has {size} bytes; at most {MAX_PAYLOAD_BYTES} fit")
         else:
-            transactions.after_commit(waits_for, create)
+            adapter.after_commit(waits_for, create)
         return result
 
     def _transactions_to_wait_for(self, task: DjangoTask) -> list[Any]:
         on_commit = self.options.get("ENQUEUE_ON_COMMIT")
         if on_commit is not None:
-            return transactions.open_transactions() if on_commit else []
-        if transactions.open_transactions():
+            return adapter.open_transactions() if on_commit else []
+        if adapter.open_transactions():
             warnings.warn(
                 f"{task.module_path} is enqueued inside a transaction, so it may run before the "
                 f"commit, or despite a rollback; use an outbox, or set ENQUEUE_ON_COMMIT in "
@@ -174,10 +175,24 @@ class TimeballBackend(backends.BaseTaskBackend):
             call = msgspec.convert(envelope.args.get("call"), Call)
         except (NotFound, InvalidRequest, msgspec.ValidationError):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
-        call = call.map_arguments(values.from_stored)
+        call = call.map_arguments(jobs.from_stored)
         result = jobs.new_result(_find(envelope.task), call, execution_id, execution.queue)
         jobs.add_execution(result, execution)
         return result
+
+    def worker_tasks(
+        self, named: Iterable[DjangoTask] | None, queues: Sequence[str]
+    ) -> list[Task[..., Any]]:
+        """Return the tasks that run the `named` Django tasks, or for None all imported ones.
+
+        `using` can send any task to this backend and to any of its queues, so each is served in all
+        of them. A backend that allows any queue also serves `queues`.
+        """
+        named = imported_tasks().values() if named is None else named
+        defined = {task.module_path: task for task in named if isinstance(task, base.Task)}.values()
+        served = sorted(self.queues or {*queues, *(task.queue_name for task in defined)})
+        tasks = map(as_timeball_task, defined)
+        return [task.with_options(queue=queue) for task in tasks for queue in served]
 
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
         """Report invalid settings, without contacting the cluster."""

@@ -9,8 +9,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
-from timeball.client.django import jobs, values
-from timeball.client.django.backend import TimeballBackend
+from timeball.client.django import jobs
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base, root, signals
 from timeball.client.handlers.context import (
@@ -20,6 +19,7 @@ from timeball.client.handlers.context import (
     RetryLater,
     current_execution,
 )
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
@@ -28,8 +28,7 @@ from timeball.client.handlers.outcomes import (
     is_one_of,
     is_stored_failure,
 )
-from timeball.client.handlers.suspension import Suspended
-from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView
+from timeball.client.messages import MAX_ERROR_TYPE, ExecutionView, Retry
 from timeball.client.tasks import Task
 
 
@@ -91,7 +90,7 @@ class _Attempt:
         self, task: DjangoTask, call: Call, context: ExecutionContext, earlier: ExecutionView | None
     ) -> None:
         self._context = context
-        call = call.map_arguments(values.from_stored)
+        call = call.map_arguments(jobs.from_stored)
         self._backend = root.task_backends[call.backend]
         self._result: TaskResult = jobs.new_result(task, call, context.execution_id, context.queue)
         if earlier is not None:
@@ -108,7 +107,7 @@ class _Attempt:
         signals.task_started.send(type(self._backend), task_result=self._result)
 
     def succeed(self, value: Any) -> Any:
-        jobs.update(self._result, _return_value=values.from_stored(value))
+        jobs.update(self._result, _return_value=jobs.from_stored(value))
         self._finish(base.TaskResultStatus.SUCCESSFUL)
         return value
 
@@ -132,8 +131,8 @@ class _Attempt:
             return isinstance(error, NonRetryable)
         if is_stored_failure(error):
             return True
-        retry = self._backend.retry if isinstance(self._backend, TimeballBackend) else None
-        return retry is None or is_one_of(error, retry.non_retryable_errors)
+        retry = getattr(self._backend, "retry", None)  # another kind of backend has none
+        return not isinstance(retry, Retry) or is_one_of(error, retry.non_retryable_errors)
 
     def _finish(self, status: base.TaskResultStatus) -> None:
         jobs.update(self._result, status=status, finished_at=timezone.now())
@@ -146,7 +145,7 @@ def _storable(value: Any, context: ExecutionContext) -> Any:
     if context.durable is not None:
         context.durable.check()
     try:
-        plain = values.to_stored(value)
+        plain = jobs.to_stored(value)
     except (TypeError, ValueError) as error:
         raise ResultNotStored(str(error)) from error
     encode_result(plain)

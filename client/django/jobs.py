@@ -1,9 +1,15 @@
-"""Maps a Django task's call to a job, and the job's execution back to a `TaskResult`."""
+"""Maps a Django task's call to a job, and the job's execution back to a `TaskResult`.
+
+Arguments and return values may be any JSON that Python has. That is more than a payload holds: NaN,
+integers beyond 64 bits, lone surrogates, and any depth. Such a value is stored as its JSON text, in
+`{"$json": text}`.
+"""
 
 from __future__ import annotations
 
 import builtins
 import dataclasses
+import json
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
@@ -14,9 +20,9 @@ import msgspec
 from django.conf import settings
 from django.utils import timezone
 
-from timeball.client.django.tasks_api import base
-from timeball.client.django.values import from_stored
+from timeball.client.django.tasks_api import base, normalize_json
 from timeball.client.messages import AttemptView, ExecutionView
+from timeball.client.values.simple import is_storable, is_unicode
 
 DjangoTask: TypeAlias = "base.Task[..., Any]"
 TaskResult: TypeAlias = "base.TaskResult[Any]"
@@ -36,6 +42,9 @@ _ERROR_CLASSES = {
     "timed_out": "builtins.TimeoutError",
     "failed": "builtins.Exception",
 }
+_TEXT = "$json"
+_MAX_DEPTH = 58
+"""A payload may be 64 levels deep, and an argument is inside its envelope."""
 
 
 class Call(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -164,3 +173,26 @@ def add_execution(result: TaskResult, execution: ExecutionView) -> None:
                 traceback=f"the job was {execution.state}",
             )
         )
+
+
+def to_stored(value: Any) -> Any:
+    """Return a value as it is stored. Raises TypeError or ValueError as Django's backends do."""
+    text = json.dumps(normalize_json(value))
+    plain = json.loads(text)
+    return plain if _fits(plain, _MAX_DEPTH) and not _is_text(plain) else {_TEXT: text}
+
+
+def from_stored(stored: Any) -> Any:
+    """Reverse `to_stored`."""
+    return json.loads(stored[_TEXT]) if _is_text(stored) else stored
+
+
+def _is_text(value: Any) -> bool:
+    return type(value) is dict and len(value) == 1 and type(value.get(_TEXT)) is str
+
+
+def _fits(plain: Any, depth: int) -> bool:
+    if isinstance(plain, dict | list):
+        inner = [*plain, *plain.values()] if isinstance(plain, dict) else plain
+        return depth > 0 and all(_fits(each, depth - 1) for each in inner)
+    return is_unicode(plain) if type(plain) is str else is_storable(plain)

@@ -9,13 +9,12 @@ import msgspec
 from django.db import connections
 
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, values
+from timeball.client.django import jobs
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base
 from timeball.client.messages import NewJob
 from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
-from timeball.client.outbox.adapters import django_transactions
 from timeball.client.outbox.table import StoredRow, Table
 from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope
@@ -31,7 +30,7 @@ class Unsent(NamedTuple):
         """Return a result that is ready, or has failed if the cluster refused the row."""
         job = msgspec.msgpack.decode(self.body, type=NewJob)
         envelope = msgspec.convert(job.payload, Envelope)
-        call = msgspec.convert(envelope.args.get("call"), Call).map_arguments(values.from_stored)
+        call = msgspec.convert(envelope.args.get("call"), Call).map_arguments(jobs.from_stored)
         result = jobs.new_result(find_task(envelope.task), call, "", job.queue)
         if self.row.result is not None and self.row.result.problem is not None:
             jobs.update(result, status=base.TaskResultStatus.FAILED)
@@ -50,7 +49,7 @@ def open_outbox(urls: Sequence[str] | str | None, *, warns: bool) -> str | None:
     alias = adapter.alias_in_transaction()
     if alias is None or not adapter.is_outbox_cluster(urls):
         return None
-    return django_transactions.choose_outbox() if warns else alias
+    return adapter.choose_outbox() if warns else alias
 
 
 def writer(alias: str, result_id: str) -> SyncClient:

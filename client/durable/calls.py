@@ -12,14 +12,15 @@ import inspect
 import os
 import uuid
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
+from timeball.client import django_project
 from timeball.client.durable.checkpoint_values import (
     HANDLES_KEY,
     decode_value,
@@ -34,16 +35,15 @@ from timeball.client.durable.errors import (
     ReceiveTimeout,
 )
 from timeball.client.durable.handles import has_handles, with_handles, without_handles
-from timeball.client.durable.hashes import hash_of_call, hash_of_job
+from timeball.client.handlers.durable_methods import warn_if_meant_as_seconds
 from timeball.client.handlers.executors import is_async
-from timeball.client.handlers.suspension import warn_if_meant_as_seconds
-from timeball.client.hooks.calling import call_blocking, uses_django
 from timeball.client.hooks.enqueue import aprepare, needs_preparing, prepare
+from timeball.client.hooks.registry import call_blocking
 from timeball.client.messages import MAX_DELAY_MS, Checkpoint, CheckpointKind, NewJob, split_result
 from timeball.client.times import Duration, caller_level, duration_ms, instant
 from timeball.client.transport.flow import encode_request
-from timeball.client.values.message_values import decode_message
-from timeball.client.values.value_types import ANY, ValueType
+from timeball.client.values.hashes import hash_of_call, hash_of_job
+from timeball.client.values.value_types import ANY, ValueType, decode_message
 from timeball.client.workflows.follow_ups import as_call
 from timeball.client.workflows.steps import Step
 
@@ -291,7 +291,9 @@ def _in_thread(call: Callable[[], Any]) -> Awaitable[Any]:
         except StopIteration as error:  # a future cannot carry it, and would never end
             raise RuntimeError("the function raised StopIteration") from error
 
-    if uses_django():  # the task's own thread, whose connections are closed when it ends
+    if (
+        django_project.is_ready()
+    ):  # the task's own thread, whose connections are closed when it ends
         from asgiref.sync import sync_to_async
 
         return sync_to_async(run)()
@@ -307,3 +309,54 @@ def _wait_blocking(awaitable: Awaitable[Any]) -> Any:
 
     call_blocking(wait, None)
     return values[0]
+
+
+class Awaited(Coroutine[Any, Any, Any]):
+    """The coroutine of an async call. It runs the one that `start` returns.
+
+    If it is deleted without a start, it was never awaited, and calls `dropped`.
+    """
+
+    def __init__(
+        self,
+        start: Callable[[], Coroutine[Any, Any, Any]],
+        dropped: Callable[[], None],
+        call: DurableCall | None = None,
+    ) -> None:
+        self._call = call
+        self._start = start
+        self._dropped = dropped
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+
+    def take_wait(self) -> DurableCall | None:
+        """Return the call for `first` to make; None unless it is a wait that has not started."""
+        call, self._call = self._call, None
+        if call is None or call.kind == "value" or self._coroutine is not None:
+            return None
+        self._start, self._dropped = _taken, lambda: None
+        return call
+
+    def _started(self) -> Coroutine[Any, Any, Any]:
+        if self._coroutine is None:
+            self._coroutine = self._start()
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._started().__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._started().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._started().throw(*error)
+
+    def close(self) -> None:
+        self._started().close()
+
+    def __del__(self) -> None:
+        if self._coroutine is None:
+            self._dropped()
+
+
+def _taken() -> NoReturn:
+    raise RuntimeError("this durable call was passed to `first`, so it cannot be awaited again")

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 from weakref import WeakKeyDictionary
+
+import msgspec
 
 from timeball.client.durable.handles import HANDLES
 from timeball.client.errors import InvalidRequest
+from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.messages import TYPES_KEY, ResultTypes, split_result
+from timeball.client.sensitive import arguments_in, masked_payload
 from timeball.client.tasks.definition import Task
 from timeball.client.values.annotations import resolve, signature_of
 from timeball.client.values.plain import to_builtins, to_plain
@@ -25,6 +30,16 @@ HANDLES_KEY = "$handles"
 
 _returned: WeakKeyDictionary[Any, ValueType] = WeakKeyDictionary()
 _cached = functools.lru_cache(maxsize=1_024, typed=True)(ValueType)
+log = logging.getLogger("timeball.worker")
+
+_warned: set[tuple[str, str]] = set()
+"""Each task is named once for each kind of call."""
+
+_SENSITIVE_MESSAGES = {
+    "value": ("the value of checkpoint {!r}", "leave it out of what the function returns"),
+    "call": ("the child of call {!r}", "list that argument in the child's `sensitive`"),
+    "restart": ("the value of restart", "leave it out, since the arguments survive a restart"),
+}
 
 
 def value_type(annotation: Any) -> ValueType:
@@ -89,3 +104,26 @@ def decode_value(kind: ValueType, stored: Any) -> Any:
     if type(stored) in kind.simple_types:
         return stored
     return decode_result(kind, *split_result(stored))
+
+
+def warn_if_sensitive(
+    context: ExecutionContext, kind: Literal["value", "call", "restart"], name: str, stored: Any
+) -> None:
+    """Warn if an encoded value, or for "call" the encoded job, repeats a sensitive argument.
+
+    A replay needs the value itself, so it cannot be masked as an error message is.
+    """
+    masker, key = masker_of(context), (context.delivery.task, kind)
+    if masker is None or key in _warned:
+        return
+    if kind == "call":
+        stored = arguments_in(masked_payload(msgspec.msgpack.decode(stored).get("payload")))
+    if repr(masker.mask_data(stored)) != repr(stored):
+        _warned.add(key)
+        what, remedy = _SENSITIVE_MESSAGES[kind]
+        log.warning(
+            "execution %s: %s repeats a sensitive argument, and is shown without a mask; %s",
+            context.execution_id,
+            what.format(masker.mask(name)),
+            remedy,
+        )

@@ -15,10 +15,10 @@ from collections.abc import Callable, Collection
 from typing import Any, NoReturn
 
 from timeball.client.durable.branches import current_branch
-from timeball.client.durable.enqueues import ENQUEUED
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.suspension import Snooze, Suspended
+from timeball.client.handlers.durable_methods import Snooze, Suspended
+from timeball.client.handlers.enqueue_log import ENQUEUED
 from timeball.client.messages import Suspension
 
 log = logging.getLogger("timeball.worker")

@@ -10,11 +10,11 @@ NonRetryable
 
 from __future__ import annotations
 
-from timeball.client.handlers.context import NonRetryable
+from timeball.client.handlers.outcomes import FailsEveryRun, RetriedAnyway
 from timeball.client.messages import ChildError
 
 
-class CheckpointError(NonRetryable):
+class CheckpointError(FailsEveryRun):
     """A durable call is misused, exceeds a limit, or has a value that cannot be stored.
 
     The execution becomes a dead letter even if the handler catches this. Fix the code and replay
@@ -22,7 +22,7 @@ class CheckpointError(NonRetryable):
     """
 
 
-class CheckpointMismatch(Exception):
+class CheckpointMismatch(RetriedAnyway):
     """A checkpoint does not fit the code, as after a change of a type or of a loop's items.
 
     The attempt is retried, because another worker may have code that fits. It fails even if the
@@ -30,7 +30,7 @@ class CheckpointMismatch(Exception):
     """
 
 
-class StoredFailure(NonRetryable):
+class StoredFailure(FailsEveryRun):
     """A failure that is stored in a checkpoint, so a retry would only raise it again."""
 
 

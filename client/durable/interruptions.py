@@ -22,11 +22,11 @@ from timeball.client.durable.branches import Task
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.cleanup import is_interrupted
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.facts import Facts
 from timeball.client.durable.stored_errors import how_to_run_again
-from timeball.client.durable.table import Table
-from timeball.client.durable.timers import TICKS, Timer
+from timeball.client.durable.table import Facts, Table
+from timeball.client.durable.timers import Timer
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_DELAY_MS
 
 _CANCELLED, _DEADLINE, _EXPIRED = "$cancelled-", "$deadline-", "$expired-"

@@ -1,4 +1,12 @@
-"""Numbers the repeats of a checkpoint's name, and refuses those that a replay could mix up."""
+"""Numbers the repeats of a checkpoint's name, and notices when a replay's calls do not match them.
+
+A name that repeats is numbered by position. If the items shift, after data or code has changed,
+each call would get the value of another, which is an error. A name that is used once says which
+step it is, so its value stands.
+
+    $repeats-…   this name repeats; written before its second function runs
+    $tried-…     this call has used its idempotency key and has raised; it has the call's hash
+"""
 
 from __future__ import annotations
 
@@ -7,14 +15,18 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from timeball.client.durable.branches import is_ordered
-from timeball.client.durable.calls import DurableCall
+from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.timers import TICKS
-from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS
+from timeball.client.durable.table import Facts, Table
+from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.exits import TICKS
+from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint
 from timeball.client.values.simple import is_unicode
 
 MAX_NAME = MAX_CHECKPOINT_NAME - len(f"#{MAX_CHECKPOINTS}")
 _NUMBERED = re.compile(r"#\d+\Z")
+_MAX_NAMED = 5
+_OPT_OUT = "If the difference does not matter, make the call inside `with run.unchecked():`"
 
 
 def checked_name(name: object) -> str:
@@ -75,4 +87,96 @@ def _repeated(call: DurableCall) -> Exception:
         f"checkpoint {call.name!r} has raised, and is called again with the same arguments. "
         "Put a durable sleep between the calls, catch the error inside the function, or let it "
         "fail the attempt, which is then retried"
+    )
+
+
+def _repeats_marker(given_name: str) -> str:
+    return f"$repeats-{digest_of(given_name)}"
+
+
+def tried_marker(name: str) -> str:
+    """Return the name of the fact that a call without an outcome has used its key."""
+    return f"$tried-{digest_of(name)}"
+
+
+class Changes:
+    """Compares one call of a handler with the checkpoints that it began with."""
+
+    def __init__(self, context: ExecutionContext, table: Table, facts: Facts) -> None:
+        self._context = context
+        self._table = table
+        self._facts = facts
+        self._first_hashes: dict[str, int] = {}
+        self._has_tried = any(name.startswith("$tried-") for name in table.stored)
+        self._unreached = {name: None for name in table.stored if not name.startswith("$")}
+        self._different: dict[str, DurableCall] = {}
+        """By given name, the first uses that got a value although their hash differs."""
+
+    def note_call(self, call: DurableCall) -> None:
+        """Record that the task makes a call. Raises `CheckpointMismatch`."""
+        self._unreached.pop(call.name, None)
+        if self._different and (first := self._different.get(call.given_name)) is not None:
+            raise _shifted(first)
+        if not call.call_hash:
+            return
+        table = self._table.stored
+        if _differs(call, table.get(call.name)):
+            self._refuse_if_repeated(call)
+            self._different[call.given_name] = call
+            self._warn(call, "was stored for", "the stored outcome is used")
+        elif call.kind == "value":
+            self._note_repeat(call)
+            is_retry = self._has_tried and call.name not in table
+            if is_retry and _differs(call, table.get(tried_marker(call.name))):
+                self._refuse_if_repeated(call)
+                self._warn(call, "was tried with", "it gets the same checkpoint_key")
+
+    def _note_repeat(self, call: DurableCall) -> None:
+        """A replay may have lost the first item, whose name would then look as if used once."""
+        given = call.given_name
+        is_other = self._first_hashes.setdefault(given, call.call_hash) != call.call_hash
+        if is_other and call.name == f"{given}#2" and call.name not in self._table.stored:
+            self._facts.add_value(_repeats_marker(given), given)
+
+    def _refuse_if_repeated(self, call: DurableCall) -> None:
+        given, table = call.given_name, self._table.stored
+        if call.name != given or f"{given}#2" in table or _repeats_marker(given) in table:
+            raise _shifted(call)
+
+    def _warn(self, call: DurableCall, what: str, consequence: str) -> None:
+        self._context.warn(
+            f"checkpoint {call.name!r} {what} another function or other arguments, and "
+            f"{consequence}. If this is another step, or another item of a loop, give it another "
+            f"name. {_OPT_OUT}"
+        )
+
+    def warn_of_unreached(self) -> None:
+        """Call this when the run has replayed all that it is going to."""
+        if names := [name for name in self._unreached if name in self._table.stored]:
+            more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+            self._context.warn(
+                f"the task has passed over the stored checkpoint "
+                f"{', '.join(map(repr, names[:_MAX_NAMED]))}{more}. If a deploy has renamed a "
+                "call, it runs again under its new name; keep names while executions are in "
+                "flight. If a loop has lost an item, get its items from a checkpoint"
+            )
+        enqueues = self._context.started_work
+        if enqueues is not None and enqueues.count and enqueues.has_unmatched:
+            self._context.warn(
+                "a replay has enqueued other jobs than an earlier run, so some may be repeats. "
+                "If their arguments change between runs, enqueue them in a checkpoint"
+            )
+
+
+def _differs(call: DurableCall, stored: Checkpoint | None) -> bool:
+    if stored is None or stored.kind != call.kind:
+        return False
+    return stored.call_hash not in (0, call.call_hash)
+
+
+def _shifted(call: DurableCall) -> CheckpointMismatch:
+    return CheckpointMismatch(
+        f"checkpoint {call.name!r} was stored for another function or other arguments, and its "
+        "name repeats, so the items have changed. Put the item in the name, as in "
+        f'f"{call.given_name} {{item}}", or get the items from a checkpoint. {_OPT_OUT}'
     )

@@ -4,25 +4,36 @@ An error that only fails the attempt is not stored, so the retry calls the funct
 task goes on to another durable call, the error is stored first. Otherwise the function could
 succeed in the next run, although the task has undone its earlier steps.
 
-A branch that runs beside one that an error has ended does not count as going on. The error then
-gets a marker instead; see `reactions`.
+If an error ends a branch, the others do not count as going on, and the error is not stored. They
+may be unaware of it, or may undo earlier steps because they have seen a flag. Only the next run
+tells which: if the function succeeds, a branch that had reacted no longer makes the same calls.
+
+So a *marker* is stored before they go on. Checkpoints are delivered in order, and those between
+the marker and the function's value must all be replayed before the task may go further.
 """
 
 from __future__ import annotations
 
 import asyncio
+import shlex
 import sys
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import nullcontext
 from typing import NamedTuple
 
 from timeball.client.durable.branches import is_ordered
+from timeball.client.durable.calls import digest_of
+from timeball.client.durable.checkpoint_values import is_raised
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.durable.stored_errors import how_to_run_again
-from timeball.client.durable.timers import TICKS
 from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.exits import TICKS
 from timeball.client.handlers.outcomes import error_type_of, is_final, original_error
+from timeball.client.messages import Checkpoint
+
+KINDS_WITH_EFFECTS = ("value", "call")
+_MARKER = "$failed-"
 
 
 class _Failure(NamedTuple):
@@ -129,3 +140,49 @@ def _members(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
             yield from _members(each)
+
+
+def marker_of(name: str) -> str:
+    """Return the name of the marker of a checkpoint. Its value is the checkpoint's name."""
+    return _MARKER + digest_of(name)
+
+
+class Reactions:
+    """The stored calls that may have been reactions, and that this run has not made yet."""
+
+    def __init__(self, stored: Mapping[str, Checkpoint]) -> None:
+        self._missing: dict[str, str] = {}
+        """By the name of a call, the checkpoint that had raised before it."""
+        self._succeeded: set[str] = set()
+        failing: dict[str, None] = {}
+        for name, each in stored.items():
+            if name.startswith(_MARKER):
+                outcome = stored.get(each.value)
+                if outcome is None or not is_raised(outcome.value):
+                    failing[each.value] = None
+            elif failing:
+                failing.pop(name, None)
+                if failing and each.kind in KINDS_WITH_EFFECTS:
+                    self._missing[name] = next(iter(failing))
+
+    def note_call(self, name: str) -> None:
+        """Record that the task makes this call."""
+        self._missing.pop(name, None)
+
+    def note_success(self, name: str) -> None:
+        """Record that this call has returned."""
+        if self._missing:
+            self._succeeded.add(name)
+
+    def error(self, execution_id: str) -> CheckpointError | None:
+        """Return the error for a task whose branches have ended, if it has left out a call."""
+        for name, failed in list(self._missing.items()):
+            if failed in self._succeeded:
+                return CheckpointError(
+                    f"checkpoint {name!r} ran after {failed!r} had raised in another branch. "
+                    f"{failed!r} has now succeeded and the task no longer calls {name!r}, which "
+                    "may have undone earlier steps. Make such a call where the error is caught. "
+                    f"Once the effects are repaired, this runs {failed!r} again: timeball dead "
+                    f"replay {execution_id} --from-checkpoint {shlex.quote(name)}"
+                )
+        return None

@@ -20,35 +20,41 @@ from typing import Any, NoReturn, TypeVar
 
 from timeball.client.api.proxy import Request
 from timeball.client.api.sync_client import run_sync
-from timeball.client.durable.awaited import Awaited
 from timeball.client.durable.branches import current_branch, is_alone
-from timeball.client.durable.calls import CALLS, DurableCall, Fields, ReceiveCall, digest_of
-from timeball.client.durable.changes import Changes, tried_marker
-from timeball.client.durable.checkpoint_values import is_raised
+from timeball.client.durable.calls import (
+    CALLS,
+    Awaited,
+    DurableCall,
+    Fields,
+    ReceiveCall,
+    digest_of,
+)
+from timeball.client.durable.checkpoint_values import is_raised, warn_if_sensitive
 from timeball.client.durable.cleanup import Cleanup
 from timeball.client.durable.decision import Decision
-from timeball.client.durable.enqueues import Enqueues
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.facts import Facts
 from timeball.client.durable.interruptions import Interruptions
-from timeball.client.durable.names import Names, checked_name
-from timeball.client.durable.raised import Raised
-from timeball.client.durable.reactions import KINDS_WITH_EFFECTS, Reactions, marker_of
-from timeball.client.durable.sensitive_values import warn_if_sensitive
+from timeball.client.durable.names import Changes, Names, checked_name, tried_marker
+from timeball.client.durable.raised import KINDS_WITH_EFFECTS, Raised, Reactions, marker_of
 from timeball.client.durable.stored_errors import decode_error, encode_error
-from timeball.client.durable.table import Table, copied
+from timeball.client.durable.table import Facts, Table, copied
 from timeball.client.durable.waits import Waits
 from timeball.client.durable.writers import Writer, writer_over
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
-from timeball.client.handlers.durable_methods import COLLECTING, INSIDE, UNCHECKED
-from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, masker_of
+from timeball.client.handlers.durable_methods import (
+    COLLECTING,
+    INSIDE,
+    UNCHECKED,
+    Snooze,
+    Suspended,
+)
+from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.handlers.outcomes import backtrace_of, original_error
-from timeball.client.handlers.suspension import Snooze, Suspended
 from timeball.client.messages import RESTART_CHECKPOINT, Checkpoint, CheckpointKind, Suspension
 from timeball.client.tasks.schedules import django_transactions
 from timeball.client.transport.scopes import current_loop
-from timeball.client.values.message_values import encode_message
+from timeball.client.values.value_types import encode_message
 
 log = logging.getLogger("timeball.worker")
 

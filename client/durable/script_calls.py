@@ -24,10 +24,9 @@ import msgspec
 from timeball.client.durable import script_channel as channel
 from timeball.client.durable.errors import CheckpointError, StoredFailure
 from timeball.client.durable.script_channel import Finished
-from timeball.client.durable.timers import TICKS
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.exits import ORIGINS, Origin
-from timeball.client.handlers.suspension import Snooze, Suspended
+from timeball.client.handlers.durable_methods import Snooze, Suspended
+from timeball.client.handlers.exits import ORIGINS, TICKS, Origin
 from timeball.client.messages import MAX_BODY_BYTES, NewJob
 
 _MIN_DESCRIPTOR = 20

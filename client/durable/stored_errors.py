@@ -23,8 +23,7 @@ from timeball.client.durable.checkpoint_values import (
     value_type,
 )
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.handlers.context import ExecutionContext
-from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.outcomes import failed
 
 _MAX_STATE_BYTES = 16 * 1024

@@ -12,12 +12,12 @@ import sys
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from timeball.client.handlers.context import CURRENT
 from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.handlers.exits import ORIGINS, TICKS, contain_exits, is_observed
 
 _NOT_DEADLINES = ("asyncio.futures", "timeball.")
 """The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
@@ -76,12 +76,20 @@ class Timer:
 
 TIMERS: WeakKeyDictionary[asyncio.Task[Any], WeakKeyDictionary[Timer, int]] = WeakKeyDictionary()
 """The timers of each task, oldest first, with the value of `TICKS` when they were set."""
-TICKS = count()
-"""Orders the timers, the tasks and the durable calls of handlers."""
 
 
-def record_timers(loop: asyncio.AbstractEventLoop) -> None:
-    """Wrap a loop's two methods. Call this once per loop."""
+def mark_as_root() -> None:
+    """Record that the handler runs in the current task, which middleware may have started."""
+    if (task := asyncio.current_task()) is not None:
+        ORIGINS.pop(task, None)
+        TIMERS.pop(task, None)  # the limits of middleware are those of one run
+
+
+def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
+    """Record the tasks and timers of a loop's handlers from now on, and contain their exits."""
+    if is_observed(loop):
+        return
+    contain_exits(loop)
     at, later = loop.call_at, loop.call_later
 
     def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:

@@ -29,14 +29,13 @@ from timeball.client.durable.calls import DurableCall
 from timeball.client.durable.cleanup import WHY, Cleanup
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.facts import Facts
 from timeball.client.durable.interruptions import Interruptions
-from timeball.client.durable.table import Table
+from timeball.client.durable.table import Facts, Table
 from timeball.client.durable.timers import Timer
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.exits import is_observed
-from timeball.client.handlers.suspension import Suspended
 from timeball.client.messages import Checkpoint, Suspension
 
 log = logging.getLogger("timeball.worker")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
@@ -18,11 +18,10 @@ import msgspec
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.durable.enqueues import Enqueues
 from timeball.client.errors import LeaseLost
-from timeball.client.handlers.attempt_output import AttemptOutput
+from timeball.client.handlers.attempt_output import AttemptOutput, pack_progress
 from timeball.client.handlers.durable_methods import Durable, DurableMethods
-from timeball.client.handlers.progress import pack_progress
+from timeball.client.handlers.enqueue_log import Enqueues
 from timeball.client.headers import headers_in, is_reserved
 from timeball.client.messages import Delivery, NewStep, StepContext
 from timeball.client.messages.durations import either
@@ -34,7 +33,7 @@ from timeball.client.workflows.steps import Steps
 
 log = logging.getLogger("timeball.worker")
 
-MASKER_NOTE = "masker"
+_MASKER_NOTE = "masker"
 _BAD_PROGRESS_NOTE = "bad progress"
 _MAX_WARNINGS = 10
 _MAX_WARNING_CHARS = 1_000
@@ -357,9 +356,9 @@ class ExecutionContext(DurableMethods):
 
     def masker(self) -> Masker | None:
         """Return the masker; None if the job has no sensitive arguments (for the worker)."""
-        if MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
-            self.notes[MASKER_NOTE] = Masker(names, arguments_in(self.payload))
-        return self.notes.get(MASKER_NOTE)
+        if _MASKER_NOTE not in self.notes and (names := names_in(self.payload)):
+            self.notes[_MASKER_NOTE] = Masker(names, arguments_in(self.payload))
+        return self.notes.get(_MASKER_NOTE)
 
     def annotations(self) -> dict[str, Any]:
         """Return the fields `progress` and `warnings` of the attempt's report (for the worker)."""
@@ -494,3 +493,18 @@ def current_execution(*, required: bool = True) -> ExecutionContext | None:
             "of calling it, or use current_execution(required=False), which returns None here"
         )
     return context
+
+
+def masker_of(context: ExecutionContext | None) -> Masker | None:
+    """Return the masker of an attempt; None if its job has no sensitive arguments."""
+    return None if context is None else context.masker()
+
+
+def mark_sensitive(
+    context: ExecutionContext, names: Collection[str], decoded: Mapping[str, Any] | None = None
+) -> None:
+    """Mask a task's own sensitive arguments too, which a payload made by hand does not list."""
+    payload = context.payload
+    context.notes[_MASKER_NOTE] = Masker(
+        {*names, *names_in(payload)}, arguments_in(payload), decoded
+    )

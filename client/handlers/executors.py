@@ -3,6 +3,9 @@
 async def …                       "loop"     a task in the worker's event loop
 def …                             "thread"   a thread of a bounded pool
 def …, with run_in="process"      "process"  a separate process
+
+Context variables follow a handler into a thread, but not into a process. Middleware, which runs in
+the worker, sets `PROCESS_SCOPE` instead, and the process enters that scope around the handler.
 """
 
 from __future__ import annotations
@@ -10,6 +13,9 @@ from __future__ import annotations
 import inspect
 import pickle
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from functools import partial
 from typing import Any, Literal, NamedTuple, get_args
 
 from timeball.client.handlers.context import CURRENT, ExecutionContext
@@ -18,6 +24,10 @@ RunIn = Literal["loop", "thread", "process"]
 
 Handler = Callable[[ExecutionContext], Any]
 """A plain or async function that takes an `ExecutionContext`. Its return value is stored."""
+Scope = Callable[[], AbstractContextManager[object]]
+"""Must be picklable."""
+
+PROCESS_SCOPE: ContextVar[Scope | None] = ContextVar("timeball.process_scope", default=None)
 
 
 class HandlerSpec(NamedTuple):
@@ -78,3 +88,14 @@ def call_plain(function: Handler, context: ExecutionContext) -> object:
     if context.follow_ups is not None:  # it may have added some in an event loop of its own
         context.follow_ups.finish_blocking()
     return result
+
+
+def scoped(function: Handler) -> Handler:
+    """Return the handler to send to a process: `function`, inside the current scope if any."""
+    scope = PROCESS_SCOPE.get()
+    return function if scope is None else partial(_call_in_scope, scope, function)
+
+
+def _call_in_scope(scope: Scope, function: Handler, context: ExecutionContext) -> object:
+    with scope():
+        return function(context)

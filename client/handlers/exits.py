@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
+from itertools import count
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from timeball.client.durable.timers import TICKS, TIMERS, record_timers
 from timeball.client.handlers.context import CURRENT
+
+TICKS = count()
+"""Orders the timers, the tasks and the durable calls of handlers."""
 
 
 class Origin(NamedTuple):
@@ -44,21 +47,12 @@ class HandlerExited(Exception):
 
 def contain_exits(loop: asyncio.AbstractEventLoop) -> None:
     """Install the task factory, once per loop. A factory that was there before is still used."""
-    if not is_observed(loop):
-        loop.set_task_factory(_TaskFactory(loop.get_task_factory()))
-        record_timers(loop)
+    loop.set_task_factory(_TaskFactory(loop.get_task_factory()))
 
 
 def is_observed(loop: asyncio.AbstractEventLoop) -> bool:
     """Whether the tasks and timers of a loop's handlers are recorded."""
     return isinstance(loop.get_task_factory(), _TaskFactory)
-
-
-def mark_as_root() -> None:
-    """Record that the handler runs in the current task, which middleware may have started."""
-    if (task := asyncio.current_task()) is not None:
-        ORIGINS.pop(task, None)
-        TIMERS.pop(task, None)  # the limits of middleware are those of one run
 
 
 class _TaskFactory:

@@ -16,12 +16,15 @@ import functools
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import Any
 
-from timeball.client.handlers.context import CURRENT, ExecutionContext
-from timeball.client.handlers.masking import mask_record, masker_of
+from timeball.client.handlers.context import CURRENT, ExecutionContext, masker_of
+from timeball.client.handlers.outcomes import mask_traceback
+from timeball.client.sensitive import Masker
 
 _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.logging")
 """Modules whose handlers emit what `format` returns. Any other `emit` might mask part of it."""
@@ -29,6 +32,7 @@ _PLAIN_EMITTERS = ("logging", "logging.handlers", "_pytest.logging", "rich.loggi
 _tracebacks = logging.Formatter()
 _stored = threading.local()
 """`text` is what has been stored of this thread's current record."""
+_STANDARD_FIELDS = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"asctime"}
 
 
 class DefaultHandler(logging.Handler):
@@ -159,3 +163,32 @@ def _emits_plainly(handler: logging.Handler, record: logging.LogRecord) -> bool:
 @functools.lru_cache(maxsize=1)
 def _second(epoch_s: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(epoch_s))
+
+
+def mask_record(masker: Masker, record: logging.LogRecord) -> None:
+    """Mask a log record in place. It keeps its arguments, if it can, for the filters to come."""
+    try:
+        message = record.getMessage()
+    except Exception:  # noqa: BLE001 (`logging` reports it, and prints the arguments)
+        record.msg, record.args = masker.mask_data((record.msg, record.args))
+    else:
+        if (masked := masker.mask(message)) != message:
+            record.msg, record.args = masker.mask_data((record.msg, record.args))
+            if not _has_message(record, masked):
+                record.msg, record.args = masked, ()
+    if record.exc_info and record.exc_info[1] is not None:
+        with suppress(Exception):  # what a user's exception does when it is rendered
+            parts = traceback.format_exception(*record.exc_info)
+            if (hidden := mask_traceback(masker, parts)) != parts:
+                record.exc_info, record.exc_text = None, "".join(hidden).rstrip("\n")
+    if record.exc_text:
+        record.exc_text = masker.mask(record.exc_text, short=False)
+    for name in vars(record).keys() - _STANDARD_FIELDS:
+        setattr(record, name, masker.mask_data(getattr(record, name)))
+
+
+def _has_message(record: logging.LogRecord, expected: str) -> bool:
+    try:
+        return record.getMessage() == expected
+    except Exception:  # noqa: BLE001 (such as a mask for %d)
+        return False

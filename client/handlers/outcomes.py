@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
+import re
 import traceback
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
+from itertools import groupby
 from types import TracebackType
 from typing import Any, NamedTuple
 
 import msgspec
 
-from timeball.client.durable.errors import (
-    CheckpointError,
-    CheckpointMismatch,
-    StoredFailure,
-)
 from timeball.client.errors import InvalidRequest, LeaseLost
-from timeball.client.handlers.backtraces import fit
-from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
+from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater, masker_of
 from timeball.client.handlers.exits import HandlerExited
-from timeball.client.handlers.masking import mask_traceback, masker_of
 from timeball.client.messages import (
     MAX_BACKTRACE,
     MAX_DELAY_MS,
@@ -35,6 +30,18 @@ MAX_FRAMES = 50
 
 _SCALARS = frozenset({str, int, float, bool})
 _pack = msgspec.msgpack.Encoder().encode
+_FRAME = re.compile(r'[ |]*  (File ".*", line \d+|\[Previous line repeated)')
+_CUT = " […] "
+_MIN_MESSAGE = 400
+"""Messages are not made shorter than this; the outermost frames are dropped instead."""
+
+
+class FailsEveryRun(NonRetryable):
+    """Every replay would raise this again. So a group of only such errors is not retried either."""
+
+
+class RetriedAnyway(Exception):
+    """Another worker may not raise this, so it is retried whatever the task's `retry_on` says."""
 
 
 class ResultNotStored(NonRetryable):
@@ -136,12 +143,12 @@ def is_stored_failure(error: BaseException) -> bool:
     """Whether every replay would raise this again, also from a `TaskGroup`."""
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_stored_failure, error.exceptions))
-    return isinstance(error, StoredFailure | CheckpointError)
+    return isinstance(error, FailsEveryRun)
 
 
 def _is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
     """Whether `retry_on` covers an error. It covers a group if it covers all of its members."""
-    if isinstance(error, (RetryLater, LeaseLost, CheckpointMismatch, *retry_on)):
+    if isinstance(error, (RetryLater, LeaseLost, RetriedAnyway, *retry_on)):
         return True
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     return bool(members) and all(_is_listed(member, retry_on) for member in members)
@@ -208,7 +215,7 @@ def backtrace_of(error: BaseException, masker: Masker | None = None) -> str:
     try:
         frames = _from_user_code(error.__traceback__)
         parts = traceback.format_exception(type(error), error, frames, limit=-MAX_FRAMES)
-        text = fit(mask_traceback(masker, parts) if masker else parts, MAX_BACKTRACE)
+        text = _fit(mask_traceback(masker, parts) if masker else parts, MAX_BACKTRACE)
     except Exception as broken:  # noqa: BLE001 (what a user's exception does when it is rendered)
         text = f"no backtrace: {type(broken).__name__} while it was rendered"
     return text.encode("utf-8", "replace").decode()
@@ -233,3 +240,36 @@ def _message(error: BaseException, masker: Masker | None = None) -> str:
     if len(text) > MAX_ERROR_MESSAGE:
         text = text[: MAX_ERROR_MESSAGE - 1] + "…"
     return text.encode("utf-8", "replace").decode()
+
+
+def _is_frame(part: str) -> bool:
+    """Return whether a string of `traceback.format_exception` is a frame rather than a message."""
+    return _FRAME.match(part) is not None
+
+
+def _fit(parts: Iterable[str], limit: int) -> str:
+    """Join the strings of `traceback.format_exception` into at most `limit` characters.
+
+    Messages are shortened first, so that the frames stay.
+    """
+    runs = [(frames, "".join(run)) for frames, run in groupby(parts, _is_frame)]
+    budget = limit - sum(len(text) for frames, text in runs if frames)
+    lengths = sorted(len(text) for frames, text in runs if not frames)
+    while lengths and lengths[0] * len(lengths) <= budget:  # short ones leave more for the others
+        budget -= lengths.pop(0)
+    share = max(budget // len(lengths), _MIN_MESSAGE) if lengths else limit
+    whole = "".join(text if frames else _shorten(text, share) for frames, text in runs)
+    mark = _CUT.lstrip()
+    return whole if len(whole) <= limit else mark + whole[len(mark) - limit :]
+
+
+def _shorten(text: str, limit: int) -> str:
+    if len(text) <= limit:
+        return text
+    end = limit // 2
+    return text[: limit - end - len(_CUT)] + _CUT + text[-end:]
+
+
+def mask_traceback(masker: Masker, parts: list[str]) -> list[str]:
+    """Mask the strings of `traceback.format_exception`, but not their line numbers."""
+    return [masker.mask(part, short=not _is_frame(part)) for part in parts]

@@ -45,18 +45,18 @@ from timeball.client.handlers.context import (
     ExecutionCancelled,
     ExecutionContext,
     WorkerAccess,
+    masker_of,
 )
-from timeball.client.handlers.durable_methods import Durable
+from timeball.client.handlers.durable_methods import Durable, Snooze
 from timeball.client.handlers.executors import call_plain
 from timeball.client.handlers.log_capture import (
     DefaultHandler,
     application_handlers,
     capture_log_records,
+    mask_record,
 )
-from timeball.client.handlers.masking import mask_record, masker_of
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
-from timeball.client.handlers.suspension import Snooze
 from timeball.client.handlers.timeouts import stack_of
 from timeball.client.messages import Delivery, Suspension
 from timeball.client.workflows.follow_ups import EncodedFollowUps

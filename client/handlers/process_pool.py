@@ -26,8 +26,8 @@ import msgspec
 from timeball.client.api.proxy import ProxyTarget
 from timeball.client.handlers import process_spawn, process_tree
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
-from timeball.client.handlers.durable_methods import Durable
-from timeball.client.handlers.executors import Handler
+from timeball.client.handlers.durable_methods import Durable, Suspended
+from timeball.client.handlers.executors import Handler, scoped
 from timeball.client.handlers.log_capture import log_for
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
@@ -41,8 +41,6 @@ from timeball.client.handlers.process_main import (
     Stack,
     serve,
 )
-from timeball.client.handlers.process_scope import scoped
-from timeball.client.handlers.suspension import Suspended
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.messages import Suspension
 from timeball.client.workflows.follow_ups import FollowUps

@@ -1,7 +1,11 @@
-"""Finds and ends the processes that a handler's process has started.
+"""Finds, ends and reaps the processes that a worker or a handler's process has started.
 
 The handler's process leads a session and a process group, which its children inherit. On Linux it
 also adopts orphaned descendants, so that those that leave the group are still found in /proc.
+
+If a worker is process 1 of a container, the orphans of commands and tasks become its children, and
+stay zombies until it waits for them. It cannot wait for any child without taking exit codes from
+`subprocess`. So it forks: the child is the worker, and the parent only passes on signals and reaps.
 """
 
 from __future__ import annotations
@@ -12,9 +16,11 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections import defaultdict
 from collections.abc import Collection
 from pathlib import Path
+from typing import NoReturn
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 1, 36, 37
 _MAX_PASSES = 10
@@ -29,16 +35,11 @@ def become_root() -> None:
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def adopts_orphans() -> bool:
+def _adopts_orphans() -> bool:
     """Whether orphaned descendants become children of this process. Linux only."""
     flag = ctypes.c_int()
     _prctl(_PR_GET_CHILD_SUBREAPER, ctypes.addressof(flag))
     return os.getpid() == 1 or bool(flag.value)
-
-
-def end_with_parent() -> None:
-    """Have this process killed when its parent ends. Linux only."""
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _prctl(option: int, argument: int) -> None:
@@ -112,3 +113,28 @@ def _trees(pending: list[int], children: dict[int, list[int]]) -> set[int]:
         found.add(pid := pending.pop())
         pending += children.pop(pid, ())
     return found
+
+
+def reap_orphans() -> None:
+    """Continue in a child if this process adopts orphans and has no other threads."""
+    if sys.platform != "linux" or threading.active_count() > 1 or not _adopts_orphans():
+        return
+    names = ("CHLD", "TERM", "INT", "HUP", "QUIT", "USR1", "USR2")
+    signals = {signal.Signals[f"SIG{name}"] for name in names}
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    if worker := os.fork():
+        _reap(worker, signals)
+    os.setsid()  # else a terminal's Ctrl-C would arrive twice
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # it is killed when its parent ends
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _reap(worker: int, signals: set[signal.Signals]) -> NoReturn:
+    while True:
+        if (number := signal.sigwait(signals)) != signal.SIGCHLD:
+            os.kill(worker, number)
+        with contextlib.suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == worker:
+                    code = os.waitstatus_to_exitcode(ended[1])
+                    os._exit(code if code >= 0 else 128 - code)

@@ -1,4 +1,4 @@
-"""Runs a task between its hooks, in the task's own thread, process or asyncio task.
+"""Registers the hooks of an app or a task, and runs a task between them, wherever it runs.
 
     before_run ──▶ the task ──▶ on_retry or on_failure, if it has failed ──▶ after_run
 
@@ -12,25 +12,34 @@ import asyncio
 import copy
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.handlers.outcomes import Prepared, encode_result, is_final
-from timeball.client.handlers.suspension import Suspended
 from timeball.client.handlers.timeouts import AttemptTimedOut
-from timeball.client.hooks.calling import AsyncCaller, call_blocking
-from timeball.client.hooks.registry import Hook, HookKind, Hooks, name_of
+from timeball.client.hooks.enqueue import OutgoingJob
+from timeball.client.hooks.registry import (
+    AsyncCaller,
+    Hook,
+    HookKind,
+    Hooks,
+    call_blocking,
+    name_of,
+)
 from timeball.client.workflows.inputs import INPUTS
 
 log = logging.getLogger("timeball.worker")
 
 OBSERVED = {"_observed": True}
 """The `extra` of a log record about a failure, which observers learn of without the log."""
+EnqueueHook = TypeVar("EnqueueHook", bound=Callable[[OutgoingJob], object])
+RunHook = TypeVar("RunHook", bound="Callable[[TaskRun], object]")
 
 
 class TaskRun:
@@ -203,3 +212,40 @@ def _is_failure(error: BaseException, context: ExecutionContext) -> bool:
         return False
     access = context.worker_access
     return access is None or not access.is_caused_by_signal(error)
+
+
+class HookMethods:
+    """A base of `App` and `Task`. A hook is a plain or async function with one argument."""
+
+    _hooks: Hooks
+
+    def before_enqueue(self, hook: EnqueueHook, /) -> EnqueueHook:
+        """Call `hook` with an `OutgoingJob` before each job, step or follow-up is sent.
+
+        It may change the headers. If it raises, nothing is sent and the caller gets the error.
+        """
+        self._hooks.add("before_enqueue", hook)
+        return hook
+
+    def before_run(self, hook: RunHook, /) -> RunHook:
+        """Call `hook` with a `TaskRun` before each attempt. If it raises, the attempt fails."""
+        self._hooks.add("before_run", hook)
+        return hook
+
+    def after_run(self, hook: RunHook, /) -> RunHook:
+        """Call `hook` with a `TaskRun` last in each attempt. An error in it is logged."""
+        self._hooks.add("after_run", hook)
+        return hook
+
+    def on_retry(self, hook: RunHook, /) -> RunHook:
+        """Call `hook` with a `TaskRun` when an attempt has failed and another will follow.
+
+        An error in it is logged.
+        """
+        self._hooks.add("on_retry", hook)
+        return hook
+
+    def on_failure(self, hook: RunHook, /) -> RunHook:
+        """Call `hook` with a `TaskRun` when the last attempt has failed. An error is logged."""
+        self._hooks.add("on_failure", hook)
+        return hook

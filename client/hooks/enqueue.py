@@ -24,8 +24,7 @@ from timeball.client.headers import (
     is_passed_on,
     is_reserved,
 )
-from timeball.client.hooks.calling import AsyncCaller, call_blocking
-from timeball.client.hooks.registry import Hook
+from timeball.client.hooks.registry import AsyncCaller, Hook, call_blocking
 from timeball.client.messages import NewJob, Recurring
 from timeball.client.running import EXECUTION
 

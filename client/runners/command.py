@@ -27,10 +27,15 @@ from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIAB
 from timeball.client.durable.script_calls import ScriptCalls
 from timeball.client.durable.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
-from timeball.client.runners.execution_env import environment, payload_json
-from timeball.client.runners.output import result_of, tail_text
+from timeball.client.runners.attempt import (
+    Timeouts,
+    attempt_timeouts,
+    environment,
+    payload_json,
+    result_of,
+    tail_text,
+)
 from timeball.client.runners.process_group import ProcessGroup
-from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
 from timeball.client.times import Duration, duration_ms
 
 log = logging.getLogger("timeball.runners")

@@ -1,4 +1,4 @@
-"""Maps a webhook's HTTP status to the outcome of the execution.
+"""Maps a webhook's HTTP status to the outcome of the execution, and to the runner's concurrency.
 
 2xx              success; the body is the result. With `Timeball-Snooze-Ms`, a snooze.
 429, 503         failure; slow down, and retry after `Retry-After`
@@ -12,9 +12,9 @@ from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 
 from timeball.client.handlers.context import NonRetryable, RetryLater
-from timeball.client.handlers.suspension import Snooze
+from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.messages import MAX_DELAY_MS
-from timeball.client.runners.output import result_of, tail_text
+from timeball.client.runners.attempt import result_of, tail_text
 
 FATAL_STATUSES = frozenset({400, 405, 410, 411, 413, 414, 415, 422, 431})
 """Statuses that reject the request itself, which is the same on every attempt. Other 4xx depend on
@@ -26,6 +26,8 @@ MAX_RETRY_AFTER_MS = 24 * 3_600_000
 """Longer `Retry-After` values are capped to this."""
 MAX_QUOTED_CHARACTERS = 1_000
 """How much of the response body a failure message quotes."""
+MAX_PAUSE_MS = 60_000
+"""The longest pause between requests, whatever Retry-After says."""
 
 
 class RequestFailed(Exception):
@@ -86,3 +88,48 @@ def retry_after(header: str, wall_ms: int, default_ms: int) -> int:
     except (ValueError, OverflowError):
         return default_ms
     return min(max(0, until_ms - wall_ms), MAX_RETRY_AFTER_MS)
+
+
+class Throttle:
+    """Tracks how many requests may be in flight, and when (monotonic ms) sending may resume.
+
+        429 or 503     send nothing until Retry-After has passed, then halve the concurrency
+        success        raise the concurrency by one, up to the maximum
+
+    A busy server therefore gets less work. The runner's slots stay full, so further executions wait
+    in the cluster, where other workers can claim them. It reads no clock.
+    """
+
+    def __init__(self, max_window: int) -> None:
+        self.max_window = max_window
+        self.window = max_window
+        self.in_flight = 0
+        self.open_ms = 0
+
+    def wait_ms(self, now_ms: int) -> int | None:
+        """Return the wait before the next request: 0 to send now, None to await a free slot."""
+        if self.open_ms > now_ms:
+            return self.open_ms - now_ms
+        return 0 if self.in_flight < self.window else None
+
+    def sent(self) -> None:
+        """Record that a request is in flight."""
+        self.in_flight += 1
+
+    def ended(self) -> None:
+        """Record that a request has finished, with any outcome."""
+        self.in_flight -= 1
+
+    def succeeded(self) -> None:
+        """Record a successful response."""
+        self.window = min(self.max_window, self.window + 1)
+
+    def back_off(self, now_ms: int, pause_ms: int) -> None:
+        """Record that the server asked for a pause.
+
+        Rejections that arrive during a pause do not halve the concurrency again: their requests
+        were sent before it began.
+        """
+        if self.open_ms <= now_ms:
+            self.window = max(1, self.window // 2)
+        self.open_ms = max(self.open_ms, now_ms + min(pause_ms, MAX_PAUSE_MS))

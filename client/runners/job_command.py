@@ -17,8 +17,8 @@ import msgspec
 
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, current_execution
 from timeball.client.messages import Delivery
+from timeball.client.runners.attempt import environment
 from timeball.client.runners.command import CommandExecutor
-from timeball.client.runners.execution_env import environment
 from timeball.client.runners.process_group import SHELL, ProcessGroup
 from timeball.client.tasks.definition import Task
 from timeball.client.tasks.envelope import envelope_of

@@ -28,7 +28,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Self
 
 from timeball.client.handlers.attempt_output import AttemptOutput, Tail
-from timeball.client.runners.output import MAX_OUTPUT_BYTES
+from timeball.client.runners.attempt import MAX_OUTPUT_BYTES
 
 log = logging.getLogger("timeball.runners")
 

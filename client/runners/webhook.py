@@ -17,19 +17,23 @@ from typing import TYPE_CHECKING, Any, Self
 from yarl import URL
 
 from timeball.client.handlers.context import ExecutionContext
-from timeball.client.runners.execution_env import headers, payload_json, reserved_headers
+from timeball.client.runners.attempt import (
+    MAX_OUTPUT_BYTES,
+    attempt_timeouts,
+    headers,
+    payload_json,
+    reserved_headers,
+)
 from timeball.client.runners.http_status import (
     FATAL_STATUSES,
     SLOW_DOWN,
     SNOOZE_HEADER,
     ServerBusy,
+    Throttle,
     outcome_of,
     retry_after,
     snooze_of,
 )
-from timeball.client.runners.output import MAX_OUTPUT_BYTES
-from timeball.client.runners.throttle import Throttle
-from timeball.client.runners.timeouts import attempt_timeouts
 from timeball.client.times import Duration, duration_ms
 from timeball.client.transport.tls import verifying_context
 

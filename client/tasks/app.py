@@ -14,8 +14,8 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from timeball.client.api.job_keywords import JobKeywords, job_fields
 from timeball.client.handlers.executors import RunIn, is_async
-from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import NAME_RULE, QUEUE_NAME
 from timeball.client.messages.durations import with_ms_names

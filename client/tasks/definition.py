@@ -15,12 +15,10 @@ from timeball.client.api.sync_client import SyncClient, run_sync, then
 from timeball.client.celery_names import TASK_ATTRIBUTES, explain_attributes
 from timeball.client.destination import refuse_other_use, wait_limit
 from timeball.client.errors import InvalidRequest, NotFound
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import ExecutionContext, mark_sensitive
 from timeball.client.handlers.executors import RunIn, handling, is_async
-from timeball.client.handlers.hook_methods import HookMethods
 from timeball.client.handlers.limits.task_limits import RetryOn, TaskLimits
-from timeball.client.handlers.masking import mark_sensitive
-from timeball.client.handlers.run_hooks import run_async, run_plain
+from timeball.client.handlers.run_hooks import HookMethods, run_async, run_plain
 from timeball.client.headers import checked_headers
 from timeball.client.hooks.enqueue import Call, create_prepared, needs_preparing, send_prepared
 from timeball.client.hooks.registry import Hooks

@@ -13,7 +13,7 @@ from typing import Any, TypedDict
 
 from timeball.client.api.job_keywords import CreateKeywords, job_fields
 from timeball.client.errors import InvalidRequest
-from timeball.client.handlers.suspension import LIKELY_SECONDS
+from timeball.client.handlers.durable_methods import LIKELY_SECONDS
 from timeball.client.messages import After, At, Debounce, Every, Retry
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion

@@ -7,12 +7,12 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, NamedTuple, ParamSpec, cast
 
+from timeball.client import django_project
 from timeball.client.api.client import Client
 from timeball.client.api.current import current_client, current_sync_client
 from timeball.client.api.sync_client import run_sync
 from timeball.client.errors import Conflict, NotCaughtUp, OutcomeUnknown, Unavailable, from_problem
 from timeball.client.handlers.context import CURRENT
-from timeball.client.hooks.calling import uses_django
 from timeball.client.messages import (
     OWNER_TAG,
     CheckedJob,
@@ -141,9 +141,9 @@ class ScheduleMethods(Generic[P]):
 
 def django_transactions() -> list[Any]:
     """Return the Django connections of this thread that are inside `atomic()`."""
-    if not uses_django():
+    if not django_project.is_ready():
         return []
-    from timeball.client.outbox.adapters.django_transactions import open_transactions
+    from timeball.client.outbox.adapters.django import open_transactions
 
     return open_transactions()
 
@@ -160,7 +160,7 @@ def _warn_if_bound(task: Any) -> None:
 
 
 def _in_transaction() -> bool:
-    if not uses_django():
+    if not django_project.is_ready():
         return False
     from timeball.client.outbox.adapters.django import alias_in_transaction
 
@@ -177,7 +177,7 @@ def _change_now(task: Any, name: str, job: Mapping[str, Any] | None) -> JobChang
 
 
 def _send_earlier_changes(task: Any, name: str) -> None:
-    if uses_django() and not is_test_cluster():  # which has got them at their commit
+    if django_project.is_ready() and not is_test_cluster():  # which has got them at their commit
         from timeball.client.outbox.adapters import django
 
         links = [django.shared(alias) for alias in django.aliases()]
@@ -186,7 +186,7 @@ def _send_earlier_changes(task: Any, name: str) -> None:
 
 def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bool:
     """Like `_change_now`, inside a transaction. Return whether the schedule may exist now."""
-    from timeball.client.outbox.adapters import django_transactions as transactions
+    from timeball.client.outbox.adapters import django as adapter
     from timeball.client.outbox.adapters.django import alias_in_transaction
 
     client, alias = current_sync_client().stepped, alias_in_transaction()
@@ -200,10 +200,10 @@ def _change_at_commit(task: Any, name: str, job: Mapping[str, Any] | None) -> bo
         if alias is None:
             raise
     if alias is not None:
-        run_sync(_write(adapters.borrow(transactions.choose_outbox()), task, name, job, seen))
+        run_sync(_write(adapters.borrow(adapter.choose_outbox()), task, name, job, seen))
     elif waits_for := django_transactions():
-        transactions.warn_of_schedule_change(task.name)
-        transactions.after_commit(waits_for, lambda: _change_now(task, name, job))
+        adapter.warn_of_schedule_change(task.name)
+        adapter.after_commit(waits_for, lambda: _change_now(task, name, job))
     else:  # a transaction without `atomic()` has no hook for its commit
         _change_now(task, name, job)
     return seen is None or bool(seen.job_id)
@@ -234,7 +234,7 @@ async def _in_transaction_thread(
 
     If there is none, prepare a direct change of the schedule instead, as `_change_now` does.
     """
-    if not uses_django():
+    if not django_project.is_ready():
         return None
     from asgiref.sync import sync_to_async
 

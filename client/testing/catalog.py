@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import importlib
 import sys
 from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import Any, TypeAlias
 
+from timeball.client import django_project
 from timeball.client.messages import QueueDeclarations
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.queues import queue_declarations
 from timeball.client.tasks.routing import tasks_in
-from timeball.client.worker.hosting import django_project
 
 Tasks: TypeAlias = "App | Iterable[Task[..., Any] | App | Any]"
 """An app, or a list of tasks, apps and Django tasks."""
@@ -31,7 +30,7 @@ def tasks_for_worker(tasks: Tasks) -> list[Task[..., Any]]:
     found = listed_tasks(tasks)
     if not (found and django_project.is_ready()):
         return found
-    from timeball.client.testing.django_connections import SharedConnections
+    from timeball.client.testing.django_transactions import SharedConnections
 
     return list(map(SharedConnections().lend_to, found))
 
@@ -39,8 +38,9 @@ def tasks_for_worker(tasks: Tasks) -> list[Task[..., Any]]:
 def as_task(task: Any) -> Task[..., Any]:
     """Return a task, or the one that runs the jobs of a Django task. Raises TypeError."""
     if django_project.is_django_task(task):
-        # By name, because the backend is a higher layer and needs Django's Tasks API.
-        task = importlib.import_module("timeball.client.django.handlers").as_timeball_task(task)
+        from timeball.client.django.handlers import as_timeball_task  # needs Django's Tasks API
+
+        task = as_timeball_task(task)
     if not isinstance(task, Task):
         raise TypeError(f"expected a function that is decorated with @task, got {task!r}")
     return task

@@ -12,6 +12,7 @@ from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
+from timeball.client import django_project
 from timeball.client.api.base import Environment
 from timeball.client.api.client import Client
 from timeball.client.messages import MAX_INSTANT_MS
@@ -30,7 +31,6 @@ from timeball.client.testing.transport import (
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
 from timeball.client.worker import Worker
-from timeball.client.worker.hosting import django_project
 from timeball.cluster.dev.embedded import (
     URL,
     EmbeddedNode,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import reprlib
 from collections.abc import Mapping, Sequence
@@ -11,13 +10,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from timeball.client import django_project
 from timeball.client.headers import is_reserved
 from timeball.client.messages import JobView
 from timeball.client.tasks import Task
 from timeball.client.tasks.arguments import InvalidArguments
 from timeball.client.tasks.envelope import envelope_of
 from timeball.client.testing.inline_node import Recorded
-from timeball.client.worker.hosting import django_project
 
 _SHOWN = 10
 _short = reprlib.Repr()
@@ -65,8 +64,9 @@ def decode(recorded: Recorded, task: Task[..., Any] | None) -> Enqueued:
 
 def _arguments(task: Task[..., Any], decoded: dict[str, Any]) -> dict[str, Any]:
     if task.__module__ == "timeball.client.django.handlers":
-        backend = importlib.import_module("timeball.client.django.backend")
-        call = decoded["call"].map_arguments(backend.values.from_stored)
+        from timeball.client.django import backend, jobs  # they need Django's Tasks API
+
+        call = decoded["call"].map_arguments(jobs.from_stored)
         bound = signature_of(backend.imported_tasks()[task.name]).bind(*call.args, **call.kwargs)
         bound.apply_defaults()
         return dict(bound.arguments)

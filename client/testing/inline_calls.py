@@ -21,15 +21,15 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
+from timeball.client import django_project
+from timeball.client.durable.timers import mark_as_root, observe_handlers
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
-from timeball.client.handlers.exits import contain_exits, mark_as_root
 from timeball.client.handlers.outcomes import Prepared
-from timeball.client.handlers.suspension import Suspended
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.testing.loops import in_new_thread
 from timeball.client.transport.scopes import current_loop
-from timeball.client.worker.hosting import django_project
 
 Call = Callable[[], object]
 CallPlain = Callable[[Call], Awaitable[object]]
@@ -90,7 +90,7 @@ async def _run(
         return result if prepared is None else prepared.original
 
     CURRENT.set(context)
-    contain_exits(asyncio.get_running_loop())
+    observe_handlers(asyncio.get_running_loop())
     try:
         result = await chain(middleware, innermost)(context)
         if context.durable is not None:

@@ -27,9 +27,9 @@ from timeball.client.handlers.context import (
     RetryLater,
     WorkerAccess,
 )
+from timeball.client.handlers.durable_methods import Snooze
 from timeball.client.handlers.executors import check_importable
 from timeball.client.handlers.outcomes import encode_result, failed, is_final, original_error
-from timeball.client.handlers.suspension import Snooze
 from timeball.client.messages import (
     MAX_INSTANT_MS,
     CheckpointResult,

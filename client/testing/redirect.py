@@ -74,7 +74,7 @@ class Redirect(Guard):
     def applied(self) -> Iterator[None]:
         """Redirect all clients, and make the cluster's own the current client."""
         if "django.db" in sys.modules:
-            from timeball.client.testing.django_commits import treat_atomic_as_commit
+            from timeball.client.testing.django_transactions import treat_atomic_as_commit
 
             treat_atomic_as_commit()
         with guards.guarding(self), use_client(self.client, self.sync_client):

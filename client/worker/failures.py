@@ -35,8 +35,7 @@ from timeball.client.handlers.run_hooks import (
     logging_errors,
 )
 from timeball.client.handlers.timeouts import AttemptTimedOut
-from timeball.client.hooks.calling import call_blocking
-from timeball.client.hooks.registry import HookKind, Hooks
+from timeball.client.hooks.registry import HookKind, Hooks, call_blocking
 from timeball.client.tasks.routing import TaskRoute
 from timeball.client.worker.lease import Lease
 

@@ -24,8 +24,7 @@ from timeball.client.api.client import Client
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
-from timeball.client.handlers.context import NonRetryable
-from timeball.client.handlers.masking import masker_of
+from timeball.client.handlers.context import NonRetryable, masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed, is_last_attempt
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension

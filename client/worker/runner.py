@@ -1,6 +1,6 @@
 """Calls the handlers of one queue in tasks, threads and processes, as its `Slots` allow.
 
-An async handler, or any handler under middleware, runs in a task; see `shared_task`. Otherwise a
+An async handler, or any handler under middleware, runs in a task; see `SharedTask`. Otherwise a
 thread takes the slot and runs buffered executions one after another, without waiting for the event
 loop in between.
 """
@@ -14,19 +14,20 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
 from timeball.client.durable.run import run_over
+from timeball.client.durable.timers import mark_as_root
 from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
-from timeball.client.handlers.exits import HandlerExited, mark_as_root
+from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import Prepared, encode_result
 from timeball.client.handlers.process_pool import ProcessPool
-from timeball.client.handlers.suspension import Snooze, Suspended
 from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
 from timeball.client.middleware import HandlerMiddleware, chain
 from timeball.client.worker.lease import Lease
-from timeball.client.worker.shared_task import SharedTask
 from timeball.client.worker.slots import (
     Outcome,
     Route,
+    SharedTask,
     SlotEnvironment,
     Slots,
     needs_committed_start,

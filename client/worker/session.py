@@ -14,11 +14,11 @@ from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget, client_proxy
 from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.client.durable.run import DurableRun
+from timeball.client.durable.timers import observe_handlers
 from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
-from timeball.client.handlers.exits import contain_exits
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
@@ -275,7 +275,7 @@ class Session:
             await self._work()
 
     async def _work(self) -> None:
-        contain_exits(self.loop)
+        observe_handlers(self.loop)
         fetchers = list(self.fetchers.values())
         services = [self.loop.create_task(self._keeper.run())]
         services += [self.loop.create_task(queue.run()) for queue in self._reporter.queues]

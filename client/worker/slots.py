@@ -12,17 +12,27 @@
 
 # Compiled with mypyc.
 
+# Compiled with mypyc.
 from __future__ import annotations
 
 import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context, copy_context
+from gc import get_referents
+from sys import getrefcount
 from typing import Final, TypeAlias
+from weakref import getweakrefcount
 
 import msgspec
 
-from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext, WorkerAccess
+from timeball.client.handlers.context import (
+    CURRENT,
+    ExecutionCancelled,
+    ExecutionContext,
+    WorkerAccess,
+)
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
@@ -30,9 +40,9 @@ from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
-from timeball.client.worker.shared_task import SHARED_S, SharedTask
 from timeball.client.worker.signals import is_caused_by_signal
 
+SHARED_S: Final = 0.001
 Route: TypeAlias = Callable[[ExecutionContext], HandlerSpec]
 """Chooses the handler of a delivery; raises if there is none."""
 
@@ -42,6 +52,54 @@ Outcome: TypeAlias = msgspec.Raw | BaseException | None
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are
 short, that heartbeat waits for the next multiple of this time, so that most need none."""
+
+
+class SharedTask:
+    """The task that was launched for `first`, which may run more. Create it in its first step.
+
+    Creating and scheduling a task costs more than all else that a worker does for a short handler.
+    So a task runs buffered executions one after another during its first millisecond, after which
+    other callbacks get their turn.
+
+    No handler may notice this. A task ends with its handler if that has failed, was interrupted,
+    has changed a context variable or the task's name, or has left anything that refers to the task
+    or hangs on it: a session that is scoped to the task, a timer that cancels it, a child task, a
+    done callback or an attribute.
+    """
+
+    def __init__(self, first: Lease) -> None:
+        assert first.task is not None
+        self._task: Final[asyncio.Task[None]] = first.task
+        self._until_s = 0.0
+        self._variables: Context | None = None
+        self._name: Final = self._task.get_name()
+        self._references = self._count_references()
+
+    def enter(self, lease: Lease) -> None:
+        """Make a lease that has begun the task's current execution."""
+        self._until_s = self._until_s or lease.began_s + SHARED_S
+        lease.task, lease.cancellable = self._task, True
+        CURRENT.set(lease.context)
+        self._variables = copy_context()
+
+    def is_reusable(self, lease: Lease, outcome: object, now_s: float) -> bool:
+        """Whether the task is young, and as it was before the handler of this lease ran."""
+        if now_s >= self._until_s or isinstance(outcome, BaseException):
+            return False
+        if lease.context.is_interrupted or lease.context.durable is not None:
+            return False
+        if self._task.cancelling() or self._count_references() != self._references:
+            return False
+        if self._task.get_name() != self._name:
+            return False
+        try:
+            return copy_context() == self._variables
+        except Exception:  # noqa: BLE001 (a variable has a new value that cannot be compared)
+            return False
+
+    def _count_references(self) -> tuple[int, int, int]:
+        task = self._task
+        return getrefcount(task), getweakrefcount(task), len(get_referents(task))
 
 
 class SlotEnvironment:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 
-from timeball.client.runners.execution_env import FIELDS, STEP_FIELDS
+from timeball.client.runners.attempt import FIELDS, STEP_FIELDS
 from timeball.cluster.config.schema import ConfigFile
 
 ROOT = Path(__file__).resolve().parents[2]

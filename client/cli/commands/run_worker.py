@@ -29,6 +29,7 @@ from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.options.task_worker import ALL_QUEUES, TASK_OPTIONS, parse_concurrency
 from timeball.client.cli.options.types import Parsed
 from timeball.client.handlers import Handler
+from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.job_command import JobCommandRunner
@@ -36,7 +37,6 @@ from timeball.client.runners.webhook import parse_url
 from timeball.client.worker import WorkerStartError, run_worker
 from timeball.client.worker.hosting.discovery import Source
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
-from timeball.client.worker.hosting.init import reap_orphans
 from timeball.client.worker.hosting.process import HostedWorker
 
 _log = logging.getLogger("timeball.cli")

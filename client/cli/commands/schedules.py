@@ -28,8 +28,12 @@ from timeball.client.messages import (
 )
 from timeball.client.runners.job_command import Command
 from timeball.client.tasks.queues import queue_declarations
-from timeball.client.worker.hosting.discovery import WorkerStartError, discover
-from timeball.client.worker.hosting.schedules import located_errors, periodic_tasks
+from timeball.client.worker.hosting.discovery import (
+    WorkerStartError,
+    discover,
+    located_errors,
+    periodic_tasks,
+)
 
 
 @click.group()

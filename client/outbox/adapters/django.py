@@ -1,12 +1,14 @@
-"""The adapter for Django's connections, and the databases that a project has given an outbox."""
+"""The adapter for Django: the databases that have an outbox, and the caller's transactions."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -14,7 +16,9 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from timeball.client.api.connection import resolve
+from timeball.client.django_project import backend_options
 from timeball.client.outbox.adapters.base import Borrowed, Database, Link, postgresql_link
+from timeball.client.times import caller_level
 
 APP = "timeball.client.django.outbox"
 SETTING = "TIMEBALL_OUTBOX_DATABASES"
@@ -38,12 +42,7 @@ def keep_sent() -> Any:
 
 def is_outbox_cluster(urls: Sequence[str] | str | None) -> bool:
     """Whether rows belong to this cluster. If `TASKS` names several, they belong to the first."""
-    backends = getattr(settings, "TASKS", {})
-    clusters = [
-        set(resolve(backends[alias].get("OPTIONS", {}).get("URLS"), "").urls)
-        for alias in sorted(backends, key=lambda each: each != "default")
-        if "timeball" in backends[alias].get("BACKEND", "").lower()
-    ]
+    clusters = [set(resolve(each.get("URLS"), "").urls) for each in backend_options()]
     others = [each for each in clusters if each.isdisjoint(clusters[0])]
     return all(each.isdisjoint(resolve(urls, "").urls) for each in others)
 
@@ -157,3 +156,86 @@ def _after_commit(alias: str, action: Callable[[], object]) -> None:
         connection.on_commit(action)
     else:
         action()
+
+
+def open_transactions() -> list[BaseDatabaseWrapper]:
+    """Return this thread's connections that are inside `atomic()`, other than a `TestCase`'s."""
+    if not settings.configured:
+        return []
+    return list(filter(is_in_atomic, connections.all(initialized_only=True)))
+
+
+def after_commit(transactions: list[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
+    """Call `action` when the last of the transactions commits, and never if one rolls back."""
+    remaining = len(transactions)
+
+    def committed() -> None:
+        nonlocal remaining
+        remaining -= 1
+        if not remaining:
+            action()
+
+    for connection in transactions:
+        connection.on_commit(committed)
+
+
+def warn_of_schedule_change(task: str) -> None:
+    """Warn that a change may be lost, unless the project has chosen to have no outbox here."""
+    has_outbox = alias_in_transaction() is not None
+    if has_outbox or not hasattr(settings, SETTING):
+        remedy = "upgrade every node" if has_outbox else "give this database an outbox"
+        warnings.warn(
+            f"{task}: a schedule is changed inside a transaction, but not through an outbox, so "
+            f"the change is lost if this process or the cluster fails just after the commit; "
+            f"{remedy}, or change it in transaction.on_commit to accept this",
+            RuntimeWarning,
+            stacklevel=caller_level(),
+        )
+
+
+def choose_outbox() -> str | None:
+    """Return the database whose outbox an `enqueue` uses, if any. Warn of other transactions."""
+    return _chosen(alias_in_transaction(), open_transactions())
+
+
+async def choose_outbox_async() -> str | None:
+    """Like `choose_outbox`, for the thread in which this coroutine's queries run."""
+    if aliases():
+        return await _choose_in_thread()
+    # Only a warning is at stake. It is worth a change of thread if blocking code, which alone can
+    # enter `atomic()`, has called this coroutine.
+    if getattr(AsyncToSync.executors, "current", None) and settings.configured:
+        with suppress(RuntimeError):  # that code has returned, or runs in this very thread
+            return await _choose_in_thread()
+    return None
+
+
+async def _choose_in_thread() -> str | None:
+    return _chosen(*await sync_to_async(lambda: (alias_in_transaction(), open_transactions()))())
+
+
+def _chosen(alias: str | None, transactions: list[BaseDatabaseWrapper]) -> str | None:
+    others = [each.alias for each in transactions if each.alias != alias]
+    if others and (aliases() or not hasattr(settings, SETTING)):
+        warnings.warn(_unprotected(others[0], alias), RuntimeWarning, stacklevel=caller_level())
+    return alias
+
+
+def _unprotected(other: str, chosen: str | None) -> str:
+    if chosen is not None:
+        remedy = (
+            f"it follows only the transaction on {chosen!r}: enqueue in transaction.on_commit("
+            f"..., using={other!r}), or accept this with using({chosen!r}), or for a Django task "
+            "with ENQUEUE_ON_COMMIT = False"
+        )
+    elif apps.is_installed(APP):
+        remedy = f"add {other!r} to {SETTING} and migrate it, or enqueue in transaction.on_commit"
+    else:
+        remedy = (
+            f"add {APP!r} to INSTALLED_APPS and migrate, or enqueue in transaction.on_commit, or "
+            f"set {SETTING} = [] to accept this"
+        )
+    return (
+        f"a job is enqueued inside a transaction on database {other!r}, but may run before the "
+        f"commit, or despite a rollback; {remedy}"
+    )

@@ -1,4 +1,4 @@
-"""Imports the modules that a worker is given, and collects their tasks and hooks."""
+"""Imports the modules that a worker is given, and collects and checks their tasks and hooks."""
 
 from __future__ import annotations
 
@@ -7,18 +7,24 @@ import importlib.util
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any, TypeAlias
 
+from msgspec.structs import replace
+
+from timeball.client import django_project
+from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings, completed
 from timeball.client.api.current import configured_connection
+from timeball.client.errors import TimeballError
 from timeball.client.logs import printable
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import App, Task
 from timeball.client.tasks.definition import recording_definitions
-from timeball.client.worker.hosting import django_project
+from timeball.client.tasks.periodic import InvalidSchedule, PeriodicTasks
 from timeball.client.worker.hosting.hooks import Hook, kinds_of
 from timeball.client.worker.hosting.locations import location_of_function, summary
 
@@ -29,6 +35,7 @@ Source: TypeAlias = "Task[..., Any] | App | str | django_project.InstalledApps"
 
 _broken_settings: dict[str, BaseException] = {}
 """Why Django could not be set up. A second `django.setup()` would hide the cause."""
+_CHECK_MS = 3_000
 
 
 class WorkerStartError(Exception):
@@ -204,17 +211,26 @@ def _set_up_django(*, required: bool) -> None:
 
 def _add_django(found: Application, alias: str | None, queues: Sequence[str]) -> None:
     """Add the project's Django tasks and its cluster, and treat every task like a request."""
-    from django.conf import settings
-
     from timeball.client.worker.hosting.django_requests import as_requests
 
-    backends = getattr(settings, "TASKS", {}).values()
-    if alias or found.django_tasks or any("Timeball" in each["BACKEND"] for each in backends):
-        # By name, because the backend is a higher layer and needs Django's Tasks API.
-        plugin = importlib.import_module("timeball.client.django.worker")
-        tasks, found.connection = plugin.tasks_and_cluster(alias, found.django_tasks, queues)
-        found.tasks = _distinct([*found.tasks, *tasks])
+    if alias or found.django_tasks or django_project.backend_options():
+        with _as_start_error():
+            backend = django_project.worker_backend(alias)
+        if backend is not None:
+            tasks = backend.worker_tasks(None if alias else found.django_tasks, queues)
+            found.tasks = _distinct([*found.tasks, *tasks])
+            found.connection = _as_start_error()(backend.connection)
     found.tasks = as_requests(found.tasks)
+
+
+@contextmanager
+def _as_start_error() -> Iterator[None]:
+    from django.core.exceptions import ImproperlyConfigured
+
+    try:
+        yield
+    except ImproperlyConfigured as error:
+        raise WorkerStartError(str(error)) from error
 
 
 def _search_current_directory() -> str:
@@ -311,3 +327,34 @@ def _distinct(tasks: Iterable[Task[..., Any]]) -> list[Task[..., Any]]:
                 f"{location_of_function(task.function)}; rename one, or give it @task(name=...)"
             )
     return list(named.values())
+
+
+def periodic_tasks(tasks: Sequence[Task[..., Any]], modules: Sequence[str]) -> PeriodicTasks:
+    """Build the declaration. Raises `WorkerStartError` with an invalid task's file and line."""
+    try:
+        return PeriodicTasks(tasks, modules)
+    except InvalidSchedule as invalid:
+        raise _located(invalid) from None
+
+
+@contextmanager
+def located_errors(periodic: PeriodicTasks) -> Iterator[None]:
+    """Turn the cluster's rejection of one task into a `WorkerStartError`."""
+    try:
+        yield
+    except TimeballError as error:
+        if (invalid := periodic.blame(error)) is None:
+            raise
+        raise _located(invalid) from None
+
+
+async def check_schedules(connection: ConnectionSettings, periodic: PeriodicTasks) -> None:
+    """Have the cluster validate the schedules. If it cannot now, the worker logs errors later."""
+    if periodic.request.jobs:
+        async with Client(connection, timeout_ms=_CHECK_MS) as client:
+            with suppress(TimeballError), located_errors(periodic):
+                await client.declare_schedules(replace(periodic.request, dry_run=True))
+
+
+def _located(invalid: InvalidSchedule) -> WorkerStartError:
+    return WorkerStartError(f"{location_of_function(invalid.task.function)}: {invalid}")

@@ -18,11 +18,11 @@ from django.apps import apps
 from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
 
+from timeball.client.django_project import SETTINGS_VARIABLE
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler, HandlerSpec
 from timeball.client.middleware import Handle
 from timeball.client.tasks import Task
-from timeball.client.worker.hosting.django_project import SETTINGS_VARIABLE
 
 
 def as_requests(tasks: list[Task[..., Any]]) -> list[Task[..., Any]]:

@@ -12,24 +12,71 @@ so a supervised process treats a second signal like the first.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Literal
 
 import msgspec
 
-from timeball.client.worker.hosting.exits import Abandoned
+from timeball.client.api.connection import (
+    API_KEY_VARIABLE,
+    CA_FILE_VARIABLE,
+    URLS_VARIABLE,
+    ConnectionSettings,
+    resolve,
+)
+from timeball.client.api.sync_client import SyncClient
+from timeball.client.errors import TimeballError
+from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.messages import MAX_BATCH, Failure, Hold
 from timeball.client.worker.hosting.health.probe import Report
+from timeball.client.worker.lease import Lease
 
+log = logging.getLogger("timeball.worker")
+
+_REPORT_MS = 3_000
 LINK_VARIABLE = "_TIMEBALL_SUPERVISOR"
 """Marks a supervised process: `descriptor,slot,generation`."""
 RELAY = b"r"
 EXIT_S = 20.0
 """How long a process may take for its last reports and its shutdown hooks before it is killed."""
+
+
+class Abandoned(msgspec.Struct, frozen=True):
+    """The leases of handlers that end only with their process. They are reported after that."""
+
+    access: dict[str, str]
+    timed_out: list[Hold]
+    released: list[Hold]
+
+    @classmethod
+    def of(cls, leases: Iterable[Lease], connection: ConnectionSettings) -> Abandoned:
+        """Sort leases by their report. One that is lost has none, and any beyond a batch expire."""
+        errors = [(lease.hold, lease.context.error) for lease in leases][:MAX_BATCH]
+        return cls(
+            connection.as_environment(),
+            [hold for hold, error in errors if isinstance(error, AttemptTimedOut)],
+            [hold for hold, error in errors if error is None],
+        )
+
+    def report(self) -> None:
+        """Send the reports, blocking for a few seconds at most."""
+        key, ca_file = self.access[API_KEY_VARIABLE] or None, self.access[CA_FILE_VARIABLE] or None
+        failures = [Failure(x.execution_id, x.token, timeout="stopped") for x in self.timed_out]
+        try:
+            connection = resolve(
+                self.access[URLS_VARIABLE], key, ca_file=ca_file, use_environment=False
+            )
+            with SyncClient(connection, timeout_ms=_REPORT_MS) as client:
+                client.release(self.released)
+                client.fail(failures)
+        except (TimeballError, ValueError) as error:
+            log.warning("could not report abandoned jobs, so their leases expire: %s", error)
 
 
 class Status(msgspec.Struct, frozen=True):

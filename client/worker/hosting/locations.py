@@ -1,13 +1,16 @@
-"""Finds the line of the user's own code that an error or a function belongs to."""
+"""Tells the user's code from libraries: the line that an error is in, and the files to reload."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
+import sys
 import sysconfig
+import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 _LIBRARIES = (
@@ -17,7 +20,7 @@ _LIBRARIES = (
 )
 
 
-def is_user_file(path: str) -> bool:
+def _is_user_file(path: str) -> bool:
     """Whether a source file belongs neither to Python, nor to an installed package, nor to us."""
     return not path.startswith(_LIBRARIES)
 
@@ -35,7 +38,7 @@ def location_of_function(function: Callable[..., object]) -> str:
 
 def location_of_error(error: BaseException) -> str:
     """Return the innermost line of the user's code in a traceback, or else its last line."""
-    if isinstance(error, SyntaxError) and error.filename and is_user_file(error.filename):
+    if isinstance(error, SyntaxError) and error.filename and _is_user_file(error.filename):
         return location(error.filename, error.lineno)
     frames = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
     return innermost(frames)
@@ -43,7 +46,7 @@ def location_of_error(error: BaseException) -> str:
 
 def innermost(frames: list[tuple[str, int]]) -> str:
     """Like `location_of_error`, for the files and lines of a traceback; "" if there are none."""
-    candidates = [frame for frame in frames if is_user_file(frame[0])] or frames
+    candidates = [frame for frame in frames if _is_user_file(frame[0])] or frames
     if not candidates or candidates[-1][0].startswith("<"):
         return ""
     return location(*candidates[-1])
@@ -58,3 +61,49 @@ def summary(error: BaseException) -> str:
 @functools.cache
 def _start_directory() -> str:
     return os.path.join(os.getcwd(), "")
+
+
+def source_directories(error: BaseException | None = None) -> list[str]:
+    """List the directories of the user's imported modules, and of those that failed in `error`."""
+    files = [
+        getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
+    ]
+    if error is not None:
+        files += [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+        files.append(getattr(error, "filename", None))
+    own = [file for file in files if isinstance(file, str) and _is_user_file(file)]
+    return sorted({os.getcwd(), *(os.path.dirname(os.path.abspath(file)) for file in own)})
+
+
+class SourceWatcher:
+    """Polls the Python files of some directories, which also works on mounted volumes."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, dict[str, tuple[int, int]]] = {}
+
+    def watch(self, directories: Iterable[str], imported_ns: int) -> None:
+        """Add directories. A file that was saved after `imported_ns` counts as changed."""
+        for directory in set(directories) - self._seen.keys():
+            files, now_ns = _scan(directory), time.time_ns()
+            self._seen[directory] = {
+                path: stamp for path, stamp in files.items() if not imported_ns < stamp[0] <= now_ns
+            }
+
+    def changed(self) -> str | None:
+        """Return a file that was saved, created or deleted since the last call."""
+        paths: set[str] = set()
+        for directory, before in self._seen.items():
+            self._seen[directory] = now = _scan(directory)
+            paths.update(path for path, _ in before.items() ^ now.items())
+        return min(paths, default=None)
+
+
+def _scan(directory: str) -> dict[str, tuple[int, int]]:
+    files = {}
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name.endswith(".py") and not entry.name.startswith("."):
+                with contextlib.suppress(OSError):
+                    status = entry.stat()
+                    files[entry.path] = (status.st_mtime_ns, status.st_size)
+    return files

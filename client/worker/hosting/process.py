@@ -20,6 +20,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple, NoReturn, cast
@@ -27,11 +28,10 @@ from typing import Any, NamedTuple, NoReturn, cast
 from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import post
 from timeball.client.worker.hosting.discovery import WorkerStartError
-from timeball.client.worker.hosting.exits import Abandoned, ExitDeadline
 from timeball.client.worker.hosting.health.probe import Probe
 from timeball.client.worker.hosting.hooks import Hook, call_hook
-from timeball.client.worker.hosting.link import EXIT_S, Status, SupervisorLink
-from timeball.client.worker.hosting.locations import summary
+from timeball.client.worker.hosting.link import EXIT_S, Abandoned, Status, SupervisorLink
+from timeball.client.worker.hosting.locations import innermost, summary
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.session import Session
 from timeball.client.worker.signals import on_stop_signal
@@ -46,6 +46,7 @@ _STUCK_DRAIN_MS = 86_400_000
 _STOP_S = EXIT_S - 2
 """A process ends itself, and so can name its jobs, before its supervisor would kill it."""
 _MIN_THREADS_S = 2.0
+_TICK_S = 0.2
 
 
 class Limits(NamedTuple):
@@ -340,3 +341,46 @@ async def _shut_down(hooks: Sequence[Hook]) -> None:
 
 def _name(hook: Hook) -> str:
     return repr(getattr(hook, "__name__", hook))
+
+
+class ExitDeadline:
+    """A thread that calls `expired` when the earliest deadline has passed, and `tick` until then.
+
+    Setting a deadline takes no lock, so a signal handler may do it.
+    """
+
+    def __init__(self, tick: Callable[[], None], expired: Callable[[], None]) -> None:
+        self._tick = tick
+        self._expired = expired
+        self._at_s = math.inf
+        self._closed = threading.Event()
+        threading.Thread(target=self._watch, name="timeball-deadline", daemon=True).start()
+
+    def within(self, seconds: float) -> None:
+        """Require the process to end within this time."""
+        self._at_s = min(self._at_s, time.monotonic() + seconds)
+
+    def suspend(self) -> None:
+        """Forget the deadline."""
+        self._at_s = math.inf
+
+    def close(self) -> None:
+        """End the thread."""
+        self._closed.set()
+
+    def _watch(self) -> None:
+        while not self._closed.wait(_TICK_S):
+            self._tick()
+            if time.monotonic() >= self._at_s:
+                log.error("the process did not end in time: ending it; %s", _describe_threads())
+                self._expired()
+
+
+def _describe_threads() -> str:
+    """Name the threads that keep the interpreter from exiting, and where each one is."""
+    frames, found = sys._current_frames(), []
+    for thread in threading.enumerate():
+        if not thread.daemon and (frame := frames.get(thread.ident or 0)) is not None:
+            stack = [(one.filename, one.lineno or 0) for one in traceback.extract_stack(frame)]
+            found.append(f"thread {thread.name!r} is at {innermost(stack)}")
+    return ", ".join(found)

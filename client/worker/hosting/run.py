@@ -15,6 +15,7 @@ from timeball.client.api.connection import FilePath, Urls, resolve
 from timeball.client.api.current import configured_middleware, working_with
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.attempt_output import KeepLogs
+from timeball.client.handlers.process_tree import reap_orphans
 from timeball.client.logs import LogFormat
 from timeball.client.middleware import HandlerMiddleware
 from timeball.client.tasks import App, Task
@@ -23,17 +24,17 @@ from timeball.client.worker.hosting.console import configure_logging, log_banner
 from timeball.client.worker.hosting.discovery import (
     Source,
     WorkerStartError,
+    check_schedules,
     discover,
     import_object,
+    periodic_tasks,
 )
 from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.hooks import Hook
-from timeball.client.worker.hosting.init import reap_orphans
 from timeball.client.worker.hosting.link import Status, SupervisorLink
+from timeball.client.worker.hosting.locations import source_directories
 from timeball.client.worker.hosting.process import HostedWorker, Limits, WorkerProcess
 from timeball.client.worker.hosting.recycling import Recycler
-from timeball.client.worker.hosting.schedules import check_schedules, periodic_tasks
-from timeball.client.worker.hosting.source_files import source_directories
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.interruptions import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY

@@ -36,7 +36,6 @@ import msgspec
 
 from timeball.client.handlers import process_tree
 from timeball.client.worker.hosting.discovery import WorkerStartError
-from timeball.client.worker.hosting.exits import Abandoned
 from timeball.client.worker.hosting.health.metrics import Counters
 from timeball.client.worker.hosting.health.probe import (
     BLOCKED_NOT_LIVE_S,
@@ -45,8 +44,8 @@ from timeball.client.worker.hosting.health.probe import (
     Condition,
     Report,
 )
-from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, RELAY, Status
-from timeball.client.worker.hosting.source_files import SourceWatcher, source_directories
+from timeball.client.worker.hosting.link import EXIT_S, LINK_VARIABLE, RELAY, Abandoned, Status
+from timeball.client.worker.hosting.locations import SourceWatcher, source_directories
 from timeball.client.worker.signals import hold_stop_signals, on_stop_signal, release_stop_signals
 
 if TYPE_CHECKING:

@@ -43,7 +43,7 @@ RULES = (
     Mutant(
         "handler-inherits-a-used-task",
         "A task to which a handler has left a reference runs no other handler.",
-        "client/worker/shared_task.py::SharedTask.is_reusable",
+        "client/worker/slots.py::SharedTask.is_reusable",
         " or self._count_references() != self._references",
         "",
         ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],
@@ -51,7 +51,7 @@ RULES = (
     Mutant(
         "handler-inherits-variables",
         "A handler never sees the context variables that an earlier one has set.",
-        "client/worker/shared_task.py::SharedTask.is_reusable",
+        "client/worker/slots.py::SharedTask.is_reusable",
         "copy_context() == self._variables",
         "True",
         ["test_a_task_ends_with_a_handler_that_has_left_a_trace_on_it"],

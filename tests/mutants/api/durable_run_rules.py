@@ -6,7 +6,7 @@ RUN = "client/durable/run.py::DurableRun"
 WAITS = "client/durable/waits.py::Waits"
 NAMES = "client/durable/names.py::Names.number"
 INTERRUPTIONS = "client/durable/interruptions.py::Interruptions"
-CHANGES = "client/durable/changes.py::Changes"
+CHANGES = "client/durable/names.py::Changes"
 MISTAKES = ["test_a_mistake_ends_the_execution_even_if_it_is_caught"]
 
 RULES = (
@@ -149,7 +149,7 @@ RULES = (
     Mutant(
         "replay-skips-an-enqueue-that-was-rolled-back",
         "An enqueue in a transaction is not stored as done.",
-        "client/durable/enqueues.py::Enqueues.start",
+        "client/handlers/enqueue_log.py::Enqueues.start",
         "if is_transactional or ",
         "if ",
         ["test_an_enqueue_in_a_transaction_is_warned_of_and_not_skipped"],

@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import click
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from timeball.client.api.connection import resolve
 from timeball.client.cli.commands.run_worker import start_worker, worker
-from timeball.client.worker.hosting.django_project import InstalledApps
+from timeball.client.django_project import InstalledApps, worker_backend
 
 if TYPE_CHECKING:
     from timeball.client.django.backend import TimeballBackend
@@ -79,17 +78,15 @@ def _run(options: dict[str, Any]) -> None:
 
 def _backend(alias: str | None) -> TimeballBackend | None:
     """Return the backend to serve, or None for a project that has only Timeball's own tasks."""
-    if alias is None and not getattr(settings, "TASKS", None):
+    if alias is None and worker_backend(None) is None:
         return None
+    from timeball.client.django.backend import TimeballBackend
     from timeball.client.django.tasks_api import root
-    from timeball.client.django.worker import project_backend
 
-    if alias is None and project_backend(None) is None:
-        return None
     alias = alias or "default"
-    if (backend := project_backend(alias)) is None:
+    if not isinstance(backend := root.task_backends[alias], TimeballBackend):
         raise CommandError(
-            f"TASKS[{alias!r}] is {type(root.task_backends[alias]).__name__}; set its BACKEND to "
+            f"TASKS[{alias!r}] is {type(backend).__name__}; set its BACKEND to "
             "timeball.client.django.TimeballBackend, or choose another with --backend"
         )
     return backend

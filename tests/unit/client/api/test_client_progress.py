@@ -10,7 +10,7 @@ import pytest
 
 from support.handler_kinds import report_and_wait
 from timeball.client import Client, Worker
-from timeball.client.handlers.progress import pack_progress
+from timeball.client.handlers.attempt_output import pack_progress
 
 BEAT, CLAIMS, COMPLETE = "/v1/executions/heartbeat", "/v1/claims", "/v1/executions/complete"
 

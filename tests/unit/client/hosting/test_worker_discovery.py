@@ -10,7 +10,7 @@ from timeball.client import configure
 from timeball.client.cli import main
 from timeball.client.worker.hosting import locations, run
 from timeball.client.worker.hosting.discovery import discover
-from timeball.client.worker.hosting.source_files import SourceWatcher
+from timeball.client.worker.hosting.locations import SourceWatcher
 
 HEAD = "from timeball.client import *\n"
 SEND = "@task\ndef send(): ...\n"

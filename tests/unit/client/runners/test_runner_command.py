@@ -19,13 +19,13 @@ from timeball.client.errors import LeaseLost
 from timeball.client.handlers.outcomes import failed
 from timeball.client.messages import Delivery
 from timeball.client.runners import CommandRunner, command, process_group
+from timeball.client.runners.attempt import NotTold
 from timeball.client.runners.command import (
     CommandFailed,
     CommandNotNow,
     CommandRefused,
     CommandTimedOut,
 )
-from timeball.client.runners.execution_env import NotTold
 from timeball.client.worker.session import CANCEL_GRACE_MS
 
 LONG_MS = 3_600_000

@@ -9,10 +9,15 @@ import pytest
 
 from timeball.client.handlers.attempt_output import Tail
 from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery, StepContext
-from timeball.client.runners import execution_env, http_status
-from timeball.client.runners.output import MAX_OUTPUT_BYTES, result_of, tail_text
-from timeball.client.runners.throttle import MAX_PAUSE_MS, Throttle
-from timeball.client.runners.timeouts import Timeouts, attempt_timeouts
+from timeball.client.runners import attempt, http_status
+from timeball.client.runners.attempt import (
+    MAX_OUTPUT_BYTES,
+    Timeouts,
+    attempt_timeouts,
+    result_of,
+    tail_text,
+)
+from timeball.client.runners.http_status import MAX_PAUSE_MS, Throttle
 
 
 def delivery(**fields) -> Delivery:
@@ -28,7 +33,7 @@ def delivery(**fields) -> Delivery:
 
 
 def test_environment_variables_include_every_execution_detail() -> None:
-    assert execution_env.environment(delivery()) == {
+    assert attempt.environment(delivery()) == {
         "TIMEBALL_EXECUTION_ID": "7-1764480000000",
         "TIMEBALL_JOB_ID": "7",
         "TIMEBALL_QUEUE": "mail",
@@ -43,13 +48,13 @@ def test_environment_variables_include_every_execution_detail() -> None:
 
 
 def test_a_step_gets_its_workflow_and_the_time_of_a_scheduled_run() -> None:
-    plain = execution_env.environment(delivery())
+    plain = attempt.environment(delivery())
     named = {"TIMEBALL_WORKFLOW_ID": "wf-5", "TIMEBALL_STEP": "split/a"}
     submitted = delivery(step=StepContext("wf-5", "split/a", []))
-    assert execution_env.environment(submitted) == plain | named
+    assert attempt.environment(submitted) == plain | named
     scheduled = delivery(step=StepContext("wf-5", "split/a", [], 60_000))
-    assert execution_env.environment(scheduled)["TIMEBALL_WORKFLOW_NOMINAL_MS"] == "60000"
-    assert list(execution_env.headers(scheduled).items())[-3:] == [
+    assert attempt.environment(scheduled)["TIMEBALL_WORKFLOW_NOMINAL_MS"] == "60000"
+    assert list(attempt.headers(scheduled).items())[-3:] == [
         ("Timeball-Workflow-Id", "wf-5"),
         ("Timeball-Step", "split/a"),
         ("Timeball-Workflow-Nominal-Ms", "60000"),
@@ -57,29 +62,29 @@ def test_a_step_gets_its_workflow_and_the_time_of_a_scheduled_run() -> None:
 
 
 def test_webhook_headers_include_every_execution_detail() -> None:
-    values = execution_env.headers(delivery(idempotency_key="night 7"))
+    values = attempt.headers(delivery(idempotency_key="night 7"))
     assert values["Idempotency-Key"] == "night%207"
     assert values["Timeball-Execution-Id"] == "7-1764480000000"
     assert values["Timeball-Token"] == "4097"
-    assert len(values) == len(execution_env.FIELDS)
+    assert len(values) == len(attempt.FIELDS)
 
 
 def test_value_invalid_in_an_environment_variable_is_named_in_the_error() -> None:
-    with pytest.raises(execution_env.NotTold, match="TIMEBALL_IDEMPOTENCY_KEY"):
-        execution_env.environment(delivery(idempotency_key="a\0b"))
+    with pytest.raises(attempt.NotTold, match="TIMEBALL_IDEMPOTENCY_KEY"):
+        attempt.environment(delivery(idempotency_key="a\0b"))
 
 
 def test_header_encoding_of_idempotency_keys_is_collision_free() -> None:
     keys = ["é", "%C3%A9", "a b", "a%20b", "a+b", "a\r\nb", "a", "A", "a\0"]
-    values = [execution_env.encode_header_value(key) for key in keys]
+    values = [attempt.encode_header_value(key) for key in keys]
     assert len(set(values)) == len(keys)
     assert all(text.isascii() and text.isprintable() and " " not in text for text in values)
 
 
 def test_payload_without_a_json_form_fails_permanently() -> None:
-    assert execution_env.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
-    with pytest.raises(execution_env.NotTold, match="cannot be encoded as JSON"):
-        execution_env.payload_json({(1, 2): 3})
+    assert attempt.payload_json({"a": [1, None, b"x"]}) == b'{"a":[1,null,"eA=="]}'
+    with pytest.raises(attempt.NotTold, match="cannot be encoded as JSON"):
+        attempt.payload_json({(1, 2): 3})
 
 
 # --- results ---------------------------------------------------------------------------------

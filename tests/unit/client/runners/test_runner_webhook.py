@@ -13,7 +13,7 @@ from aiohttp import web
 from timeball.client import ExecutionContext, Snooze
 from timeball.client.messages import Delivery
 from timeball.client.runners import WebhookRunner
-from timeball.client.runners.execution_env import NotTold
+from timeball.client.runners.attempt import NotTold
 from timeball.client.runners.http_status import RequestFailed, RequestRefused, ServerBusy
 from timeball.client.runners.webhook import RequestBroken, RequestTimedOut, check_headers
 

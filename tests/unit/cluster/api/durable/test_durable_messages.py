@@ -22,8 +22,7 @@ from timeball.client import (
     PermissionDenied,
     task,
 )
-from timeball.client.values.message_values import decode_message, encode_message
-from timeball.client.values.value_types import ValueType
+from timeball.client.values.value_types import ValueType, decode_message, encode_message
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.schema.durable import MAX_UNREAD_MESSAGES

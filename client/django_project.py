@@ -1,4 +1,4 @@
-"""Finds the Django project that a worker's modules belong to, and sets Django up.
+"""Finds this process's Django project and its `TASKS`, and sets Django up for a worker.
 
 Nothing here imports Django unless there is a project. A project is named by
 `DJANGO_SETTINGS_MODULE`, or else by the `manage.py` in the current directory.
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 SETTINGS_VARIABLE = "DJANGO_SETTINGS_MODULE"
 
@@ -37,9 +37,43 @@ class InstalledApps(NamedTuple):
 
 
 def is_ready() -> bool:
-    """Whether Django has been set up in this process."""
+    """Whether Django is set up. A library may have imported it in a program that has no project."""
     registry = getattr(sys.modules.get("django.apps"), "apps", None)
     return registry is not None and bool(registry.ready)
+
+
+def _backends() -> dict[str, Any]:
+    """Return the setting `TASKS`, with "default" first; nothing unless Django is in use."""
+    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not (settings.configured or os.environ.get(SETTINGS_VARIABLE)):
+        return {}
+    return dict(sorted(getattr(settings, "TASKS", {}).items(), key=lambda x: x[0] != "default"))
+
+
+def backend_options() -> list[dict[str, Any]]:
+    """Return the `OPTIONS` of each backend that is named after Timeball. It imports none."""
+    ours = (each for each in _backends().values() if "timeball" in each.get("BACKEND", "").lower())
+    return [each.get("OPTIONS", {}) for each in ours]
+
+
+def worker_backend(alias: str | None) -> Any:
+    """Return the backend `alias`, or else the first, if it has tasks for a worker; or None.
+
+    This is how a worker reaches `TimeballBackend`: the project names it. Raises
+    `ImproperlyConfigured`.
+    """
+    from django.core.exceptions import ImproperlyConfigured
+    from django.utils.module_loading import import_string
+
+    for name, entry in _backends().items():
+        if alias in (None, name):
+            try:
+                kind = import_string(entry["BACKEND"])
+            except ImportError as error:
+                raise ImproperlyConfigured(f"TASKS[{name!r}]: {error}") from error
+            if hasattr(kind, "worker_tasks"):
+                return kind(name, entry)
+    return None
 
 
 def is_django_task(value: object) -> bool:

@@ -1,22 +1,30 @@
-"""Lets the workers of a virtual cluster see the rows of a Django test's open transaction.
+"""Lets jobs work inside the transaction of Django's `TestCase`, which never commits.
 
-Their threads borrow the test's connections, as Django's `LiveServerTestCase` does. Plain tasks then
-run one at a time, because a connection has only one stack of savepoints.
+The threads of a virtual cluster's workers borrow the test's connections to see its rows, as
+Django's `LiveServerTestCase` does. Plain tasks then run one at a time, because a connection has
+only one stack of savepoints.
+
+For jobs that wait for a commit, the end of the application's outermost `atomic()` stands for it.
+Django has no hook there, so `Atomic.__exit__` is wrapped. Only Timeball's own `on_commit` callbacks
+are called.
 """
 
 from __future__ import annotations
 
+import functools
 import threading
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
-from django.db import connections
+from django.db import connections, transaction
 
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import Handler
+from timeball.client.outbox.adapters.django import is_in_atomic
 from timeball.client.tasks import Task
+from timeball.client.transport import guards
 
 
 class SharedConnections:
@@ -63,3 +71,30 @@ class SharedConnections:
                 return await function(context)
             finally:
                 await sync_to_async(borrowed.close)()
+
+
+@functools.cache
+def treat_atomic_as_commit() -> None:
+    """Install the wrapper, once. It does nothing while no test cluster is open."""
+    atomic: Any = transaction.Atomic
+    leave = atomic.__exit__
+
+    def leave_and_send(block: Any, *error: Any) -> None:
+        leave(block, *error)
+        if any(type(guard) is not guards.Guard for guard in guards.ACTIVE):
+            _send(transaction.get_connection(block.using))
+
+    atomic.__exit__ = leave_and_send
+
+
+def _send(connection: Any) -> None:
+    """A rollback has already removed its callbacks."""
+    if not connection.in_atomic_block or connection.needs_rollback or is_in_atomic(connection):
+        return
+    while entry := next(filter(_is_ours, connection.run_on_commit), None):
+        connection.run_on_commit.remove(entry)
+        entry[1]()
+
+
+def _is_ours(entry: tuple[Any, ...]) -> bool:
+    return str(getattr(entry[1], "__module__", "")).startswith("timeball.client.")

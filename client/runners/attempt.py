@@ -1,14 +1,15 @@
-"""Passes an execution's details to a command (environment variables) or a webhook (headers)."""
+"""What a command or webhook gets of an attempt, how long it may take, and what its result is."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
 
 from timeball.client.handlers.context import NonRetryable
-from timeball.client.messages import Delivery
+from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
 
 FIELDS = (
     "execution_id",
@@ -31,6 +32,12 @@ IDEMPOTENCY_HEADER = "Idempotency-Key"
 """The conventional header name. The other fields use `Timeball-*` headers."""
 
 _PLAIN = "".join(chr(code) for code in range(0x21, 0x7F) if chr(code) != "%")
+REPORT_MS = 1_000
+"""Time reserved for the report; at most a tenth of the job's timeout."""
+_PART = 5
+"""At most 1/_PART of the job's timeout is reserved for stopping and reporting."""
+MAX_OUTPUT_BYTES = MAX_PAYLOAD_BYTES - 256
+"""How much output is kept. The remainder of a result's size is for the truncation marker."""
 
 
 class NotTold(NonRetryable):
@@ -89,3 +96,62 @@ def reserved_headers() -> Mapping[str, str]:
     """Return the headers that the runner sets itself, keyed by lower-case name."""
     own = ("Content-Type", "Content-Length", "Transfer-Encoding", "Accept-Encoding", "Host")
     return {name.lower(): name for name in (*own, *map(header_name, FIELDS))}
+
+
+class Timeouts(NamedTuple):
+    """The attempt is stopped after `run_ms` (None: never) and killed `grace_ms` later."""
+
+    run_ms: int | None
+    grace_ms: int
+
+
+def attempt_timeouts(timeout_ms: int, own_ms: int | None, grace_ms: int) -> Timeouts:
+    """Compute the timeouts of one attempt.
+
+    The cluster ends an attempt at the job's `timeout_ms`, counted from the claim, and may then
+    deliver the execution to another worker at once. A runner therefore stops earlier, by the time
+    it needs to stop it and report why. No two attempts overlap, and the report is accepted.
+
+    `timeout_ms` is the job's limit (0: none) and `own_ms` the runner's (None: none). `grace_ms` is
+    the time between asking the attempt to stop and killing it.
+    """
+    if timeout_ms == 0:
+        return Timeouts(own_ms, grace_ms)
+    run_ms = timeout_ms - min(grace_ms + REPORT_MS, timeout_ms // _PART)
+    if own_ms is not None:
+        run_ms = min(own_ms, run_ms)
+    over_ms = timeout_ms - min(REPORT_MS, timeout_ms // (2 * _PART))
+    return Timeouts(run_ms, min(grace_ms, over_ms - run_ms))
+
+
+def result_of(output: bytes, dropped: int = 0) -> object:
+    """Convert output, of which `dropped` bytes were discarded, into a result.
+
+    JSON becomes its value if it fits. Other output becomes text, with a marker if it was truncated.
+    Empty output becomes None.
+    """
+    if dropped == 0:
+        if not output.strip():
+            return None
+        try:
+            value = msgspec.json.decode(output)
+            if len(msgspec.msgpack.encode(value)) <= MAX_PAYLOAD_BYTES:
+                return value
+        except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
+            return _text(output, 0)
+    return _text(output, dropped)
+
+
+def _text(output: bytes, dropped: int) -> str:
+    text = output.decode("utf-8", "replace").removesuffix("\n")
+    encoded = text.encode()
+    excess = max(0, len(encoded) - MAX_OUTPUT_BYTES)
+    kept = encoded[excess:].decode("utf-8", "ignore")
+    missing = dropped + excess
+    return f"[{missing} bytes left out] {kept}" if missing else kept
+
+
+def tail_text(output: bytes, characters: int) -> str:
+    """Return the last `characters` of the output as text, for a failure message."""
+    text = output.decode("utf-8", "replace").strip()
+    return text if len(text) <= characters else "…" + text[-(characters - 1) :]

@@ -14,11 +14,11 @@ from typing import Any
 import msgspec
 
 from timeball.client.api.create_middleware import RESULT_TYPES, Send
-from timeball.client.durable.hashes import hash_of, hash_of_job
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import INSIDE
 from timeball.client.messages import Checkpoint
 from timeball.client.transport.flow import encode_request
+from timeball.client.values.hashes import hash_of, hash_of_job
 
 ENQUEUED = "$enqueued-"
 """Starts the name of a checkpoint whose value is a list of hashes with their results."""
