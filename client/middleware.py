@@ -15,7 +15,7 @@ times or not at all, and change the result. An exception that it raises counts a
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from timeball.client.api.create_middleware import (
     Create,
@@ -28,7 +28,8 @@ from timeball.client.api.create_middleware import (
     chain,
     for_create_many,
 )
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.outcomes import Prepared
 
 __all__ = [
     "Create",
@@ -47,3 +48,27 @@ __all__ = [
 Handle = Callable[[ExecutionContext], Awaitable[object]]
 HandlerMiddleware = Callable[[ExecutionContext, Handle], Awaitable[object]]
 """Wraps a handler. It runs in the worker's event loop, wherever the handler itself runs."""
+
+
+async def call_through(
+    middleware: Sequence[HandlerMiddleware], handle: Handle, context: ExecutionContext
+) -> object:
+    """Call a handler inside middleware, which sees a task's result as the task returned it."""
+    prepared: Prepared | None = None
+
+    async def innermost(context: ExecutionContext) -> object:
+        nonlocal prepared
+        CURRENT.set(context)
+        earlier = context.follow_ups and context.follow_ups.copy()
+        if context.durable is not None:
+            context.durable.rewind()
+        try:
+            result = await handle(context)
+        except BaseException:
+            context.follow_ups = earlier  # middleware may call the handler again
+            raise
+        prepared = result if type(result) is Prepared else None
+        return result if prepared is None else prepared.original
+
+    result = await chain(middleware, innermost)(context)
+    return result if prepared is None else prepared.prepare(result)

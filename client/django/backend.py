@@ -1,4 +1,4 @@
-"""`TimeballBackend`, which enqueues Django tasks as jobs and reads their results."""
+"""`TimeballBackend`, which enqueues Django tasks as jobs or outbox rows and reads the results."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ import re
 import sys
 import uuid
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from timeball.client.api.connection import ConnectionSettings, resolve
 from timeball.client.api.sync_client import SyncClient
-from timeball.client.django import jobs, outbox_rows
+from timeball.client.django import jobs
 from timeball.client.django.handlers import as_timeball_task
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import backends, base, exceptions, normalize_json, signals
@@ -29,7 +30,10 @@ from timeball.client.hooks.enqueue import Call as OutgoingCall
 from timeball.client.hooks.enqueue import prepare
 from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
+from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
+from timeball.client.outbox.table import StoredRow, Table
+from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope, Task
 from timeball.client.times import duration_ms, normalized
 from timeball.client.transport.flow import encode_request
@@ -107,7 +111,7 @@ class TimeballBackend(backends.BaseTaskBackend):
         """
         self.validate_task(task)
         warns = self.options.get("ENQUEUE_ON_COMMIT") is not False
-        outbox = outbox_rows.open_outbox(self.options.get("URLS"), warns=warns)
+        outbox = _open_outbox(self.options.get("URLS"), warns=warns)
         waits_for = [] if outbox else self._transactions_to_wait_for(task)
         call = Call(
             args=normalize_json(args),
@@ -122,7 +126,7 @@ class TimeballBackend(backends.BaseTaskBackend):
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         result = jobs.new_result(task, call, "", task.queue_name)
-        client = outbox_rows.writer(outbox, call.result_id) if outbox else self.client
+        client = SyncWriter(adapters.borrow(outbox), (), call.result_id) if outbox else self.client
         retry = self.retry
 
         def create() -> None:
@@ -137,7 +141,7 @@ class TimeballBackend(backends.BaseTaskBackend):
             )
             jobs.update(result, id=call.result_id or created.execution_id)
             notify = functools.partial(signals.task_enqueued.send, type(self), task_result=result)
-            outbox_rows.when_committed(outbox, notify)
+            _when_committed(outbox, notify)
 
         if not waits_for:
             create()
@@ -166,9 +170,9 @@ class TimeballBackend(backends.BaseTaskBackend):
         """Return a result from any process, for as long as the cluster retains its execution."""
         try:
             own = _OWN_ID.fullmatch(str(result_id))
-            found = outbox_rows.find(result_id) if own else str(result_id)
-            if isinstance(found, outbox_rows.Unsent):
-                return found.as_result(_find)
+            found = _find_row(result_id) if own else str(result_id)
+            if isinstance(found, _Unsent):
+                return found.as_result()
             execution_id = found or _execution_id(self.client, result_id)
             execution = self.client.execution(execution_id, consistency="strong")
             envelope = msgspec.convert(self.client.job(execution.job_id).payload, Envelope)
@@ -270,3 +274,55 @@ def _find(path: str) -> DjangoTask:
     if task is None:
         raise exceptions.TaskResultDoesNotExist(f"this project has no task {path!r}")
     return task
+
+
+class _Unsent(NamedTuple):
+    """A row that is pending or refused, with its encoded job."""
+
+    row: StoredRow
+    body: bytes
+
+    def as_result(self) -> TaskResult:
+        """Return a result that is ready, or has failed if the cluster refused the row."""
+        job = msgspec.msgpack.decode(self.body, type=NewJob)
+        envelope = msgspec.convert(job.payload, Envelope)
+        call = msgspec.convert(envelope.args.get("call"), Call).map_arguments(jobs.from_stored)
+        result = jobs.new_result(_find(envelope.task), call, "", job.queue)
+        if self.row.result is not None and self.row.result.problem is not None:
+            jobs.update(result, status=base.TaskResultStatus.FAILED)
+            detail = self.row.result.problem.detail
+            result.errors.append(
+                base.TaskError(exception_class_path="timeball.client.RowRefused", traceback=detail)
+            )
+        return result
+
+
+def _open_outbox(urls: Sequence[str] | str | None, *, warns: bool) -> str | None:
+    """Return the database to whose outbox a backend with these `URLS` writes now, if any.
+
+    If it `warns`, then of transactions on other databases, which the job does not follow.
+    """
+    alias = adapter.alias_in_transaction()
+    if alias is None or not adapter.is_outbox_cluster(urls):
+        return None
+    return adapter.choose_outbox() if warns else alias
+
+
+def _when_committed(alias: str | None, action: Callable[[], object]) -> None:
+    """Call `action` when the outbox's `atomic()` commits; at once if there is none."""
+    if alias and connections[alias].in_atomic_block:
+        connections[alias].on_commit(action)
+    else:
+        action()
+
+
+def _find_row(result_id: str) -> _Unsent | str:
+    """Return a result's row, or its execution id if it has one; "" if no outbox has the row."""
+    for alias in adapter.aliases():
+        table = Table(adapter.shared(alias))
+        body, row = table.body(result_id), table.find(result_id)  # a send erases the body
+        if row is not None and row.result is not None and row.result.job is not None:
+            return row.result.job.execution_id
+        if row is not None and body:
+            return _Unsent(row, body)
+    return ""

@@ -1,11 +1,15 @@
 """Relates the asyncio tasks of a handler: their order, their timers, and what they wait for.
 
-The worker records which task has started which (`handlers.exits`) and their timers
-(`durable.timers`). A run may suspend only when none of its branches can make progress, and asyncio
+The worker records which task has started which (`handlers.exits`), and here their timers.
+A run may suspend only when none of its branches can make progress, and asyncio
 has no interface for that question before Python 3.14. So this module reads the future that a task
 awaits, and the done callbacks of the others: a future that such a callback holds is a join, as in
 `gather`, `shield` and any library's task group. A wait that is not recognised counts as work, which
 keeps the run in its worker.
+
+Timers are recorded so that a task's deadlines survive a suspension; see `interruptions`. Every
+library ends a time limit from `loop.call_at` or `loop.call_later`, so those two are wrapped. A
+timer is recorded before its task makes a durable call, because the limit begins before that.
 """
 
 from __future__ import annotations
@@ -14,21 +18,122 @@ import asyncio
 import functools
 import gc
 import math
+import sys
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from contextvars import Context
+from functools import partial
 from types import CoroutineType, MethodType
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from timeball.client.durable.timers import TIMERS, Timer
-from timeball.client.handlers.exits import FAMILIES, ORIGINS, is_observed
+from timeball.client.handlers.context import CURRENT
+from timeball.client.handlers.durable_methods import INSIDE
+from timeball.client.handlers.exits import FAMILIES, ORIGINS, TICKS, contain_exits, is_observed
 
+_NOT_DEADLINES = ("asyncio.futures", "timeball.")
+"""The modules of the callbacks of `asyncio.sleep`, and of the worker's own timers."""
 Task = asyncio.Task[Any]
 Future = asyncio.Future[Any]
 
 _EARLY = (asyncio.FIRST_COMPLETED, asyncio.FIRST_EXCEPTION)
 _ACQUIRES = (asyncio.Lock.acquire.__code__, asyncio.Semaphore.acquire.__code__)
+
+
+class Timer:
+    """A timer that a handler's task has set outside a checkpoint. It is the loop's callback.
+
+    Attributes:
+        when: Its time on the loop's clock.
+        name: Its name in every replay, once it has enclosed a durable call.
+    """
+
+    __slots__ = ("__weakref__", "_args", "_context", "callback", "handle", "name", "task", "when")
+
+    def __init__(
+        self, task: asyncio.Task[Any], when: float, callback: Callable[..., object], args: Any
+    ) -> None:
+        self._context = CURRENT.get()
+        self.task = task
+        self.when = when
+        self.callback = callback
+        self._args = args
+        self.handle: asyncio.Handle | None = None
+        self.name = ""
+        if (timers := TIMERS.get(task)) is None:
+            timers = TIMERS[task] = WeakKeyDictionary()
+        timers[self] = next(TICKS)
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it has neither fired nor been cancelled."""
+        return self.handle is not None and not self.handle.cancelled()
+
+    def __call__(self) -> None:
+        self._fire(partial(self.callback, *self._args))
+
+    def expire(self) -> None:
+        """Fire now, because its time has passed in an earlier run."""
+        if self.handle is None or self.handle.cancelled():
+            return
+        self.handle.cancel()
+        anyio, scope = sys.modules.get("anyio"), getattr(self.callback, "__self__", None)
+        if anyio is not None and isinstance(scope, anyio.CancelScope):  # it checks the clock
+            self._fire(partial(setattr, scope, "deadline", self.task.get_loop().time()))
+        else:
+            self()
+
+    def _fire(self, action: Callable[[], object]) -> None:
+        self.handle = None
+        if self._context.durable is None:
+            action()
+        else:
+            self._context.durable.fire(self, action)
+
+
+TIMERS: WeakKeyDictionary[asyncio.Task[Any], WeakKeyDictionary[Timer, int]] = WeakKeyDictionary()
+"""The timers of each task, oldest first, with the value of `TICKS` when they were set."""
+
+
+def mark_as_root() -> None:
+    """Record that the handler runs in the current task, which middleware may have started."""
+    if (task := asyncio.current_task()) is not None:
+        ORIGINS.pop(task, None)
+        TIMERS.pop(task, None)  # the limits of middleware are those of one run
+
+
+def observe_handlers(loop: asyncio.AbstractEventLoop) -> None:
+    """Record the tasks and timers of a loop's handlers from now on, and contain their exits."""
+    if is_observed(loop):
+        return
+    contain_exits(loop)
+    at, later = loop.call_at, loop.call_later
+
+    def call_at(when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        if (task := _task_to_record(loop, callback)) is None:
+            return at(when, callback, *args, context=context)
+        timer = Timer(task, when, callback, args)
+        timer.handle = at(when, timer, context=context)
+        return timer.handle
+
+    def call_later(delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        if (task := _task_to_record(loop, callback)) is None:
+            return later(delay, callback, *args, context=context)
+        timer = Timer(task, loop.time() + delay, callback, args)
+        timer.handle = later(delay, timer, context=context)
+        return timer.handle
+
+    vars(loop).update(call_at=call_at, call_later=call_later)
+
+
+def _task_to_record(loop: asyncio.AbstractEventLoop, callback: object) -> asyncio.Task[Any] | None:
+    if CURRENT.get(None) is None or type(callback) is Timer:  # one method may call the other
+        return None
+    if INSIDE.get() or (getattr(callback, "__module__", "") or "").startswith(_NOT_DEADLINES):
+        return None
+    return asyncio.current_task(loop)
 
 
 def current_branch(blocking: bool) -> object:

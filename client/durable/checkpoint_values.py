@@ -24,7 +24,7 @@ from timeball.client.values.simple import is_storable
 from timeball.client.values.value_types import ValueType, compare_result, decode_result
 
 RAISED_KEY = "$raised"
-"""Marks the value of a checkpoint that holds an error; see `stored_errors`."""
+"""Marks the value of a checkpoint that holds an error; see `raised`."""
 HANDLES_KEY = "$handles"
 """Marks a value that holds the handles of jobs or workflows; see `handles`."""
 

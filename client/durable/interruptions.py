@@ -11,26 +11,32 @@ library that set it then cancels the call as it did the first time; nothing here
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import functools
+import linecache
 import math
+import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import dropwhile, takewhile
+from traceback import walk_stack
+from types import FrameType
+from typing import NamedTuple, NoReturn
 
 from timeball.client.durable import branches
-from timeball.client.durable.branches import Task
+from timeball.client.durable.branches import Task, Timer
 from timeball.client.durable.calls import DurableCall, digest_of
-from timeball.client.durable.cleanup import is_interrupted
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.stored_errors import how_to_run_again
-from timeball.client.durable.table import Facts, Table
-from timeball.client.durable.timers import Timer
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.durable.raised import how_to_run_again
+from timeball.client.durable.table import Table
+from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.exits import TICKS
-from timeball.client.messages import MAX_DELAY_MS
+from timeball.client.messages import INTERRUPTED, MAX_DELAY_MS, Checkpoint
 
 _CANCELLED, _DEADLINE, _EXPIRED = "$cancelled-", "$deadline-", "$expired-"
 _NAMES_PER_VALUE = 50
+WHY = "the job was cancelled"
 
 
 class _Cancellation(NamedTuple):
@@ -42,10 +48,9 @@ class _Cancellation(NamedTuple):
 class Interruptions:
     """The cancellations and timers of one lease. Only async calls have any."""
 
-    def __init__(self, context: ExecutionContext, table: Table, facts: Facts) -> None:
+    def __init__(self, context: ExecutionContext, table: Table) -> None:
         self._context = context
         self._table = table
-        self._facts = facts
         self.unfinished: dict[str, Task] = {}
         """The async calls that have no outcome yet, by name."""
         self._alarms: list[asyncio.TimerHandle] = []
@@ -115,11 +120,11 @@ class Interruptions:
                 calls = due[start : start + _NAMES_PER_VALUE]
                 receives = [call.name for call in calls if call.kind == "receive"]
                 names = [call.name for call in calls]
-                self._facts.add_value(_CANCELLED + digest_of(names[0]), names, drop=receives)
+                self._table.add_value_fact(_CANCELLED + digest_of(names[0]), names, drop=receives)
         while self._new_expiries:
             enclosed = self._new_expiries.pop(timer := next(iter(self._new_expiries)))
             others = [name for name in enclosed if name not in self.cancelled]
-            self._facts.add_value(_EXPIRED + timer, others)
+            self._table.add_value_fact(_EXPIRED + timer, others)
 
     def queue_deadlines(self, timers: Iterable[Timer]) -> list[str]:
         """Queue the ends of named timers that enclose a wait. Return the names of those facts."""
@@ -133,7 +138,9 @@ class Interruptions:
             left_ms = math.ceil(min(1_000 * left_s, MAX_DELAY_MS))
             names.append(_DEADLINE + timer.name)
             # As a receive that times out, it begins again when a dead letter is replayed.
-            self._facts.add(names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0))
+            self._table.add_fact(
+                names[-1], "receive", message="$deadline", timeout_ms=max(left_ms, 0)
+            )
         return names
 
     # --- replaying ---------------------------------------------------------------------------
@@ -211,3 +218,88 @@ class Interruptions:
             "repeatable: put it into a checkpoint, or wait with `first`. "
             + how_to_run_again(fact, self._context)
         )
+
+
+class Cleanup:
+    """Decides where the replay of a cancelled execution is cancelled, so that it can clean up.
+
+    That is the first call that the cancellation has interrupted, or that has not been made before.
+    A call in a `finally` block goes ahead: the task was cleaning up when the cancellation came. If
+    it is a wait that the cancellation has interrupted, it begins again under another name.
+    Nothing is stored about this point, because each replay finds it again.
+    """
+
+    def __init__(self, context: ExecutionContext, table: Table) -> None:
+        self.is_due = context.cleaning_up
+        self.has_begun = False
+        """Whether the cancellation has been raised."""
+        self._context = context
+        self._table = table
+        self._allowed: set[str] = set()
+
+    def note_call(
+        self, call: DurableCall, blocking: bool, has_stored_end: Callable[[str], bool]
+    ) -> None:
+        """Call this on the stack of the code that makes the call. It may rename the call."""
+        if not self.is_due:
+            return
+        if (stored := self._table.stored.get(call.name)) is None:
+            # `except Exception` catches the cancellation of a plain function, which must not go on.
+            if (self.has_begun and (not blocking or sys.exception())) or self._is_in_finally():
+                self._allowed.add(call.name)
+        elif is_interrupted(stored) and not has_stored_end(call.name) and self._is_in_finally():
+            call.name = f"$again-{digest_of(call.name)}"
+            self._allowed.add(call.name)
+
+    def _is_in_finally(self) -> bool:
+        for frame in _frames_of_handler():
+            code = frame.f_code
+            if code.co_name in ("__exit__", "__aexit__"):
+                return True
+            if (blocks := _finally_blocks(code.co_filename)) is None:
+                self._context.warn(
+                    f"the source of {code.co_name!r} cannot be read, so a `finally` block that it "
+                    "was in when it was cancelled does not finish; clean up in a context manager"
+                )
+            elif any(frame.f_lineno in lines for lines in blocks):
+                return True
+        return False
+
+    def stops(self, calls: Sequence[DurableCall]) -> bool:
+        """Whether a call, or the calls of one `first`, must end with the cancellation."""
+        return self.is_due and any(self._stops(call.name) for call in calls)
+
+    def _stops(self, name: str) -> bool:
+        stored = self._table.stored.get(name)
+        return name not in self._allowed if stored is None else is_interrupted(stored)
+
+    def raise_now(self, blocking: bool) -> NoReturn:
+        """Raise the cancellation in the caller alone."""
+        self.has_begun = True
+        raise ExecutionCancelled(WHY) if blocking else asyncio.CancelledError(WHY)
+
+
+def is_interrupted(stored: Checkpoint) -> bool:
+    """Whether a wait was pending when its execution was cancelled."""
+    return stored.error is not None and stored.error.error_type == INTERRUPTED
+
+
+def _frames_of_handler() -> Iterator[FrameType]:
+    def is_ours(frame: FrameType) -> bool:
+        return str(frame.f_globals.get("__name__")).startswith(("timeball.client.", "asyncio."))
+
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    return takewhile(lambda frame: not is_ours(frame), dropwhile(is_ours, frames))
+
+
+@functools.cache
+def _finally_blocks(filename: str) -> list[range] | None:
+    """A frame does not show that it is in such a block, unless an exception has led there."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(filename)))
+    except (SyntaxError, ValueError):
+        return None
+    if not tree.body:
+        return None
+    blocks = (x.finalbody for x in ast.walk(tree) if isinstance(x, ast.Try | ast.TryStar))
+    return [range(body[0].lineno, (body[-1].end_lineno or 0) + 1) for body in blocks if body]

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from timeball.client.durable.branches import is_ordered
 from timeball.client.durable.calls import DurableCall, digest_of
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.table import Facts, Table
+from timeball.client.durable.table import Table
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.exits import TICKS
 from timeball.client.messages import MAX_CHECKPOINT_NAME, MAX_CHECKPOINTS, Checkpoint
@@ -102,10 +102,9 @@ def tried_marker(name: str) -> str:
 class Changes:
     """Compares one call of a handler with the checkpoints that it began with."""
 
-    def __init__(self, context: ExecutionContext, table: Table, facts: Facts) -> None:
+    def __init__(self, context: ExecutionContext, table: Table) -> None:
         self._context = context
         self._table = table
-        self._facts = facts
         self._first_hashes: dict[str, int] = {}
         self._has_tried = any(name.startswith("$tried-") for name in table.stored)
         self._unreached = {name: None for name in table.stored if not name.startswith("$")}
@@ -136,7 +135,7 @@ class Changes:
         given = call.given_name
         is_other = self._first_hashes.setdefault(given, call.call_hash) != call.call_hash
         if is_other and call.name == f"{given}#2" and call.name not in self._table.stored:
-            self._facts.add_value(_repeats_marker(given), given)
+            self._table.add_value_fact(_repeats_marker(given), given)
 
     def _refuse_if_repeated(self, call: DurableCall) -> None:
         given, table = call.given_name, self._table.stored

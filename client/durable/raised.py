@@ -1,4 +1,4 @@
-"""The errors of checkpoints' functions, and which of them must be stored.
+"""The errors of checkpoints' functions, which of them must be stored, and how.
 
 An error that only fails the attempt is not stored, so the retry calls the function again. If the
 task goes on to another durable call, the error is stored first. Otherwise the function could
@@ -10,30 +10,44 @@ tells which: if the function succeeds, a branch that had reacted no longer makes
 
 So a *marker* is stored before they go on. Checkpoints are delivered in order, and those between
 the marker and the function's value must all be replayed before the task may go further.
+
+Rebuilding a stored error imports nothing and calls no constructor of the user's. One that would not
+come back with the same class, text and attributes is stored with its name and message only.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
+import inspect
 import shlex
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import nullcontext
-from typing import NamedTuple
+from contextlib import nullcontext, suppress
+from typing import Any, NamedTuple
 
+import msgspec
+
+from timeball.client.aliases import current_name
 from timeball.client.durable.branches import is_ordered
 from timeball.client.durable.calls import digest_of
-from timeball.client.durable.checkpoint_values import is_raised
+from timeball.client.durable.checkpoint_values import (
+    RAISED_KEY,
+    decode_value,
+    encode_value,
+    is_raised,
+    value_type,
+)
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.stored_errors import how_to_run_again
-from timeball.client.handlers.context import ExecutionContext
+from timeball.client.handlers.context import ExecutionContext, masker_of
 from timeball.client.handlers.exits import TICKS
-from timeball.client.handlers.outcomes import error_type_of, is_final, original_error
+from timeball.client.handlers.outcomes import error_type_of, failed, is_final, original_error
 from timeball.client.messages import Checkpoint
 
 KINDS_WITH_EFFECTS = ("value", "call")
 _MARKER = "$failed-"
+_MAX_STATE_BYTES = 16 * 1024
 
 
 class _Failure(NamedTuple):
@@ -176,13 +190,78 @@ class Reactions:
 
     def error(self, execution_id: str) -> CheckpointError | None:
         """Return the error for a task whose branches have ended, if it has left out a call."""
-        for name, failed in list(self._missing.items()):
-            if failed in self._succeeded:
+        for name, cause in list(self._missing.items()):
+            if cause in self._succeeded:
                 return CheckpointError(
-                    f"checkpoint {name!r} ran after {failed!r} had raised in another branch. "
-                    f"{failed!r} has now succeeded and the task no longer calls {name!r}, which "
+                    f"checkpoint {name!r} ran after {cause!r} had raised in another branch. "
+                    f"{cause!r} has now succeeded and the task no longer calls {name!r}, which "
                     "may have undone earlier steps. Make such a call where the error is caught. "
-                    f"Once the effects are repaired, this runs {failed!r} again: timeball dead "
+                    f"Once the effects are repaired, this runs {cause!r} again: timeball dead "
                     f"replay {execution_id} --from-checkpoint {shlex.quote(name)}"
                 )
         return None
+
+
+def encode_error(error: Exception, context: ExecutionContext) -> dict[str, Any]:
+    """Return the value to store. It has a "state" only if the error can be rebuilt."""
+    report, kind = failed(error, context), type(error)
+    record: dict[str, Any] = {RAISED_KEY: report.error_type, "message": report.message}
+    with suppress(Exception):  # this runs the user's code, such as `__str__`
+        args = list(_builtin_base(kind).__reduce__(error)[1])  # with an OSError's file name
+        state = encode_value(
+            value_type(Any), [kind.__module__, kind.__qualname__, args, vars(error)]
+        )
+        encoded, text = msgspec.msgpack.encode(state), _describe(error)
+        masker = masker_of(context)
+        if len(encoded) <= _MAX_STATE_BYTES and (masker is None or masker.mask(text) == text):
+            copy = _rebuild(msgspec.msgpack.decode(encoded))
+            if type(copy) is kind and _describe(copy) == text:
+                record["state"] = state
+    return record
+
+
+def decode_error(name: str, record: dict[str, Any], context: ExecutionContext) -> Exception:
+    """Return the exception of checkpoint `name`. Raises `CheckpointError` if that is impossible."""
+    try:
+        error = _rebuild(record["state"])
+        error.add_note(f"This error is stored in {name!r}. {how_to_run_again(name, context)}")
+    except Exception:  # noqa: BLE001 (no state, or a deploy has changed the class)
+        raise CheckpointError(
+            f"the task went on after checkpoint {name!r} raised {record[RAISED_KEY]}, and cannot "
+            "resume because that error cannot be rebuilt. Catch it inside the function, and "
+            f"return a value or raise a simpler error. {how_to_run_again(name, context)}"
+        ) from None
+    return error
+
+
+def how_to_run_again(name: str, context: ExecutionContext) -> str:
+    """Return the advice for an operator."""
+    return (
+        "To run it again, although later steps may have undone earlier ones: timeball dead replay "
+        f"{context.execution_id} --from-checkpoint {shlex.quote(name)}"
+    )
+
+
+def _rebuild(state: Any) -> Exception:
+    module, qualname, args, attributes = decode_value(value_type(Any), state)
+    kind: Any = functools.reduce(getattr, qualname.split("."), sys.modules[current_name(module)])
+    base = _builtin_base(kind)
+    error: Exception = base.__new__(kind, *args)
+    base.__init__(error, *args)
+    vars(error).update(attributes)
+    return error
+
+
+def _builtin_base(kind: type) -> type[Exception]:
+    return next(x for x in kind.__mro__ if x.__module__ == "builtins" and issubclass(x, Exception))
+
+
+def _describe(error: Exception) -> str:
+    """Render all that a task can read from an error, except for its traceback and causes."""
+    slots = [
+        getattr(error, name, None)
+        for base in type(error).__mro__
+        for name, member in vars(base).items()
+        if inspect.ismemberdescriptor(member) and not name.startswith("__")
+    ]
+    return f"{error} {error.args!r} {vars(error)!r} {slots!r}"

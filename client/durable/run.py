@@ -30,14 +30,19 @@ from timeball.client.durable.calls import (
     digest_of,
 )
 from timeball.client.durable.checkpoint_values import is_raised, warn_if_sensitive
-from timeball.client.durable.cleanup import Cleanup
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError, CheckpointMismatch
-from timeball.client.durable.interruptions import Interruptions
+from timeball.client.durable.interruptions import Cleanup, Interruptions
 from timeball.client.durable.names import Changes, Names, checked_name, tried_marker
-from timeball.client.durable.raised import KINDS_WITH_EFFECTS, Raised, Reactions, marker_of
-from timeball.client.durable.stored_errors import decode_error, encode_error
-from timeball.client.durable.table import Facts, Table, copied
+from timeball.client.durable.raised import (
+    KINDS_WITH_EFFECTS,
+    Raised,
+    Reactions,
+    decode_error,
+    encode_error,
+    marker_of,
+)
+from timeball.client.durable.table import Table, copied
 from timeball.client.durable.waits import Waits
 from timeball.client.durable.writers import Writer, writer_over
 from timeball.client.errors import InvalidRequest
@@ -75,27 +80,28 @@ class DurableRun:
         self._decision = decision = Decision(context)
         self._table = Table(writer, context, decision)
         self.execution_id = context.execution_id
-        self._facts = Facts(context, self._table)
-        self._interruptions = Interruptions(context, self._table, self._facts)
-        self._changes = Changes(context, self._table, self._facts)
-        self._cleanup = Cleanup(context, self._table)
-        self._waits = Waits(
-            writer, context, decision, self._table, self._facts, self._interruptions
-        )
+        self._interruptions = Interruptions(context, self._table)
+        self._waits = Waits(writer, context, decision, self._table, self._interruptions)
         self._waits.before_suspending = self._queue_last_facts
         self._waits.on_suspending = self._warn_of_unreached
         decision.on_change, decision.stored = self._waits.wake_parked, self._table.stored
         self._lock = threading.Lock()
-        self._names = Names()
         self._unawaited: dict[str, None] = {}
-        self._raised = Raised(context)
-        self._reactions = Reactions(self._table.stored)
         self._hashes: dict[str, int] = {}
         """Those of the calls that have raised, by name."""
         self._used_keys: set[str] = set()
         self._has_marked = False
         self._can_resume = True
         """False once an error is stored that a resumption could not raise again."""
+        self._begin()
+
+    def _begin(self) -> None:
+        """Create the state of one call of the handler."""
+        self._names = Names()
+        self._raised = Raised(self._context)
+        self._reactions = Reactions(self._table.stored)
+        self._changes = Changes(self._context, self._table)
+        self._cleanup = Cleanup(self._context, self._table)
 
     # --- called by the handler ---------------------------------------------------------------
 
@@ -269,11 +275,7 @@ class DurableRun:
 
     def rewind(self) -> None:
         """Number names from the start, because middleware calls the handler again."""
-        self._names = Names()
-        self._raised = Raised(self._context)
-        self._reactions = Reactions(self._table.stored)
-        self._changes = Changes(self._context, self._table, self._facts)
-        self._cleanup = Cleanup(self._context, self._table)
+        self._begin()
         self._interruptions.rewind()
         self._waits.replayed_ms = 0
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
@@ -314,7 +316,7 @@ class DurableRun:
         winner = min(ended, key=lambda call: table.stored[call.name].end_ms)
         kept = [x for x in ended if x.kind == "call" and table.stored[x.name].status == "done"]
         losers = [call.name for call in calls if call is not winner and call not in kept]
-        self._facts.add_value(_winner_marker(winner), winner.name, drop=losers)
+        self._table.add_value_fact(_winner_marker(winner), winner.name, drop=losers)
         self._waits.add_in_flight(1)
         try:
             await self._waits.store_facts(winner.name, blocking)
@@ -471,7 +473,7 @@ class DurableRun:
         """A branch may have caught an error and ended, so that no further call stores it."""
         for name, error in self._raised.caught().items():
             if "state" in (record := encode_error(error, self._context)):
-                self._facts.add(name, "value", self._hashes.get(name, 0), value=record)
+                self._table.add_fact(name, "value", self._hashes.get(name, 0), value=record)
         self._queue_interruptions(None)
 
     def _queue_interruptions(self, branch: object) -> None:

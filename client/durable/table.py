@@ -54,6 +54,10 @@ class Table:
         self._writer = writer
         self._context = context
         self._decision = decision
+        self._due: dict[str, tuple[DurableCall, Fields]] = {}
+        """The facts that are not stored yet."""
+        self._numbers = count(1)
+        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -119,40 +123,22 @@ class Table:
         self, name: str, value: object, blocking: bool, call_hash: int = 0
     ) -> Checkpoint | None:
         """Like `write`, for a value that no function has returned."""
-        call = DurableCall(name)
-        call.name, call.kind, call.call_hash = name, "value", call_hash
-        return await self.write(call, {"value": value}, blocking)
+        return await self.write(_own_call(name, "value", call_hash), {"value": value}, blocking)
 
+    # --- facts -------------------------------------------------------------------------------
 
-def copied(stored: Checkpoint) -> Checkpoint:
-    """Copy a checkpoint: the handler may change its value, and middleware may call it again."""
-    if not isinstance(stored.value, dict | list):
-        return stored
-    return replace(stored, value=msgspec.msgpack.decode(msgspec.msgpack.encode(stored.value)))
-
-
-class Facts:
-    """The facts of one lease that are not stored yet."""
-
-    def __init__(self, context: ExecutionContext, table: Table) -> None:
-        self._context = context
-        self._table = table
-        self._due: dict[str, tuple[DurableCall, Fields]] = {}
-        self._numbers = count(1)
-        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
-
-    def add(self, name: str, kind: CheckpointKind, call_hash: int = 0, **fields: object) -> None:
+    def add_fact(
+        self, name: str, kind: CheckpointKind, call_hash: int = 0, **fields: object
+    ) -> None:
         """Queue a checkpoint, unless it exists."""
-        if name not in self._table.stored:
-            fact = DurableCall(name)
-            fact.name, fact.kind, fact.call_hash = name, kind, call_hash
-            self._due.setdefault(name, (fact, fields))
+        if name not in self.stored:
+            self._due.setdefault(name, (_own_call(name, kind, call_hash), fields))
 
-    def add_value(self, name: str, value: object, drop: Sequence[str] = ()) -> None:
+    def add_value_fact(self, name: str, value: object, drop: Sequence[str] = ()) -> None:
         """Queue a value, whose write removes the checkpoints in `drop`."""
-        self.add(name, "value", value=value, drop=list(drop) or None)
+        self.add_fact(name, "value", value=value, drop=list(drop) or None)
 
-    def collect(self) -> bool:
+    def collect_facts(self) -> bool:
         """Queue the work that the handler has started. Return whether anything is queued."""
         enqueues = self._context.started_work
         if enqueues is None:
@@ -160,7 +146,7 @@ class Facts:
         items = enqueues.take_unstored()
         for start in range(0, len(items), _ENQUEUES_PER_VALUE):
             name = f"{ENQUEUED}{self._context.token}-{next(self._numbers)}"
-            self.add_value(name, items[start : start + _ENQUEUES_PER_VALUE])
+            self.add_value_fact(name, items[start : start + _ENQUEUES_PER_VALUE])
         if enqueues.is_incomplete:
             self._context.warn(
                 f"the task has enqueued over {MAX_ENQUEUES:,} jobs or 16 MiB outside a checkpoint, "
@@ -173,11 +159,24 @@ class Facts:
             )
         return bool(self._due)
 
-    async def store(self, blocking: bool) -> bool:
+    async def store_facts(self, blocking: bool) -> bool:
         """Write all that is queued, in order. Return False if the cluster has no room."""
         async with nullcontext() if blocking else self._locks[asyncio.get_running_loop()]:
             for name, (fact, fields) in list(self._due.items()):
-                if await self._table.write(fact, fields, blocking) is None:
+                if await self.write(fact, fields, blocking) is None:
                     return False
                 self._due.pop(name, None)
         return True
+
+
+def copied(stored: Checkpoint) -> Checkpoint:
+    """Copy a checkpoint: the handler may change its value, and middleware may call it again."""
+    if not isinstance(stored.value, dict | list):
+        return stored
+    return replace(stored, value=msgspec.msgpack.decode(msgspec.msgpack.encode(stored.value)))
+
+
+def _own_call(name: str, kind: CheckpointKind, call_hash: int) -> DurableCall:
+    call = DurableCall(name)
+    call.name, call.kind, call.call_hash = name, kind, call_hash
+    return call

@@ -25,13 +25,12 @@ from typing import Any, NamedTuple, NoReturn
 from msgspec.structs import replace
 
 from timeball.client.durable import branches
+from timeball.client.durable.branches import Timer
 from timeball.client.durable.calls import DurableCall
-from timeball.client.durable.cleanup import WHY, Cleanup
 from timeball.client.durable.decision import Decision
 from timeball.client.durable.errors import CheckpointError
-from timeball.client.durable.interruptions import Interruptions
-from timeball.client.durable.table import Facts, Table
-from timeball.client.durable.timers import Timer
+from timeball.client.durable.interruptions import WHY, Cleanup, Interruptions
+from timeball.client.durable.table import Table
 from timeball.client.durable.writers import Writer
 from timeball.client.handlers.context import ExecutionContext, post
 from timeball.client.handlers.durable_methods import Suspended
@@ -74,14 +73,12 @@ class Waits:
         context: ExecutionContext,
         decision: Decision,
         table: Table,
-        facts: Facts,
         interruptions: Interruptions,
     ) -> None:
         self.before_suspending: Callable[[], None] = lambda: None
         """Called when the branches are at rest, to queue facts."""
         self.on_suspending: Callable[[], None] = lambda: None
         """Called when the run suspends for its waits, so it has replayed all that it can."""
-        self._facts = facts
         self._interruptions = interruptions
         self._writer = writer
         self._context = context
@@ -155,8 +152,8 @@ class Waits:
 
     async def store_facts(self, name: str, blocking: bool) -> None:
         """Write the queued facts for the call `name`, which is in flight. Without room, suspend."""
-        if self._facts.collect():
-            if not await self._facts.store(blocking):
+        if self._table.collect_facts():
+            if not await self._table.store_facts(blocking):
                 await self.leave(name, blocking)
             self._decision.raise_if_stopped(blocking)
 
@@ -421,7 +418,7 @@ class Waits:
             return
         deadlines = self._interruptions.queue_deadlines(timers)
         self.before_suspending()
-        if self._facts.collect() and not self._table.is_refused:
+        if self._table.collect_facts() and not self._table.is_refused:
             self._record(self._store_last_facts())
             return
         for future in [*roots, *self._parked]:
@@ -430,7 +427,7 @@ class Waits:
 
     async def _store_last_facts(self) -> None:
         with suppress(Exception, Suspended):  # the decision or the context has the error
-            await self._facts.store(False)
+            await self._table.store_facts(False)
 
     def _warn_if_held(self, now_s: float) -> None:
         if self._warn_at_s is None:

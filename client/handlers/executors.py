@@ -1,4 +1,4 @@
-"""Validates a handler and decides where it runs.
+"""Validates a handler, decides where it runs, and has the threads for plain ones.
 
 async def …                       "loop"     a task in the worker's event loop
 def …                             "thread"   a thread of a bounded pool
@@ -10,15 +10,21 @@ the worker, sets `PROCESS_SCOPE` instead, and the process enters that scope arou
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import logging
 import pickle
+import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple, get_args
 
-from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.context import CURRENT, ExecutionContext, post
+from timeball.client.transport.scopes import current_loop
 
 RunIn = Literal["loop", "thread", "process"]
 
@@ -28,6 +34,7 @@ Scope = Callable[[], AbstractContextManager[object]]
 """Must be picklable."""
 
 PROCESS_SCOPE: ContextVar[Scope | None] = ContextVar("timeball.process_scope", default=None)
+log = logging.getLogger("timeball.worker")
 
 
 class HandlerSpec(NamedTuple):
@@ -99,3 +106,71 @@ def scoped(function: Handler) -> Handler:
 def _call_in_scope(scope: Scope, function: Handler, context: ExecutionContext) -> object:
     with scope():
         return function(context)
+
+
+class ThreadPool:
+    """Threads that are started on demand. The caller limits how much work it submits at a time.
+
+    The standard library's pool keeps a program from ending while a handler hangs. These are daemon
+    threads: a stopping worker abandons a handler that does not end, and its lease expires.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._threads = 0
+        self._busy = 0
+
+    def submit(self, work: Callable[[], None]) -> None:
+        """Run `work`, which must not raise, in a thread. Call `finished` when it has ended.
+
+        Raises RuntimeError if the system cannot start another thread.
+        """
+        if self._busy >= self._threads:
+            name = f"{self._name}-{self._threads + 1}"
+            threading.Thread(target=self._serve, name=name, daemon=True).start()
+            self._threads += 1
+        self._busy += 1
+        self._work.put(work)
+
+    def finished(self) -> None:
+        """Record that a thread is free again."""
+        self._busy -= 1
+
+    def close(self) -> None:
+        """End each thread once its work has ended."""
+        for _ in range(self._threads):
+            self._work.put(None)
+
+    def _serve(self) -> None:
+        if self._threads <= 1 and current_loop() is not None:
+            log.warning(
+                "gevent has patched this process, so plain tasks run in the thread of the worker's "
+                "event loop: they cannot enqueue or use Django's ORM, and only a sleep ends at "
+                "their soft timeout. Do not call monkey.patch_all() in a worker"
+            )
+        while (work := self._work.get()) is not None:
+            work()
+            del work
+
+
+class Mailbox:
+    """Passes calls from threads to an event loop, with one wake-up for all that accumulate."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._wake = partial(post, loop, self._drain)
+        self._calls: deque[tuple[Callable[..., None], tuple[object, ...]]] = deque()
+        self._woken = False
+
+    def put(self, callback: Callable[..., None], *arguments: object) -> None:
+        """Have the loop make this call; from any thread."""
+        self._calls.append((callback, arguments))
+        if not self._woken:
+            self._woken = True
+            self._wake()
+
+    def _drain(self) -> None:
+        self._woken = False  # first, so that a call that arrives during the drain is not missed
+        for _ in range(len(self._calls)):
+            callback, arguments = self._calls.popleft()
+            callback(*arguments)

@@ -5,11 +5,7 @@ It exchanges pickles with its worker over one pipe:
     worker → child   Run          handle this delivery
                      Interrupt    the lease is lost, the job is cancelled, or the worker stops
                      ClientReply  the outcome of a `ClientCall`
-    child → worker   Progress     the handler's latest progress
-                     Logged       what a log handler in this process has written
-                     Record       a log record that no log handler in this process takes
-                     Stack        where the handler was when its lease was lost
-                     Notes        the attempt's `notes`, if it has any
+    child → worker   Update       progress, output, a log record, the handler's stack, or `notes`
                      ClientCall   a call of `context.sync_client`
                      Finished     the outcome, with the last progress and the warnings
 
@@ -53,11 +49,12 @@ from timeball.client.handlers.log_capture import (
     DefaultHandler,
     application_handlers,
     capture_log_records,
+    log_for,
     mask_record,
 )
 from timeball.client.handlers.outcomes import Failed, encode_result, failed
 from timeball.client.handlers.process_client import ChildCalls, ClientCall, ClientReply
-from timeball.client.handlers.timeouts import stack_of
+from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Delivery, Suspension
 from timeball.client.workflows.follow_ups import EncodedFollowUps
 
@@ -89,48 +86,33 @@ class Interrupt(NamedTuple):
     cancelled: bool
 
 
-class Progress(NamedTuple):
-    """The latest progress of the handler of `token`, in MessagePack."""
+class Update(NamedTuple):
+    """Has the worker call `apply(context, *args)` with its own context for `token`."""
 
     token: int
-    packed: bytes
+    apply: Callable[..., object]
+    args: tuple[object, ...]
 
 
-class Logged(NamedTuple):
-    """A formatted log record of the handler of `token`."""
+def _log_record(context: ExecutionContext, fields: dict[str, object], unformatted: bytes) -> None:
+    """Log a record that no log handler in the handler's process has taken.
 
-    token: int
-    text: bytes
-    replaces: bytes
-
-
-class Record(NamedTuple):
-    """The attributes of a log record, and its pickled message and arguments if they allow it."""
-
-    token: int
-    fields: dict[str, object]
-    unformatted: bytes
-
-    def restore(self) -> logging.LogRecord:
-        """Rebuild the record. A filter may need its arguments to mask them."""
-        record = logging.makeLogRecord(self.fields)
-        with contextlib.suppress(Exception):
-            record.msg, record.args = pickle.loads(self.unformatted)
-        return record
+    `unformatted` is its pickled message and arguments, if they allow it: a filter may mask them.
+    """
+    record = logging.makeLogRecord(fields)
+    with contextlib.suppress(Exception):
+        record.msg, record.args = pickle.loads(unformatted)
+    log_for(context, record)
 
 
-class Stack(NamedTuple):
-    """The stack of the handler of `token`."""
+def _set_stack(context: ExecutionContext, stack: str) -> None:
+    """Record where the handler was when its lease was lost."""
+    if isinstance(context.error, AttemptTimedOut):
+        context.error.stack = stack
 
-    token: int
-    text: str
 
-
-class Notes(NamedTuple):
-    """The `notes` of the handler of `token`."""
-
-    token: int
-    notes: dict[str, object]
+def _add_notes(context: ExecutionContext, notes: dict[str, object]) -> None:
+    context.notes.update(notes)
 
 
 class Finished(NamedTuple):
@@ -239,25 +221,23 @@ class _Child:
                 with contextlib.suppress(AttributeError, OSError, ValueError):
                     stream.flush()
             if context.notes:
-                self._send(Notes(context.token, context.notes))
+                self._send(Update(context.token, _add_notes, (context.notes,)))
             follow_ups = context.follow_ups.encoded if context.follow_ups else None
             last = (context.packed_progress, context.warnings)
             self._send(Finished(outcome, process_tree.has_children(), follow_ups, *last))
 
-    def _send(
-        self, message: Finished | Progress | Logged | Record | Stack | Notes | ClientCall
-    ) -> None:
+    def _send(self, message: Finished | Update | ClientCall) -> None:
         with contextlib.suppress(OSError), self._send_lock:  # `_listen` handles a dead worker
             self._pipe.send(message)
 
     def _send_logged(self, token: int, text: bytes, replaces: bytes) -> None:
         if os.getpid() == self._pid:  # a child that the handler forked has no pipe
-            self._send(Logged(token, text, replaces))
+            self._send(Update(token, ExecutionContext.add_output, (text, replaces)))
 
     def _send_record(self, fields: dict[str, object], unformatted: bytes) -> bool:
         if (context := self._context) is None or os.getpid() != self._pid:
             return False
-        self._send(Record(context.token, fields, unformatted))
+        self._send(Update(context.token, _log_record, (fields, unformatted)))
         return True
 
     def _listen(self) -> None:
@@ -290,8 +270,8 @@ class _Child:
         while self._progress_changed.wait():
             self._progress_changed.clear()
             context = self._context
-            if context is not None and context.packed_progress is not None:
-                self._send(Progress(context.token, context.packed_progress))
+            if context is not None and (packed := context.packed_progress) is not None:
+                self._send(Update(context.token, ExecutionContext.set_packed_progress, (packed,)))
             threading.Event().wait(PROGRESS_INTERVAL_MS / 1_000)
 
     def _interrupt(self, message: Interrupt) -> None:
@@ -299,7 +279,7 @@ class _Child:
         if context is None or context.token != message.token:
             return
         if message.lost:
-            self._send(Stack(context.token, stack_of(context)))
+            self._send(Update(context.token, _set_stack, (stack_of(context),)))
             context.lose(message.lost)
         elif message.cancelled:
             context.cancel()

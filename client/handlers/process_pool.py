@@ -3,6 +3,11 @@
 Each running handler has a process to itself, which is reused for the next one. A process that
 dies fails only its own attempt. An interrupted handler is notified, and killed after
 `END_GRACE_MS`. The processes that an attempt started are killed before its outcome is reported.
+
+A process must import the same modules as its worker. `multiprocessing` runs `python -c`, which
+looks in the working directory first, and the worker's `sys.path` does too. A `signal.py` or
+`email.py` there would then replace the module that the worker imported before. So a process starts
+with `-P`, and imports such modules before it gets that path.
 """
 
 from __future__ import annotations
@@ -10,43 +15,105 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import io
 import logging
 import multiprocessing
+import multiprocessing.context
 import multiprocessing.util  # registers its exit hook before ours, so that ours runs first
+import os
 import pickle
 import signal
+import subprocess
+import sys
+import sysconfig
 import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from multiprocessing import reduction, spawn, util
 from multiprocessing.connection import Connection
+from typing import Any
 
 import msgspec
 
 from timeball.client.api.proxy import ProxyTarget
-from timeball.client.handlers import process_spawn, process_tree
+from timeball.client.handlers import process_tree
 from timeball.client.handlers.context import ExecutionContext, WorkerAccess, post
 from timeball.client.handlers.durable_methods import Durable, Suspended
 from timeball.client.handlers.executors import Handler, scoped
-from timeball.client.handlers.log_capture import log_for
 from timeball.client.handlers.outcomes import Failed, RemoteError
 from timeball.client.handlers.process_client import ClientCall, ClientReply, WorkerCalls
-from timeball.client.handlers.process_main import (
-    Finished,
-    Interrupt,
-    Logged,
-    Notes,
-    Record,
-    Run,
-    Stack,
-    serve,
-)
-from timeball.client.handlers.timeouts import AttemptTimedOut
+from timeball.client.handlers.process_main import Finished, Interrupt, Run, serve
 from timeball.client.messages import Suspension
+from timeball.client.transport import guards
 from timeball.client.workflows.follow_ups import FollowUps
+
+if sys.platform == "win32" or getattr(sys, "frozen", False):
+    Process = multiprocessing.context.SpawnProcess
+else:
+    from multiprocessing import popen_spawn_posix
+
+    class _Popen(popen_spawn_posix.Popen):
+        """Differs from its base in the command line, and starts no resource tracker."""
+
+        def _launch(self: Any, process: Any) -> None:
+            data = io.BytesIO()
+            multiprocessing.context.set_spawning_popen(self)
+            try:
+                reduction.dump(spawn.get_preparation_data(process.name), data)
+                reduction.dump(process, data)
+            finally:
+                multiprocessing.context.set_spawning_popen(None)
+            with contextlib.ExitStack() as ours, contextlib.ExitStack() as theirs:
+                self.sentinel, alive = os.pipe()
+                ours.callback(os.close, self.sentinel)
+                theirs.callback(os.close, alive)
+                source, sink = os.pipe()
+                ours.callback(os.close, sink)
+                theirs.callback(os.close, source)
+                command = _command(source)
+                self.pid = util.spawnv_passfds(command[0], command, [*self._fds, source, alive])
+                self.finalizer = util.Finalize(self, ours.pop_all().close)
+            with open(sink, "wb", closefd=False) as file:
+                file.write(data.getbuffer())
+
+    class Process(multiprocessing.context.SpawnProcess):  # type: ignore[no-redef]
+        """A process of the "spawn" start method."""
+
+        _Popen = staticmethod(_Popen)
+
 
 END_GRACE_MS = 750
 """How long an interrupted handler may take to end; less than a stopping worker waits."""
+
+
+def _command(descriptor: int) -> list[Any]:
+    program = (
+        "from multiprocessing.spawn import spawn_main\n"
+        "import contextlib, pkgutil\n"
+        f"for name in {_shadowed_modules()!r}:\n"
+        "    with contextlib.suppress(ImportError): __import__(name)\n"
+        f"spawn_main({descriptor})"
+    )
+    if guards.ACTIVE and not guards.ALLOWED:  # the process cannot reach the test's cluster
+        program = f"import os; os.environ[{guards.FORBID_VARIABLE!r}] = '1'\n{program}"
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    return [spawn.get_executable(), *flags, "-P", "-c", program, "--multiprocessing-fork"]
+
+
+def _shadowed_modules() -> list[str]:
+    """List the imported modules that a file early in `sys.path` would replace in a new process."""
+    names = set()
+    for entry in sys.path:
+        if entry == sysconfig.get_path("stdlib"):
+            break
+        directory = os.path.abspath(entry)
+        with contextlib.suppress(OSError):
+            for name in {file.removesuffix(".py") for file in os.listdir(directory)}:
+                origin = getattr(sys.modules.get(name), "__file__", None)
+                if origin and not os.path.abspath(origin).startswith(os.path.join(directory, name)):
+                    names.add(name)
+    return sorted(names - {"__main__"})
 
 
 class ProcessDied(Exception):
@@ -154,7 +221,7 @@ class _Process:
     def __init__(self, name: str) -> None:
         ours, theirs = multiprocessing.Pipe()
         self._pipe: Connection = ours
-        self._process = process_spawn.Process(target=serve, args=(theirs,), name=name, daemon=True)
+        self._process = Process(target=serve, args=(theirs,), name=name, daemon=True)
         self._lock = threading.Lock()
         self._killed = False
         try:
@@ -183,19 +250,8 @@ class _Process:
                 while not isinstance(message := self._pipe.recv(), Finished):
                     if isinstance(message, ClientCall):
                         calls.start(message)
-                    elif message.token != context.token:
-                        continue  # of an earlier handler
-                    elif isinstance(message, Logged):
-                        context.add_output(message.text, message.replaces)
-                    elif isinstance(message, Record):
-                        log_for(context, message.restore())
-                    elif isinstance(message, Notes):
-                        context.notes.update(message.notes)
-                    elif isinstance(message, Stack):
-                        if isinstance(context.error, AttemptTimedOut):
-                            context.error.stack = message.text
-                    else:
-                        context.set_packed_progress(message.packed)
+                    elif message.token == context.token:  # else it is of an earlier handler
+                        message.apply(context, *message.args)
         except (EOFError, OSError) as error:
             raise ProcessDied(self._describe_exit()) from error
         finally:

@@ -32,7 +32,7 @@ from timeball.client.hooks.registry import (
     call_blocking,
     name_of,
 )
-from timeball.client.workflows.inputs import INPUTS
+from timeball.client.workflows.steps import INPUTS
 
 log = logging.getLogger("timeball.worker")
 

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from timeball.client import django_project
 from timeball.client.running import EXECUTION
@@ -28,6 +28,7 @@ from timeball.client.transport.scopes import current_loop
 Hook = Callable[[Any], object]
 HookKind = Literal["before_enqueue", "before_run", "after_run", "on_retry", "on_failure"]
 _MISSING = object()
+T = TypeVar("T")
 
 
 class Hooks:
@@ -110,11 +111,8 @@ def call_blocking(hook: Hook, argument: object, in_worker_loop: bool = True) -> 
     try:
         if loop is not None and loop is not current_loop():
             asyncio.run_coroutine_threadsafe(waiting, loop).result()
-        elif current_loop() is None:
-            _run_in_new_loop(waiting)
         else:
-            with ThreadPoolExecutor(1) as thread:
-                thread.submit(copy_context().run, _run_in_new_loop, waiting).result()
+            run_in_new_loop(waiting)
     finally:
         for variables in ended:
             _adopt(variables)
@@ -192,9 +190,18 @@ def _await_with_asgiref(result: Awaitable[object], loop: asyncio.AbstractEventLo
             error.__traceback__ = frames
 
 
-def _run_in_new_loop(waiting: Coroutine[Any, Any, None]) -> None:
+def in_new_thread(function: Callable[[], T]) -> T:
+    """Call a function where no event loop is running, with this thread's context variables."""
+    with ThreadPoolExecutor(1) as executor:
+        return executor.submit(copy_context().run, function).result()
+
+
+def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine to its end in this thread, or in another if this one runs an event loop."""
+    if current_loop() is not None:
+        return in_new_thread(lambda: run_in_new_loop(work))
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # keeps the thread's loop
-        runner.run(waiting)
+        return runner.run(work)
 
 
 def _adopt(variables: Context) -> None:

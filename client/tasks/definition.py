@@ -57,8 +57,7 @@ from timeball.client.tasks.step_arguments import (
 )
 from timeball.client.times import Duration
 from timeball.client.transport import guards
-from timeball.client.workflows.inputs import INPUTS
-from timeball.client.workflows.steps import Step, take_outputs
+from timeball.client.workflows.steps import INPUTS, Step, take_outputs
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from timeball.client.messages import MAX_TASK_NAME
-from timeball.client.workflows.inputs import record_aliases
+from timeball.client.workflows.steps import record_aliases
 
 _SCRIPTS = ("__main__", "__mp_main__")
 

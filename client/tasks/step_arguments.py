@@ -31,8 +31,7 @@ from timeball.client.values.value_types import (
     decodes_alike,
     item_type,
 )
-from timeball.client.workflows.inputs import INPUTS, select
-from timeball.client.workflows.steps import Output
+from timeball.client.workflows.steps import INPUTS, Output, select
 
 OUTPUTS = "timeball-outputs"
 

@@ -24,9 +24,8 @@ from timeball.client.testing.loops import in_other_loop, wait_for_other_loop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.testing.transport import (
     DirectTransport,
-    RemoteTransport,
-    SteppedTransport,
     VirtualNetwork,
+    blocking_transport,
 )
 from timeball.client.testing.virtual_time import VirtualTime
 from timeball.client.times import Duration
@@ -127,8 +126,8 @@ class VirtualCluster:
             raise
         loop = asyncio.get_running_loop()
         redirect = Redirect(
-            SteppedTransport(self._network, partial(wait_for_other_loop, loop, self._patience_s)),
-            RemoteTransport(self._network, partial(in_other_loop, loop)),
+            blocking_transport(self._network, partial(wait_for_other_loop, loop, self._patience_s)),
+            DirectTransport(self._network, partial(in_other_loop, loop)),
             self._environment,
             spares_named=True,
         )

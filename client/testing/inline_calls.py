@@ -22,13 +22,12 @@ from queue import SimpleQueue
 from typing import Any
 
 from timeball.client import django_project
-from timeball.client.durable.timers import mark_as_root, observe_handlers
+from timeball.client.durable.branches import mark_as_root, observe_handlers
 from timeball.client.handlers.context import CURRENT, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import HandlerSpec, call_plain
-from timeball.client.handlers.outcomes import Prepared
-from timeball.client.middleware import HandlerMiddleware, chain
-from timeball.client.testing.loops import in_new_thread
+from timeball.client.hooks.registry import run_in_new_loop
+from timeball.client.middleware import HandlerMiddleware, call_through
 from timeball.client.transport.scopes import current_loop
 
 Call = Callable[[], object]
@@ -46,7 +45,7 @@ def call_blocking(
     elif django_project.is_ready():
         call = partial(_in_asgiref_loop, partial(_run, handler, middleware, context, _with_asgiref))
     elif handler.run_in == "loop":
-        call = partial(_in_new_loop, partial(_run, handler, middleware, context, _directly))
+        call = partial(run_in_new_loop, _run(handler, middleware, context, _directly))
     else:
         call = partial(_beside_new_loop, partial(_run, handler, middleware, context))
     call = partial(contextvars.copy_context().run, call)
@@ -69,30 +68,16 @@ async def _run(
     context: ExecutionContext,
     plain: CallPlain,
 ) -> object:
-    prepared: Prepared | None = None
-
-    async def innermost(context: ExecutionContext) -> object:
-        nonlocal prepared
-        CURRENT.set(context)
-        earlier = context.follow_ups and context.follow_ups.copy()
-        if context.durable is not None:
-            context.durable.rewind()
-        try:
-            if handler.run_in == "loop":
-                mark_as_root()
-                result = await handler.function(context)
-            else:
-                result = await plain(partial(call_plain, handler.function, context))
-        except BaseException:
-            context.follow_ups = earlier  # middleware may call the handler again
-            raise
-        prepared = result if type(result) is Prepared else None
-        return result if prepared is None else prepared.original
+    async def handle(context: ExecutionContext) -> object:
+        if handler.run_in != "loop":
+            return await plain(partial(call_plain, handler.function, context))
+        mark_as_root()
+        return await handler.function(context)
 
     CURRENT.set(context)
     observe_handlers(asyncio.get_running_loop())
     try:
-        result = await chain(middleware, innermost)(context)
+        result = await call_through(middleware, handle, context)
         if context.durable is not None:
             context.durable.check()
     except BaseException:
@@ -102,18 +87,11 @@ async def _run(
     finally:
         if context.durable is not None:
             await context.durable.drain()
-    return result if prepared is None else prepared.prepare(result)
+    return result
 
 
 async def _directly(call: Call) -> object:
     return call()
-
-
-def _in_new_loop(run: Callable[[], Coroutine[Any, Any, object]]) -> object:
-    if current_loop() is not None:
-        return in_new_thread(partial(_in_new_loop, run))
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
-        return runner.run(run())
 
 
 def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) -> object:
@@ -127,7 +105,7 @@ def _beside_new_loop(run: Callable[[CallPlain], Coroutine[Any, Any, object]]) ->
 
     with ThreadPoolExecutor(1) as executor:
         variables = contextvars.copy_context()
-        ended = executor.submit(variables.run, _in_new_loop, partial(run, hand_back))
+        ended = executor.submit(variables.run, run_in_new_loop, run(hand_back))
         ended.add_done_callback(lambda _: calls.put(None))
         for call, future in iter(calls.get, None):
             if future.set_running_or_notify_cancel():

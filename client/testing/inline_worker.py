@@ -45,7 +45,7 @@ from timeball.client.testing.cluster import NotIdle
 from timeball.client.testing.dormancy import has_ended
 from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
-from timeball.client.testing.transport import DirectStream, RemoteStream
+from timeball.client.testing.transport import DirectStream
 from timeball.client.testing.virtual_time import TimeStood
 from timeball.client.transport.flow import Lane, NoReply, Pause, Reply, Send, Steps
 from timeball.client.transport.guards import RealClusterForbidden
@@ -304,10 +304,9 @@ class InlineTransport:
         finally:
             steps.close()
 
-    async def open(self, send: Send) -> RemoteStream | Reply | NoReply:
+    async def open(self, send: Send) -> DirectStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
-        opened = await self._step(self._node.cluster.way.open(send))
-        return RemoteStream(opened, self._step) if isinstance(opened, DirectStream) else opened
+        return await self._step(self._node.cluster.way.open(send, self._step))
 
     async def close(self) -> None:
         """Do nothing: the cluster's clients share this transport."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from concurrent import futures
 from functools import partial
 from typing import Any, TypeVar
 
+from timeball.client.hooks.registry import in_new_thread
 from timeball.client.testing.virtual_time import OTHER_LOOP, TimeStood
 from timeball.client.transport.scopes import current_loop
 
@@ -21,12 +21,6 @@ _WOULD_BLOCK = (
     "a blocking call would stop the event loop that runs the virtual cluster: await the async "
     "form (aenqueue, Client), wrap the code in asyncio.to_thread, or use ImmediateCluster"
 )
-
-
-def in_new_thread(function: Callable[[], T]) -> T:
-    """Call a function where no event loop is running, with this thread's context variables."""
-    with futures.ThreadPoolExecutor(1) as executor:
-        return executor.submit(contextvars.copy_context().run, function).result()
 
 
 async def in_other_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:

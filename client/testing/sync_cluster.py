@@ -22,7 +22,7 @@ from timeball.client.testing.catalog import Tasks, listed_tasks, tasks_for_worke
 from timeball.client.testing.cluster import DAY, START, Instant, VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
-from timeball.client.testing.transport import RemoteTransport, SteppedTransport
+from timeball.client.testing.transport import DirectTransport, blocking_transport
 from timeball.client.times import Duration
 from timeball.client.transport.scopes import current_loop
 from timeball.client.worker import Worker
@@ -68,8 +68,8 @@ class SyncVirtualCluster:
             self._loop.close()
             raise
         redirect = Redirect(
-            SteppedTransport(self._cluster.way, self._run),
-            RemoteTransport(self._cluster.way, self._await),
+            blocking_transport(self._cluster.way, self._run),
+            DirectTransport(self._cluster.way, self._await),
             self._cluster._environment,
             spares_named=True,
         )
@@ -110,7 +110,7 @@ class SyncVirtualCluster:
             read_your_writes=read_your_writes,
             rng=Random(self._rng.getrandbits(64)),
             monotonic_ms=lambda: int(loop.time() * 1_000),
-            transport=SteppedTransport(self._cluster.way, self._run),
+            transport=blocking_transport(self._cluster.way, self._run),
         )
 
     @contextmanager

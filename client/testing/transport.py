@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from timeball.client.api.executions import MAX_WAIT_S
 from timeball.client.testing.dormancy import Dormancy
@@ -20,6 +20,13 @@ from timeball.cluster.dev.embedded import Request, Response, Stream, StreamBroke
 T = TypeVar("T")
 
 _LONGEST_WAIT_S = 30 * 86_400
+
+Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
+"""Awaits a coroutine that must run in the cluster's event loop."""
+
+
+def _in_place(work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    return work
 
 
 class VirtualNetwork:
@@ -64,24 +71,20 @@ class VirtualNetwork:
         response = await self._ask(send)
         return response if isinstance(response, NoReply) else _reply(response)
 
-    async def open(self, send: Send) -> DirectStream | Reply | NoReply:
-        """Open a stream from the node. Raises like `send`."""
+    async def open(self, send: Send, run: Run = _in_place) -> DirectStream | Reply | NoReply:
+        """Open a stream from the node, to be read through `run`. Raises like `send`."""
         response = await self._ask(send)
         if isinstance(response, NoReply):
             return response
-        return _reply(response) if response.stream is None else DirectStream(self, response.stream)
+        stream = response.stream
+        return _reply(response) if stream is None else DirectStream(self, stream, run)
 
     async def next_part(self, parts: AsyncGenerator[bytes, None]) -> bytes | NoReply:
         """Wait for the next part of a stream: empty at its end."""
         if self._cut:
             return NoReply(FailureKind.BROKEN, "the network is disconnected")
         try:
-            async with asyncio.timeout(None) as limit:
-                self._in_flight.add(limit)
-                try:
-                    return await anext(parts, b"")
-                finally:
-                    self._in_flight.discard(limit)
+            return await self._until_cut(anext(parts, b""), None)
         except StreamBroken:
             return NoReply(FailureKind.BROKEN, "the node ended the stream")
         except TimeoutError:
@@ -100,17 +103,21 @@ class VirtualNetwork:
             body=send.body or b"",
         )
         try:
-            async with asyncio.timeout(send.timeout_ms / 1_000) as limit:
-                self._in_flight.add(limit)
-                try:
-                    return await self._handle(request)
-                finally:
-                    self._in_flight.discard(limit)
+            return await self._until_cut(self._handle(request), send.timeout_ms / 1_000)
         except TimeoutError:
             self._check()
             if self._cut:
                 return NoReply(FailureKind.BROKEN, "the network is disconnected")
             return NoReply(FailureKind.TIMED_OUT, f"{send.timeout_ms} ms passed")
+
+    async def _until_cut(self, work: Awaitable[T], timeout_s: float | None) -> T:
+        """Await `work`. Raises TimeoutError also when the network is cut."""
+        async with asyncio.timeout(timeout_s) as limit:
+            self._in_flight.add(limit)
+            try:
+                return await work
+            finally:
+                self._in_flight.discard(limit)
 
     def _check(self) -> None:
         if self._gone:
@@ -133,24 +140,30 @@ def _reply(response: Response) -> Reply:
 class DirectStream:
     """A response of the node that arrives in parts."""
 
-    def __init__(self, way: VirtualNetwork, stream: Stream) -> None:
+    def __init__(self, way: VirtualNetwork, stream: Stream, run: Run) -> None:
         self._network = way
         self._parts = stream.parts
+        self._run = run
 
     async def read(self) -> bytes | NoReply:
         """Wait for the next part: empty at the end, NoReply if the stream broke."""
-        return await self._network.next_part(self._parts)
+        part: bytes | NoReply = await self._run(self._network.next_part(self._parts))
+        return part
 
     async def close(self) -> None:
         """Stop reading."""
+        await self._run(self._close())
+
+    async def _close(self) -> None:
         await self._parts.aclose()
 
 
 class DirectTransport:
-    """The transport of one `Client`."""
+    """The transport of one `Client`. Without `run`, it works only in the cluster's event loop."""
 
-    def __init__(self, way: VirtualNetwork) -> None:
+    def __init__(self, way: VirtualNetwork, run: Run = _in_place) -> None:
         self._network = way
+        self._run = run
         self._closed = False
         self.max_wait_s = way.max_wait_s
 
@@ -158,74 +171,26 @@ class DirectTransport:
         """Run a flow; return its value or raise its exception."""
         if self._closed:
             raise RuntimeError("the client is closed")
-        return await drive(steps, self._network.send)
+        value: T = await self._run(drive(steps, self._network.send))
+        return value
 
-    async def open(self, send: Send) -> DirectStream | Reply | NoReply:
+    async def open(self, send: Send) -> Any:
         """Send a request for a stream; anything but a success is read whole."""
         if self._closed:
             raise RuntimeError("the client is closed")
-        return await self._network.open(send)
+        return await self._run(self._network.open(send, self._run))
 
     async def close(self) -> None:
         """Refuse further requests."""
         self._closed = True
 
 
-class CoroutineRunner(Protocol):
-    """Runs a coroutine to completion in the cluster's event loop, from any thread."""
+def blocking_transport(
+    way: VirtualNetwork, run: Callable[[Coroutine[Any, Any, Any]], Any]
+) -> DirectTransport:
+    """Return the transport of a `SyncClient`: `run` blocks, so it never suspends the caller."""
 
-    def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
+    async def block(work: Coroutine[Any, Any, T]) -> Any:
+        return run(work)
 
-
-class CoroutineAwaiter(Protocol):
-    """Awaits a coroutine that runs in the cluster's event loop, from any event loop."""
-
-    def __call__(self, work: Coroutine[Any, Any, T], /) -> Awaitable[T]: ...
-
-
-class RemoteStream:
-    """A stream that is read from outside the cluster's event loop."""
-
-    def __init__(self, stream: DirectStream, run: CoroutineAwaiter) -> None:
-        self._stream = stream
-        self._run = run
-
-    async def read(self) -> bytes | NoReply:
-        """Wait for the next part: empty at the end, NoReply if the stream broke."""
-        return await self._run(self._stream.read())
-
-    async def close(self) -> None:
-        """Stop reading."""
-        await self._run(self._stream.close())
-
-
-class RemoteTransport:
-    """The transport of a `Client` in any event loop."""
-
-    def __init__(self, way: VirtualNetwork, run: CoroutineAwaiter) -> None:
-        self._direct = DirectTransport(way)
-        self.max_wait_s = way.max_wait_s
-        self._run = run
-
-    async def drive(self, steps: Steps[T]) -> T:
-        """Run a flow; return its value or raise its exception."""
-        return await self._run(self._direct.drive(steps))
-
-    async def open(self, send: Send) -> RemoteStream | Reply | NoReply:
-        """Send a request for a stream; anything but a success is read whole."""
-        opened = await self._run(self._direct.open(send))
-        return RemoteStream(opened, self._run) if isinstance(opened, DirectStream) else opened
-
-    async def close(self) -> None:
-        """Refuse further requests."""
-        await self._direct.close()
-
-
-class SteppedTransport(RemoteTransport):
-    """The transport of a `SyncClient`: it blocks, and never suspends the caller."""
-
-    def __init__(self, way: VirtualNetwork, run: CoroutineRunner) -> None:
-        async def block(work: Coroutine[Any, Any, T]) -> T:
-            return run(work)
-
-        super().__init__(way, block)
+    return DirectTransport(way, block)

@@ -13,16 +13,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
+from timeball.client.durable.branches import mark_as_root
 from timeball.client.durable.run import run_over
-from timeball.client.durable.timers import mark_as_root
-from timeball.client.handlers.context import CURRENT, ExecutionContext
+from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
-from timeball.client.handlers.executors import HandlerSpec, call_plain
+from timeball.client.handlers.executors import HandlerSpec, Mailbox, ThreadPool, call_plain
 from timeball.client.handlers.exits import HandlerExited
-from timeball.client.handlers.outcomes import Prepared, encode_result
+from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
-from timeball.client.handlers.thread_pool import Mailbox, ThreadPool
-from timeball.client.middleware import HandlerMiddleware, chain
+from timeball.client.middleware import HandlerMiddleware, call_through
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.slots import (
     Outcome,
@@ -119,30 +118,14 @@ class HandlerRunner:
             lease = successor
 
     async def _call_through_middleware(self, lease: Lease) -> object:
-        prepared: Prepared | None = None
-
-        async def innermost(context: ExecutionContext) -> object:
-            nonlocal prepared
-            earlier = context.follow_ups and context.follow_ups.copy()
-            try:
-                result = await self._call(lease, context)
-            except BaseException:
-                context.follow_ups = earlier  # middleware may call the handler again
-                raise
-            prepared = result if type(result) is Prepared else None
-            return result if prepared is None else prepared.original
-
-        result = await chain(self._middleware, innermost)(lease.context)
+        result = await call_through(self._middleware, partial(self._call, lease), lease.context)
         if lease.context.notes:
             self._reporter.notifier.warn_if_recovered(lease)
-        return result if prepared is None else prepared.prepare(result)
+        return result
 
     async def _call(self, lease: Lease, context: ExecutionContext) -> object:
         """Route and run a handler: the innermost step of the middleware chain."""
         chosen = self._route(context)
-        CURRENT.set(context)
-        if context.durable is not None:
-            context.durable.rewind()
         if chosen.run_in == "loop":
             mark_as_root()
             try:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget, client_proxy
 from timeball.client.durable.batch_writer import CheckpointWriter
+from timeball.client.durable.branches import observe_handlers
 from timeball.client.durable.run import DurableRun
-from timeball.client.durable.timers import observe_handlers
 from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
 from timeball.client.handlers.attempt_output import KeepLogs

@@ -33,8 +33,7 @@ from timeball.client.worker.hosting.health.probe import HEALTH_VARIABLE, Probe
 from timeball.client.worker.hosting.hooks import Hook
 from timeball.client.worker.hosting.link import Status, SupervisorLink
 from timeball.client.worker.hosting.locations import source_directories
-from timeball.client.worker.hosting.process import HostedWorker, Limits, WorkerProcess
-from timeball.client.worker.hosting.recycling import Recycler
+from timeball.client.worker.hosting.process import HostedWorker, Limits, Recycler, WorkerProcess
 from timeball.client.worker.hosting.supervisor import Supervisor
 from timeball.client.worker.interruptions import KILL_GRACE_MS
 from timeball.client.worker.worker import CONCURRENCY

@@ -203,7 +203,7 @@ RULES = (
     Mutant(
         "failed-call-keeps-follow-ups",
         "A handler that middleware calls again adds its follow-ups once.",
-        "client/worker/runner.py::HandlerRunner._call_through_middleware",
+        "client/middleware.py::call_through",
         "context.follow_ups = earlier",
         "pass",
         ["test_middleware_that_repeats_a_handler_does_not_repeat_its_follow_ups"],
@@ -219,7 +219,7 @@ RULES = (
     Mutant(
         "added-steps-shift-arguments",
         "The steps that a parent has added are not taken for other parents.",
-        "client/workflows/inputs.py::select",
+        "client/workflows/steps.py::select",
         "added[-1].append(parent)",
         "added[-1].append(parent); direct.append(parent); added.append([])",
         ["test_an_output_is_not_confused_with_added_steps"],

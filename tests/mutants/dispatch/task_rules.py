@@ -146,7 +146,7 @@ RULES = (
     Mutant(
         "enqueue-loses-renamed-steps",
         "`outputs_of` finds the steps of a task under all its names.",
-        "client/workflows/inputs.py::select",
+        "client/workflows/steps.py::select",
         "_renamed.get(wanted.task, {wanted.task})",
         "{wanted.task}",
         ["test_a_pending_workflow_survives_the_renaming_of_its_tasks"],
