@@ -1,4 +1,7 @@
-"""Chooses where an enqueue goes: to an outbox, or to the current client."""
+"""Chooses where an enqueue goes: to an outbox, or to the current client.
+
+Workflows and the handles of jobs know outboxes only through this module.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,12 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.errors import NotFound
 from timeball.client.messages import MAX_DELAY_MS, Duration
 from timeball.client.messages.durations import either
-from timeball.client.outbox.adapters import borrow
-from timeball.client.outbox.adapters.base import Borrowed, Database
+from timeball.client.outbox.adapters import borrow as borrow
+from timeball.client.outbox.adapters.base import Borrowed as Borrowed
+from timeball.client.outbox.adapters.base import Database
+from timeball.client.outbox.errors import RowPending as RowPending
+from timeball.client.outbox.errors import RowRefused as RowRefused
+from timeball.client.outbox.errors import Unsent as Unsent
 from timeball.client.outbox.outbox import django_outboxes
 from timeball.client.outbox.waiting import ID_PREFIX
 from timeball.client.outbox.writer import Writer

@@ -1,8 +1,9 @@
 """What surrounds the client calls that start work: middleware, and the enqueue log.
 
 `timeball.client.middleware` describes and exports the middleware. The log is that of the running
-execution. A durable task's replay gets the calls' earlier results from it; see `handlers.enqueue_log`.
-A call goes through the log once, in its handler's process, however many clients pass it on.
+execution. A durable task's replay gets the calls' earlier results from it; see
+`handlers.enqueue_log`. A call goes through the log once, in its handler's process, however many
+clients pass it on.
 """
 
 from __future__ import annotations

@@ -126,7 +126,10 @@ class TimeballBackend(backends.BaseTaskBackend):
         plain = NewJob(payload=Envelope(task.module_path, {"call": stored}))
         payload = prepare([OutgoingCall(None, plain)])[0].payload  # with headers and the trace
         result = jobs.new_result(task, call, "", task.queue_name)
-        client = SyncWriter(adapters.borrow(outbox), (), call.result_id) if outbox else self.client
+        if outbox:
+            client = Writer(adapters.borrow(outbox), (), call.result_id).sync_client()
+        else:
+            client = self.client
         retry = self.retry
 
         def create() -> None:

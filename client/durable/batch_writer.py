@@ -21,7 +21,6 @@ from timeball.client.messages import MAX_BATCH, CheckpointResult, CheckpointWrit
 from timeball.client.older_servers import NewerField
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
-from timeball.client.worker.heartbeats import LeaseKeeper
 
 log = logging.getLogger("timeball.worker")
 
@@ -36,13 +35,21 @@ class _Write(NamedTuple):
 
 
 class CheckpointWriter:
-    """The checkpoint writes of one worker. `denied` gets the rejection of the API key."""
+    """The checkpoint writes of one worker. `denied` gets the rejection of the API key.
+
+    `is_held` and `lose` take the token of a lease.
+    """
 
     def __init__(
-        self, client: Client, keeper: LeaseKeeper, denied: Callable[[Exception], None]
+        self,
+        client: Client,
+        denied: Callable[[Exception], None],
+        is_held: Callable[[int], bool],
+        lose: Callable[[int, str], None],
     ) -> None:
         self._client = client
-        self._keeper = keeper
+        self._is_held = is_held
+        self._lose_lease = lose
         self._denied = denied
         self._loop = asyncio.get_running_loop()
         self._queued: list[_Write] = []
@@ -131,15 +138,13 @@ class CheckpointWriter:
 
     def _requeue(self, writes: Sequence[_Write]) -> None:
         for write in writes:
-            lease = self._keeper.leases.get(write.item.token)
-            if lease is None or lease.context.is_interrupted:
+            if not self._is_held(write.item.token):
                 _raise_in(write.result, ExecutionCancelled("the handler was interrupted"))
             elif not write.result.done():
                 self._put(write._replace(failures=write.failures + 1))
 
     def _lose(self, write: _Write, why: str) -> None:
-        if (lease := self._keeper.leases.get(write.item.token)) is not None:
-            self._keeper.lose(lease, why)
+        self._lose_lease(write.item.token, why)
         _raise_in(write.result, LeaseLost(f"{write.item.execution_id}: {why}"))
 
 

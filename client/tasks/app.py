@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import re
 import sys
@@ -9,6 +10,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
@@ -17,14 +19,13 @@ from timeball.client.handlers.executors import RunIn, is_async
 from timeball.client.handlers.limits.task_limits import RetryOn
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
-from timeball.client.messages import NAME_RULE, QUEUE_NAME
+from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME
 from timeball.client.messages.durations import with_ms_names
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
-from timeball.client.tasks.names import qualified_name
 from timeball.client.tasks.options import JobDurations, TaskOptions
 from timeball.client.tasks.queues import QueueMethods
 from timeball.client.times import Duration, caller_level
@@ -32,6 +33,7 @@ from timeball.client.values.annotations import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_SCRIPTS = ("__main__", "__mp_main__")
 
 
 class RunSettings(TypedDict, total=False):
@@ -226,3 +228,32 @@ def _is_same(one: Task[..., Any], other: Task[..., Any]) -> bool:
 
 def _describe(task: Task[..., Any]) -> str:
     return f"{task.__module__}.{task.__qualname__}"
+
+
+def qualified_name(function: Callable[..., object], app: str) -> str:
+    """Return `MODULE.FUNCTION` as any process would. A long name keeps its end, after a hash."""
+    named = function if hasattr(function, "__qualname__") else type(function)
+    module = _importable_name(named.__module__) or app
+    name = f"{module}.{named.__qualname__.replace('.<locals>', '')}"
+    if len(name) <= MAX_TASK_NAME:
+        return name
+    digest = hashlib.blake2b(name.encode(), digest_size=4).hexdigest()
+    return f"{digest}-{name[len(digest) + 1 - MAX_TASK_NAME :]}"
+
+
+def _importable_name(module: str) -> str | None:
+    """Return the name under which other programs import a module; None if it has no file."""
+    if module not in _SCRIPTS:
+        return module
+    script = sys.modules.get(module)
+    spec = getattr(script, "__spec__", None)
+    if spec is not None and spec.name not in _SCRIPTS:  # python -m
+        return str(spec.name)
+    file = getattr(script, "__file__", None)
+    if not file or file.startswith("<"):
+        return None
+    path = Path(file).absolute()
+    parts = [path.stem]
+    while ((path := path.parent) / "__init__.py").is_file() and path.name:
+        parts.insert(0, path.name)
+    return ".".join(parts)

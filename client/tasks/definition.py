@@ -35,13 +35,13 @@ from timeball.client.tasks.declared_job import (
 )
 from timeball.client.tasks.enqueue import CallArguments, EnqueueMethods
 from timeball.client.tasks.envelope import Envelope, envelope_of
-from timeball.client.tasks.names import checked_aliases
 from timeball.client.tasks.options import (
     DECORATOR_ONLY,
     CallOptions,
     TaskOptions,
     check_debounce,
     check_schedule,
+    checked_aliases,
     checked_options,
     with_debounced_defaults,
     with_start,

@@ -8,7 +8,6 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 from timeball.client import destination
 from timeball.client.api.sync_client import run_sync
 from timeball.client.messages import Recurring
-from timeball.client.outbox import adapters
 from timeball.client.tasks.results import JobsOf, SyncTaskJob, TaskJob, find_job
 from timeball.client.times import Duration
 
@@ -24,7 +23,7 @@ class EnqueueMethods(Generic[P, R]):
     """A base of `Task`. Each method passes the current client to a method that takes one."""
 
     app: Any
-    _connection: adapters.Borrowed | None = None
+    _connection: destination.Borrowed | None = None
 
     def using(self, connection: object, /) -> Self:
         """Return a copy whose `enqueue` methods write to the outbox in a connection's transaction.
@@ -37,7 +36,7 @@ class EnqueueMethods(Generic[P, R]):
                 or Django, or the alias of a Django database. An async one needs `aenqueue`.
         """
         bound = object.__new__(type(self))
-        vars(bound).update(vars(self), _connection=adapters.borrow(connection))
+        vars(bound).update(vars(self), _connection=destination.borrow(connection))
         return bound
 
     @overload

@@ -19,6 +19,7 @@ from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters
 from timeball.client.times import ScheduleWarning, caller_level
+from timeball.client.workflows.steps import record_aliases
 
 DECORATOR_ONLY = (
     "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout", "soft_timeout_ms",
@@ -155,3 +156,15 @@ def with_debounced_defaults(
                     reduce(getitem, fields, plain)  # the cluster refuses a missing field
             defaults.update(default)
     return {**sent, **defaults}
+
+
+def checked_aliases(name: str, aliases: Sequence[str]) -> tuple[str, ...]:
+    """Return a task's aliases, and record them for workflows. Raises TypeError or ValueError."""
+    if isinstance(aliases, str):
+        raise TypeError(f"task {name!r}: aliases takes a list, such as [{aliases!r}]")
+    for alias in aliases:
+        if not isinstance(alias, str) or not alias:
+            raise ValueError(f"task {name!r}: an alias must be a task name, got {alias!r}")
+    if aliases:
+        record_aliases((name, *aliases))
+    return tuple(alias for alias in dict.fromkeys(aliases) if alias != name)

@@ -14,7 +14,7 @@ from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
-from timeball.client.destination import finding_client, wait_limit
+from timeball.client.destination import RowPending, RowRefused, Unsent, finding_client, wait_limit
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
@@ -23,7 +23,6 @@ from timeball.client.messages import (
     MessageSent,
     ResultTypes,
 )
-from timeball.client.outbox.errors import RowPending, RowRefused, Unsent
 from timeball.client.times import Duration
 
 T_co = TypeVar("T_co", covariant=True)

@@ -15,14 +15,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from timeball.client.messages import Claimed
-from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.shared import Shared
 from timeball.client.worker.slots import Slots
 
 log = logging.getLogger("timeball.worker")
@@ -49,19 +48,12 @@ class _Redelivery(NamedTuple):
 class Admission:
     """The waiting executions of one worker. It polls, so that other jobs pay nothing for it."""
 
-    def __init__(
-        self,
-        keeper: LeaseKeeper,
-        reporter: Reporter,
-        interruptions: Interruptions,
-        describe: Callable[[Lease], str],
-        isolate_crashes: bool,
-    ) -> None:
-        self._keeper = keeper
+    def __init__(self, shared: Shared, reporter: Reporter, interruptions: Interruptions) -> None:
+        self._keeper = shared.keeper
         self._reporter = reporter
         self._interruptions = interruptions
-        self._describe = describe
-        self._isolate_crashes = isolate_crashes
+        self._describe = shared.describe
+        self._isolate_crashes = shared.options.isolate_crashes
         self._waiting: list[_Redelivery] = []
         self._suspects: list[_Redelivery] = []
         """Those that were started. Each counts until its report is acknowledged."""

@@ -37,15 +37,13 @@ from timeball.client.handlers.run_hooks import (
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.registry import HookKind, Hooks, call_blocking
 from timeball.client.tasks.routing import TaskRoute
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import Lease, Route
 
 log = logging.getLogger("timeball.worker")
 
 _MAX_THREADS = 16
 _BLOCKED_WAIT_S = 3.0
 """How long hooks may delay the replacement of a process whose event loop is blocked."""
-
-Route = Callable[[ExecutionContext], HandlerSpec]
 
 
 def observed(route: Route) -> Route:

@@ -18,19 +18,18 @@ import inspect
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
-from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Claimed, Instruction
 from timeball.client.older_servers import TaskFilter
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import DIRECT_WAIT_MS
 from timeball.client.worker.admission import Admission
-from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease, leases_of
 from timeball.client.worker.prefetch import MAX_BUFFER_MS
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.shared import Shared
 from timeball.client.worker.slots import Slots
 from timeball.client.worker.upcoming import Upcoming
 
@@ -56,23 +55,6 @@ _CHECK_MS = 10
 _MAX_OFFER_INTERVAL_MS = 1_000
 
 
-class FetcherEnvironment(NamedTuple):
-    """What the fetchers of a worker share."""
-
-    client: Client
-    worker: str
-    lease_ms: int
-    wait_ms: int
-    tags: tuple[str, ...]
-    keeper: LeaseKeeper
-    reporter: Reporter
-    claimed: Callable[[int, Instruction | None], None]
-    """Gets the number of executions and the instruction of each response."""
-    failed: Callable[[Exception], None]
-    """Gets an error after which no claim can succeed."""
-    admission: Admission
-
-
 @dataclass(eq=False, slots=True)
 class OpenClaim:
     """A claim whose response has not been processed."""
@@ -90,33 +72,38 @@ class OpenClaim:
 
 
 class Fetcher:
-    """Keeps the slots of one queue supplied. With `prefetch` None, the prefetch is adaptive."""
+    """Keeps the slots of one queue supplied. `instructed` gets each response's instruction."""
 
     def __init__(
         self,
         queue: str,
-        prefetch: int | None,
         slots: Slots,
-        environment: FetcherEnvironment,
-        tasks: tuple[str, ...] = (),
+        shared: Shared,
+        reporter: Reporter,
+        admission: Admission,
+        instructed: Callable[[Instruction | None], None],
     ) -> None:
         self.slots = slots
         self.claims: dict[OpenClaim, asyncio.Task[None]] = {}
         self._error: TimeballError | None = None
         self._queue = queue
-        self._prefetch = prefetch
-        self._env = environment
+        self._prefetch = shared.queues[queue].prefetch
+        """None if it is adaptive."""
+        self._shared = shared
+        self._admission = admission
+        self._instructed = instructed
         self._claim_options: dict[str, Any] = {}
         # A subclass of `Client` may override `claim` with a signature that predates an option.
-        parameters = inspect.signature(environment.client.claim).parameters
+        parameters = inspect.signature(shared.client.claim).parameters
         takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
         self._can_reserve = takes_any or "prefetch" in parameters
-        if prefetch != 0:
+        if self._prefetch != 0:
             self.reserve_leases()
         self._can_share = takes_any or parameters.keys() >= {"share", "ahead"}
+        tasks = shared.queues[queue].tasks
         self._names_tasks = bool(tasks) and (takes_any or "tasks" in parameters)
         self._filter = TaskFilter(tasks if self._names_tasks else ())
-        self._keeper, self._reporter = environment.keeper, environment.reporter
+        self._keeper, self._reporter = shared.keeper, reporter
         self._loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()
         self._withdrawals: set[asyncio.Task[None]] = set()
@@ -196,7 +183,7 @@ class Fetcher:
         estimator.record_progress(slots.finished, self._reporter.commit_latency_s, now_ms)
         prefetch = self._allowed_prefetch()
         adaptive = prefetch > 0 and self._prefetch is None
-        wait_ms = self._env.wait_ms
+        wait_ms = self._shared.options.wait_ms
         if self._prefetch and slots.busy == slots.concurrency:
             # Take only what is ready: a waiting claim would compete with idle workers.
             if self._queue_was_empty:
@@ -221,7 +208,7 @@ class Fetcher:
             size = min(part, free)
             if size < (part // 2 if self.claims or (adaptive and slots.buffer) else 1):
                 return
-            request_id, tasks = self._env.client.new_request_id(), self._filter.for_claim(now_ms)
+            request_id, tasks = self._shared.client.new_request_id(), self._filter.for_claim(now_ms)
             claim = OpenClaim(request_id, size, wait_ms, now_ms, tasks, share, ahead)
             self._requested += size
             free -= size
@@ -234,7 +221,7 @@ class Fetcher:
                 await self._accept(claim, claimed)
         except Exception as error:  # noqa: BLE001 (the worker stops and raises it)
             self._stopped = True
-            self._env.failed(error)
+            self._shared.fail(error)
         finally:
             self._forget(claim)
             self.wake()
@@ -248,7 +235,6 @@ class Fetcher:
 
         After the second failure two leases have passed, so any grant has expired.
         """
-        env = self._env
         for _ in range(2):
             try:
                 return await self._request(claim)
@@ -258,26 +244,27 @@ class Fetcher:
                 log.warning("a claim on queue %r failed, retrying: %s", self._queue, error)
                 self._max_open, self._error = 1, error
                 self._failures += 1
-                await asyncio.sleep(Backoff().draw_ms(self._failures - 1, env.client.rng) / 1_000)
+                pause_ms = Backoff().draw_ms(self._failures - 1, self._shared.client.rng)
+                await asyncio.sleep(pause_ms / 1_000)
         return None
 
     async def _request(self, claim: OpenClaim) -> Claimed:
-        env = self._env
+        worker = self._shared.options
         options = self._claim_options.copy()
         if claim.tasks:
             options["tasks"] = claim.tasks
         if self._can_share:
             options["share"], options["ahead"] = claim.share, claim.ahead
         try:
-            return await env.client.claim(
-                worker=env.worker,
+            return await self._shared.client.claim(
+                worker=worker.name,
                 queue=self._queue,
                 max_executions=claim.size,
                 wait_ms=claim.wait_ms,
-                lease_ms=env.lease_ms,
+                lease_ms=worker.lease_ms,
                 request_id=claim.request_id,
-                timeout_ms=env.lease_ms - env.wait_ms,
-                tags=env.tags,
+                timeout_ms=worker.lease_ms - worker.wait_ms,
+                tags=worker.tags,
                 **options,
             )
         except InvalidRequest as error:
@@ -294,7 +281,9 @@ class Fetcher:
         self._may_prefetch = claimed.may_prefetch
         self._queue_was_empty = not leases and not claim.wait_ms
         self._adapt_open_claims(claim, claimed, now_ms - sent_ms)
-        self._env.claimed(len(leases), claimed.instruction)
+        if leases:
+            self._shared.counts["claimed"] += len(leases)
+        self._instructed(claimed.instruction)
         for surplus in leases[claim.size :]:
             self._reporter.release(surplus)
         del leases[claim.size :]
@@ -320,7 +309,7 @@ class Fetcher:
             await asyncio.sleep(QUIET_MS / 1_000)  # it counts as open, which delays the next
 
     def _pass_on(self, leases: list[Lease], claimed: Claimed) -> None:
-        self.slots.add(self._env.admission.admit(leases, claimed, self))
+        self.slots.add(self._admission.admit(leases, claimed, self))
         if self.slots.buffer and self._check is None:
             self._schedule_check(_CHECK_MS)
 
@@ -396,14 +385,14 @@ class Fetcher:
     async def _withdraw(self, cancelled: list[asyncio.Task[None]], request_ids: list[str]) -> None:
         await asyncio.wait(cancelled)
         try:
-            await self._env.client.withdraw_claims(request_ids, timeout_ms=WITHDRAW_MS)
+            await self._shared.client.withdraw_claims(request_ids, timeout_ms=WITHDRAW_MS)
         except ACCESS_ERRORS as error:
-            self._env.failed(error)
+            self._shared.fail(error)
         except TimeballError as error:
             log.warning("could not withdraw claims; their leases, if any, expire: %s", error)
 
     def _withdrawn(self, withdrawal: asyncio.Task[None]) -> None:
         self._withdrawals.discard(withdrawal)
         if not withdrawal.cancelled() and isinstance(error := withdrawal.exception(), Exception):
-            self._env.failed(error)
+            self._shared.fail(error)
         self.wake()

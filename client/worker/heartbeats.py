@@ -94,6 +94,15 @@ class LeaseKeeper:
         lease.context.lose(why)
         self._interrupt(lease)
 
+    def lose_token(self, token: int, why: str) -> None:
+        """Like `lose`, unless the lease with this token is no longer kept."""
+        if (lease := self.leases.get(token)) is not None:
+            self.lose(lease, why)
+
+    def is_held(self, token: int) -> bool:
+        """Whether the lease with this token is kept, and its handler has not been interrupted."""
+        return (lease := self.leases.get(token)) is not None and not lease.context.is_interrupted
+
     def beat_by(self, lease: Lease, at_ms: int) -> None:
         """Send the next heartbeat of a lease no later than `at_ms`, and recheck its deadline."""
         lease.beat_due_ms = min(lease.beat_due_ms, at_ms)

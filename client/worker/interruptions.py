@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -20,16 +19,15 @@ from itertools import count
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
-from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import post
 from timeball.client.handlers.run_hooks import OBSERVED
 from timeball.client.handlers.timeouts import AttemptTimedOut, stack_of
 from timeball.client.messages import Failure, TimeoutState
 from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
-from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.shared import Shared
 
 log = logging.getLogger("timeball.worker")
 _REPLACING = "replacing this process; the job is retried once the process's other jobs have ended"
@@ -54,17 +52,9 @@ class _Interrupted:
 
 
 class Interruptions:
-    """The interrupted handlers of one worker. `describe` names the handler of a lease."""
+    """The interrupted handlers of one worker."""
 
-    def __init__(
-        self,
-        client: Client,
-        keeper: LeaseKeeper,
-        reporter: Reporter,
-        counts: Counter[str],
-        describe: Callable[[Lease], str],
-        keep_logs: KeepLogs,
-    ) -> None:
+    def __init__(self, shared: Shared, reporter: Reporter) -> None:
         self.grace_ms = KILL_GRACE_MS
         self.on_stuck: Callable[[bool], None] | None = None
         """Gets whether the handler blocks the event loop; if so, it is called in another thread."""
@@ -72,13 +62,10 @@ class Interruptions:
         self.entries: dict[int, _Interrupted] = {}
         """By token. Some of these handlers may have stopped."""
         self.unsent: list[tuple[Lease, TimeoutState]] = []
-        self._client = client
-        self._fail = ReportFallback[Failure](client.fail)
-        self._keeper = keeper
+        self._shared = shared
+        self._fail = ReportFallback[Failure](shared.client.fail)
+        self._keeper = shared.keeper
         self._reporter = reporter
-        self._counts = counts
-        self._describe = describe
-        self._keep_logs = keep_logs
         self._loop = asyncio.get_running_loop()
         self._queued = asyncio.Event()
 
@@ -119,7 +106,7 @@ class Interruptions:
         else:
             if self.entries.pop(lease.delivery.token, None) is None:
                 self._log_timeout(lease)
-            self._counts["lost"] += 1
+            self._shared.counts["lost"] += 1
             self._reporter.notifier.notify(lease, error)
             self._report(lease, "stopped")
             self.on_change()
@@ -157,7 +144,7 @@ class Interruptions:
     def _log_timeout(self, lease: Lease) -> None:
         if isinstance(error := lease.context.error, AttemptTimedOut):
             text = f"AttemptTimedOut: {error.why}\n{error.stack}".rstrip()
-            log.error("%s failed: %s", self._describe(lease), text, extra=OBSERVED)
+            log.error("%s failed: %s", self._shared.describe(lease), text, extra=OBSERVED)
 
     def _needs_notice(self, entry: _Interrupted) -> bool:
         timed_out = isinstance(entry.lease.context.error, AttemptTimedOut)
@@ -188,7 +175,7 @@ class Interruptions:
         if first:
             log.error(
                 "%s is stuck: it is still running %.0f s after it was interrupted; %s",
-                self._describe(lease),
+                self._shared.describe(lease),
                 (self._keeper.now_ms() - entry.since_ms) / 1_000,
                 ("it keeps its slot" if self.on_stuck is None else _REPLACING)
                 + f"\n{stack_of(lease.context, lease.task)}".rstrip(),
@@ -215,7 +202,9 @@ class Interruptions:
     def _failure(self, lease: Lease, state: TimeoutState) -> Failure:
         error, output = lease.context.error, lease.context.output
         assert isinstance(error, AttemptTimedOut)
-        kept = output is not None and (output.of_command or self._keep_logs != "none")
+        kept = output is not None and (
+            output.of_command or self._shared.options.keep_logs != "none"
+        )
         return Failure(
             lease.delivery.execution_id,
             lease.delivery.token,
@@ -240,7 +229,7 @@ class Interruptions:
                 return  # the next claim or heartbeat stops the worker
             except TimeballError as error:
                 log.warning("%d timeouts are not reported yet: %s", len(batch), error)
-                await asyncio.sleep(Backoff().draw_ms(failures, self._client.rng) / 1_000)
+                await asyncio.sleep(Backoff().draw_ms(failures, self._shared.client.rng) / 1_000)
 
 
 def _is_running(lease: Lease) -> bool:

@@ -12,7 +12,8 @@ other. The lease may outlast it; see `interruptions`.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -28,6 +29,12 @@ _OUTLIVED: Final = (
     "the attempt did not end in time while its worker process was replaced; give the job a "
     "timeout_ms, or raise --recycle-drain"
 )
+
+Route: TypeAlias = Callable[[ExecutionContext], HandlerSpec]
+"""Chooses the handler of a delivery; raises if there is none."""
+
+Outcome: TypeAlias = msgspec.Raw | BaseException | None
+"""An encoded result, an error, or None for no result."""
 
 
 class Lease:

@@ -20,10 +20,8 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from timeball.client.api.client import Client
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
-from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import NonRetryable, masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed, is_last_attempt
 from timeball.client.handlers.run_hooks import OBSERVED
@@ -32,8 +30,8 @@ from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
 from timeball.client.worker.failures import FailureNotifier
-from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.lease import Lease
+from timeball.client.worker.shared import Shared
 
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")
@@ -145,33 +143,22 @@ class ReportQueue(Generic[Item]):
 class Reporter:
     """Reports starts and outcomes, and counts and logs them.
 
-    `describe` names the handler of a lease. `started` gets a lease and whether the cluster has
-    committed its start. `denied` gets the rejection of the API key.
+    `started` gets a lease and whether the cluster has committed its start.
     """
 
     def __init__(
-        self,
-        client: Client,
-        keeper: LeaseKeeper,
-        counts: Counter[str],
-        gather_ms: int,
-        *,
-        describe: Callable[[Lease], str],
-        started: Callable[[Lease, bool], None],
-        denied: Callable[[Exception], None],
-        keep_logs: KeepLogs,
-        notifier: FailureNotifier,
+        self, shared: Shared, notifier: FailureNotifier, started: Callable[[Lease, bool], None]
     ) -> None:
         self.notifier = notifier
-        self._keeper = keeper
-        self._counts = counts
-        self._describe = describe
+        self._shared = shared
+        self._keeper = shared.keeper
+        self._counts = shared.counts
+        self._describe = shared.describe
         self._started = started
-        self._denied = denied
-        self._keep_logs = keep_logs
+        self._keep_logs = shared.options.keep_logs
         self._waiters: dict[Callable[[], None], None] = {}
+        client, gather_ms = shared.client, shared.options.gather_ms
         settle, rng = self._settle, client.rng
-        self._client = client
         self._starts = ReportQueue[Hold](self._send_starts, self._settle_starts, 0, rng)
         self._successes = ReportQueue[Success](
             ReportFallback[Success](client.complete), self._settle_successes, gather_ms, rng
@@ -295,12 +282,12 @@ class Reporter:
         leases = (keeper.leases.get(hold.token) for hold in holds)
         timed = [lease for lease in leases if lease is not None and lease.delivery.timeout_ms]
         if timed and keeper.holds_timeouts is not False:
-            await keeper.beat(timed, self._client)
-        return await self._client.start(holds)
+            await keeper.beat(timed, self._shared.client)
+        return await self._shared.client.start(holds)
 
     async def _send_suspensions(self, suspensions: Sequence[Suspension]) -> list[Report]:
         try:
-            return await self._client.suspend(suspensions)
+            return await self._shared.client.suspend(suspensions)
         except Conflict as error:  # the cluster is too old, which no retry changes
             raise InvalidRequest(error.detail) from error
 
@@ -351,7 +338,7 @@ class Reporter:
         """Count acknowledgements. "finished" and "unknown" mean that it ended before: no error."""
         self._keeper.drop_all(leases)
         if isinstance(responses, ACCESS_ERRORS):
-            self._denied(responses)
+            self._shared.fail(responses)
             for lease in leases:
                 log.warning("cannot report %s, so its lease expires", self._describe(lease))
             refused = len(leases)

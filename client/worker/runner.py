@@ -22,10 +22,8 @@ from timeball.client.handlers.exits import HandlerExited
 from timeball.client.handlers.outcomes import encode_result
 from timeball.client.handlers.process_pool import ProcessPool
 from timeball.client.middleware import HandlerMiddleware, call_through
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import Lease, Outcome, Route
 from timeball.client.worker.slots import (
-    Outcome,
-    Route,
     SharedTask,
     SlotEnvironment,
     Slots,

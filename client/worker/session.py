@@ -6,9 +6,8 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
 
 from timeball.client.api.client import Client
 from timeball.client.api.proxy import ProxyTarget, client_proxy
@@ -17,25 +16,24 @@ from timeball.client.durable.branches import observe_handlers
 from timeball.client.durable.run import DurableRun
 from timeball.client.durable.writers import writer_of
 from timeball.client.errors import ACCESS_ERRORS
-from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.context import ExecutionContext, Signal, WorkerAccess
 from timeball.client.handlers.log_capture import capture_log_records
 from timeball.client.logs import enable_own_loggers
 from timeball.client.messages import Instruction, ServedQueue
-from timeball.client.middleware import HandlerMiddleware
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.admission import Admission
 from timeball.client.worker.declarer import Declarer
 from timeball.client.worker.failures import FailureNotifier, observed
-from timeball.client.worker.fetcher import Fetcher, FetcherEnvironment
+from timeball.client.worker.fetcher import Fetcher
 from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
 from timeball.client.worker.lease import NEVER_MS, Lease
 from timeball.client.worker.registration import Registration
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.runner import HandlerRunner
+from timeball.client.worker.shared import QueueOptions, Shared, WorkerOptions
 from timeball.client.worker.signals import is_caused_by_signal
-from timeball.client.worker.slots import Outcome, Route, SlotEnvironment
+from timeball.client.worker.slots import SlotEnvironment
 from timeball.client.worker.watchdog import Watchdog
 
 log = logging.getLogger("timeball.worker")
@@ -46,35 +44,6 @@ REPORT_GRACE_MS = 5_000
 """How long a stopping worker waits for its last reports to be acknowledged."""
 CANCEL_GRACE_MS = 1_000
 """How long an interrupted handler may take to clean up while its worker stops."""
-
-
-class QueueOptions(NamedTuple):
-    """How a worker serves one queue. `handler_name` names the handler of a delivery in the log."""
-
-    route: Route
-    handler_name: Callable[[ExecutionContext], str]
-    concurrency: int
-    prefetch: int | None
-    tasks: tuple[str, ...] = ()
-    """The tasks that its claims name; none if the handler takes any job."""
-
-
-class WorkerOptions(NamedTuple):
-    """The options that apply to all queues; see `Worker`."""
-
-    name: str
-    lease_ms: int
-    wait_ms: int
-    gather_ms: int
-    tags: tuple[str, ...]
-    middleware: Sequence[HandlerMiddleware]
-    wall_clock_ms: Callable[[], int]
-    owns_client: bool
-    """Whether the worker created its client, and therefore closes it."""
-    keep_logs: KeepLogs = "failed"
-    hold_timeouts: bool = True
-    isolate_crashes: bool = True
-    on_outcome: Callable[[Lease, Outcome], None] | None = None
 
 
 class Session:
@@ -92,12 +61,7 @@ class Session:
         self.grace_ms = GRACE_MS
         """For a stop that the cluster or a signal requests."""
         self.ended = Signal()
-        self._client = client
-        self._owns_client = options.owns_client
         self._name = options.name
-        self._lease_ms = options.lease_ms
-        self._queues = queues
-        self._counts = counts
         self._declarer = declarer
         self.instruction: Instruction | None = None
         self._stop_by_ms = self._hand_over_ms = NEVER_MS
@@ -111,7 +75,8 @@ class Session:
             denied=self._fail,
             hold_timeouts=options.hold_timeouts,
         )
-        self._checkpoints = CheckpointWriter(client, keeper, self._fail)
+        self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
+        self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
         target = ProxyTarget(client, self._checkpoints.write, self._is_handing_over)
         writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
         durable = partial(DurableRun, writer)
@@ -125,41 +90,15 @@ class Session:
         )
         routes = {queue: served.route for queue, served in queues.items()}
         self._notifier = FailureNotifier(routes, access, client.surroundings.elsewhere)
-        self._reporter = reporter = Reporter(
-            client,
-            keeper,
-            counts,
-            options.gather_ms,
-            describe=self._describe,
-            started=lambda lease, ok: self.fetchers[lease.queue].slots.start_settled(lease, ok),
-            denied=self._fail,
-            keep_logs=options.keep_logs,
-            notifier=self._notifier,
-        )
-        self.interruptions = interruptions = Interruptions(
-            client, keeper, reporter, counts, self._describe, options.keep_logs
-        )
+        self._reporter = reporter = Reporter(shared, self._notifier, self._start_settled)
+        self.interruptions = interruptions = Interruptions(shared, reporter)
         keeper.on_interrupt, interruptions.on_change = interruptions.begin, self._changed.set
-        self._admission = Admission(
-            keeper, reporter, interruptions, self._describe, options.isolate_crashes
-        )
+        self._admission = Admission(shared, reporter, interruptions)
         enable_own_loggers()
         if options.keep_logs != "none":
             capture_log_records()
         running = SlotEnvironment(
             keeper, reporter, options.wall_clock_ms, access, interruptions.ended, options.on_outcome
-        )
-        fetching = FetcherEnvironment(
-            client,
-            options.name,
-            options.lease_ms,
-            options.wait_ms,
-            options.tags,
-            keeper,
-            reporter,
-            self._claimed,
-            self._fail,
-            self._admission,
         )
         self.fetchers: dict[str, Fetcher] = {}
         self._runners: list[HandlerRunner] = []
@@ -170,7 +109,7 @@ class Session:
             )
             self._runners.append(runner)
             self.fetchers[queue] = fetcher = Fetcher(
-                queue, served.prefetch, runner.slots, fetching, served.tasks
+                queue, runner.slots, shared, reporter, self._admission, self._instructed
             )
             fetcher.slots.on_capacity = fetcher.wake
         described = [
@@ -240,10 +179,8 @@ class Session:
         self.fetchers[lease.queue].slots.interrupt(lease)
         self.interruptions.watch(lease)
 
-    def _claimed(self, count: int, instruction: Instruction | None) -> None:
-        if count:
-            self._counts["claimed"] += count
-        self._instructed(instruction)
+    def _start_settled(self, lease: Lease, committed: bool) -> None:
+        self.fetchers[lease.queue].slots.start_settled(lease, committed)
 
     def _instructed(self, instruction: Instruction | None) -> None:
         if instruction != self.instruction:
@@ -262,16 +199,9 @@ class Session:
         self.error = self.error or error
         self.request_stop(self.grace_ms)
 
-    def _describe(self, lease: Lease) -> str:
-        log.disabled = False  # a task may have called `dictConfig`, and this is about to be logged
-        delivery = lease.delivery
-        return (
-            f"{self._queues[lease.queue].handler_name(lease.context)} (execution "
-            f"{delivery.execution_id}, attempt {delivery.attempt} of {delivery.max_attempts})"
-        )
-
     async def _run(self) -> None:
-        async with self._client if self._owns_client else contextlib.nullcontext():
+        client, options = self._shared.client, self._shared.options
+        async with client if options.owns_client else contextlib.nullcontext():
             await self._work()
 
     async def _work(self) -> None:
@@ -287,15 +217,7 @@ class Session:
         services.append(self.loop.create_task(self._checkpoints.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
-        watchdog = Watchdog(
-            self._client,
-            self._keeper,
-            self._reporter,
-            fetchers,
-            self._describe,
-            self._lease_ms,
-            self.interruptions,
-        )
+        watchdog = Watchdog(self._shared, self._reporter, self.interruptions, fetchers)
         try:
             watchdog.start()
             await self._wait_until(lambda: self.stopping, lambda: NEVER_MS)
@@ -342,7 +264,7 @@ class Session:
                     fetcher.slots.interrupt(lease)
             cancel_by_ms = self._keeper.now_ms() + CANCEL_GRACE_MS
             if not await self._wait_until(idle, lambda: cancel_by_ms):
-                left = [self._describe(lease) for lease in self.running()]
+                left = [self._shared.describe(lease) for lease in self.running()]
                 log.warning("abandoning handlers that did not stop: %s", ", ".join(left))
         if withdrawals := [task for fetcher in fetchers for task in fetcher.tasks()]:
             await asyncio.wait(withdrawals)

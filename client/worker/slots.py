@@ -22,10 +22,8 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from gc import get_referents
 from sys import getrefcount
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import getweakrefcount
-
-import msgspec
 
 from timeball.client.handlers.context import (
     CURRENT,
@@ -33,21 +31,16 @@ from timeball.client.handlers.context import (
     ExecutionContext,
     WorkerAccess,
 )
-from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.run_hooks import has_called_failure_hooks
 from timeball.client.transport.scopes import clock_of
 from timeball.client.worker.heartbeats import LeaseKeeper
-from timeball.client.worker.lease import Lease
+from timeball.client.worker.lease import Lease, Outcome, Route
 from timeball.client.worker.prefetch import PrefetchEstimator
 from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.signals import is_caused_by_signal
 
 SHARED_S: Final = 0.001
-Route: TypeAlias = Callable[[ExecutionContext], HandlerSpec]
-"""Chooses the handler of a delivery; raises if there is none."""
 
-Outcome: TypeAlias = msgspec.Raw | BaseException | None
-"""An encoded result, an error, or None for no result."""
 
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are

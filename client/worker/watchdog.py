@@ -11,16 +11,16 @@ import logging
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from timeball.client.api.client import Client
 from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import post
 from timeball.client.worker.fetcher import Fetcher
-from timeball.client.worker.heartbeats import LeaseKeeper
 from timeball.client.worker.interruptions import Interruptions
-from timeball.client.worker.lease import BEATS_PER_LEASE, Lease
+from timeball.client.worker.lease import BEATS_PER_LEASE
 from timeball.client.worker.reporter import Reporter
+from timeball.client.worker.shared import Shared
 
 log = logging.getLogger("timeball.worker")
 
@@ -43,21 +43,20 @@ class Watchdog:
 
     def __init__(
         self,
-        client: Client,
-        keeper: LeaseKeeper,
+        shared: Shared,
         reporter: Reporter,
-        fetchers: Sequence[Fetcher],
-        describe: Callable[[Lease], str],
-        lease_ms: int,
         interruptions: Interruptions,
+        fetchers: Sequence[Fetcher],
     ) -> None:
         self._interruptions = interruptions
-        self._client = client
-        self._keeper = keeper
+        self._client = shared.client
+        self._keeper = shared.keeper
         self._reporter = reporter
         self._fetchers = fetchers
-        self._describe = describe
-        self._withdraw_after_ms = min(_WITHDRAW_AFTER_MS, lease_ms // BEATS_PER_LEASE)
+        self._describe = shared.describe
+        self._withdraw_after_ms = min(
+            _WITHDRAW_AFTER_MS, shared.options.lease_ms // BEATS_PER_LEASE
+        )
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._responded = threading.Event()

@@ -40,9 +40,10 @@ from timeball.client.tasks.app_middleware import handler_middleware
 from timeball.client.tasks.routing import tasks_in
 from timeball.client.times import Duration, duration_ms
 from timeball.client.worker.declarer import Declarer
-from timeball.client.worker.session import GRACE_MS, QueueOptions, Session, WorkerOptions
+from timeball.client.worker.lease import Route
+from timeball.client.worker.session import GRACE_MS, Session
+from timeball.client.worker.shared import QueueOptions, WorkerOptions
 from timeball.client.worker.signals import on_stop_signal
-from timeball.client.worker.slots import Route
 
 CONCURRENCY = 10
 """Handlers of one queue that run at a time, by default."""

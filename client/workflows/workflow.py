@@ -13,6 +13,7 @@ from typing import Any, Generic, Literal, Self, TypeVar, overload
 from timeball.client import destination
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync, then
+from timeball.client.destination import RowPending, RowRefused, Unsent
 from timeball.client.errors import Conflict, NotFound
 from timeball.client.hooks.enqueue import needs_preparing, send_prepared
 from timeball.client.messages import (
@@ -24,8 +25,6 @@ from timeball.client.messages import (
     WorkflowState,
     WorkflowSummary,
 )
-from timeball.client.outbox import adapters
-from timeball.client.outbox.errors import RowPending, RowRefused, Unsent
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
 
@@ -213,7 +212,7 @@ class Workflow(Generic[T_co]):
     ) -> None: ...
     def __init__(self, result: Steps, /, *others: Steps, name: str = "") -> None:
         self.name = name
-        self._connection: adapters.Borrowed | None = None
+        self._connection: destination.Borrowed | None = None
         self._is_group = not isinstance(result, Step)
         results, graph = list(flatten([result])), Graph()
         self.steps: dict[str, NewStep] = graph.add([*results, *flatten(others)])
@@ -234,7 +233,7 @@ class Workflow(Generic[T_co]):
     def using(self, connection: object, /) -> Self:
         """Return a copy that enqueues in a connection's transaction; see `Task.using`."""
         bound = copy.copy(self)
-        bound._connection = adapters.borrow(connection)
+        bound._connection = destination.borrow(connection)
         return bound
 
     def enqueue(self, *, idempotency_key: str | None = None) -> SyncWorkflowRun[T_co]:

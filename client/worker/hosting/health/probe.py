@@ -13,9 +13,10 @@ import msgspec
 from timeball.client.handlers.outcomes import is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.worker.hosting.health.metrics import OTHER, Counters
-from timeball.client.worker.lease import Lease
-from timeball.client.worker.session import QueueOptions, Session
-from timeball.client.worker.slots import Outcome, is_released
+from timeball.client.worker.lease import Lease, Outcome
+from timeball.client.worker.session import Session
+from timeball.client.worker.shared import QueueOptions
+from timeball.client.worker.slots import is_released
 
 HEALTH_VARIABLE = "TIMEBALL_WORKER_HEALTH"
 BLOCKED_NOT_READY_S = 2.0
