@@ -12,7 +12,6 @@
 
 # Compiled with mypyc.
 
-# Compiled with mypyc.
 from __future__ import annotations
 
 import asyncio
@@ -40,7 +39,6 @@ from timeball.client.worker.reporter import Reporter
 from timeball.client.worker.signals import is_caused_by_signal
 
 SHARED_S: Final = 0.001
-
 
 _ANNOUNCE_MS: Final = 25
 """The cluster counts `timeout_ms` of a reserved lease from its first heartbeat. If handlers are

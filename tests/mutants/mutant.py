@@ -81,7 +81,8 @@ def _parsed(source: str) -> ast.Module:
 
 def _child(node: ast.AST, name: str) -> ast.AST:
     for child in ast.iter_child_nodes(node):
-        if getattr(child, "name", None) == name:
+        decorators = map(ast.unparse, getattr(child, "decorator_list", ()))
+        if getattr(child, "name", None) == name and "overload" not in decorators:
             return child
     raise ValueError(f"there is no {name}")
 

@@ -70,5 +70,5 @@ def test_settings_reference_lists_every_environment_variable():
     code = "".join(path.read_text("utf-8") for path in sources)
     used = set(re.findall(r'"(TIMEBALL_[A-Z_]*[A-Z])"', code))
     used |= {f"TIMEBALL_{name.upper()}" for name in FIELDS + STEP_FIELDS}
-    django_settings = {"TIMEBALL_OUTBOX_DATABASES"}
+    django_settings = {"TIMEBALL_OUTBOX_DATABASES", "TIMEBALL_OUTBOX_KEEP_SENT"}
     assert rows("Environment variables").keys() == used - django_settings

@@ -8,7 +8,7 @@ from support.auth_nodes import AuthNodes
 from support.raft_harness import virtual
 from timeball.client import Worker, Workflow, current_execution, task
 from timeball.client.errors import NotFound, Overloaded
-from timeball.cluster.api import completion_waiters
+from timeball.cluster.services import completion_waiters
 
 PROMPT_S = 0.1
 
