@@ -16,7 +16,7 @@ from timeball.cluster.background.observer import Found, Observer
 from timeball.cluster.derived import NOTIFICATIONS
 from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.apply.notifications.rules import is_on_its_way
+from timeball.cluster.state.apply.notification_rules import is_on_its_way
 from timeball.cluster.state.schema.notifications import (
     COUNTED,
     MAX_SUBJECTS,

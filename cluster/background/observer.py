@@ -14,7 +14,7 @@ from timeball.cluster.log_time import format_duration
 from timeball.cluster.schedule_health import UNHEALTHY
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.queues import memory_warning, queue_details, wait_reason
-from timeball.cluster.state.apply.notifications.counting import schedule_name, watches
+from timeball.cluster.state.apply.notification_counts import schedule_name, watches
 from timeball.cluster.state.indexes.listings import listing_key
 from timeball.cluster.state.indexes.memory import WARNING_PCT
 from timeball.cluster.state.model.records import ExecutionState, Job

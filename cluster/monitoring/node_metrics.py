@@ -177,7 +177,7 @@ def state_metrics(state: StateMachine) -> Iterator[Metric]:
         "Executions waiting for their due time or a worker",
         len(state.pending),
     )
-    held = {"window_ends": state.windowed_keys, "job_ends": state.held_keys}
+    held = {"window_ends": state.keys.windowed, "job_ends": state.keys.held}
     yield gauge(
         "idempotency_keys", "Idempotency keys in memory, by when they are released", held, "until"
     )

@@ -8,69 +8,63 @@ state, byte for byte (`digest`).
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any, Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state import archived_letters, queries
+from timeball.cluster.state import archived_letters
 from timeball.cluster.state.apply import (
     admin,
     budget,
-    catchup_budget,
+    checkpoints,
+    children,
     dead_letters,
     executions,
     job_updates,
     jobs,
     leases,
+    notification_rules,
     outbox,
     queues,
     receipts,
     rewind,
+    suspension,
     timetables,
     workers,
 )
 from timeball.cluster.state.apply.declarations import declare_job, declare_queue
-from timeball.cluster.state.apply.durable import checkpoints, children, room, suspension
+from timeball.cluster.state.apply.durable import room
 from timeball.cluster.state.apply.durable.tables import annotate
-from timeball.cluster.state.apply.notifications import rules as notification_rules
 from timeball.cluster.state.apply.retention import trim
 from timeball.cluster.state.apply.workflows import agenda, follow_ups, graphs, lifecycle, scheduled
 from timeball.cluster.state.bulk import steps as bulk_steps
-from timeball.cluster.state.entry_checks import check_level, check_limits
-from timeball.cluster.state.indexes.bulk_actions import BulkActions
-from timeball.cluster.state.indexes.declarations import Declarations
-from timeball.cluster.state.indexes.durable import DurableIndex, Need
-from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey, IdempotencyKeys
-from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
-from timeball.cluster.state.indexes.memory import MemoryAccount
-from timeball.cluster.state.indexes.outbox import RowReceipts
-from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
+from timeball.cluster.state.indexes.durable import Need
 from timeball.cluster.state.model.events import NO_EVENTS, EventBatch
 from timeball.cluster.state.model.records import (
     Execution,
-    ExecutionState,
     Job,
-    JobState,
     RunDetails,
 )
 from timeball.cluster.state.model.sizes import Usage
 from timeball.cluster.state.model.workflows import Workflow
+from timeball.cluster.state.queries import StateReader
 from timeball.cluster.state.schema import limits, operations
-from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
-from timeball.cluster.state.schema.notifications import NotificationRule
-from timeball.cluster.state.schema.operations import Entry, decode_entry
+from timeball.cluster.state.schema.operations import (
+    NUMBERED_PER_ENTRY,
+    Claim,
+    CreateJobs,
+    Entry,
+    RaiseLevel,
+    decode_entry,
+)
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded
 from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.state.snapshot import loader, writer
 from timeball.cluster.state.store import Store
-from timeball.wheel import TimeBuckets
 
 
 @dataclass
@@ -98,6 +92,50 @@ class ApplyResult:
     """The workflows that ended. They are intact until the next entry is applied."""
     deleted_runs: dict[Execution, RunDetails] | None = None
     """The executions of recurring jobs that retention removed, with what their jobs knew."""
+
+
+def check_level(index: int, entry: Entry, level: int, supported: int) -> str | None:
+    """Return why an entry cannot be applied at this feature level or by this release, if so.
+
+    An operation above the cluster's level is a bug in its proposer. Newer releases could apply it
+    and older ones could not, so all of them halt.
+    """
+    for operation in entry.operations:
+        # At the highest level every operation that could be decoded is allowed.
+        needed = level if level >= SUPPORTED_LEVEL else operation.required_level()
+        if needed > level:
+            return (
+                f"entry {index}: {type(operation).__name__} needs feature level {needed}; the"
+                f" cluster is at level {level}, and this release supports level {supported}"
+            )
+        if (
+            isinstance(operation, RaiseLevel)
+            and operation.current == level
+            and operation.level > supported
+        ):
+            return (
+                f"entry {index} raises the cluster to feature level {operation.level}; this"
+                f" release supports level {supported}: upgrade this node"
+            )
+    return None
+
+
+def check_limits(index: int, entry: Entry) -> str | None:
+    """Return why an entry of known operations cannot be applied, if so."""
+    if entry.log_time_ms > limits.MAX_TIME_MS:
+        return f"entry {index}: log time {entry.log_time_ms} is beyond the year 9999"
+    created = claimed = 0
+    for operation in entry.operations:
+        if isinstance(operation, CreateJobs):
+            created += len(operation.jobs)
+        elif isinstance(operation, Claim):
+            claimed += len(operation.executions)
+    if max(created, claimed) > NUMBERED_PER_ENTRY:
+        return (
+            f"entry {index} creates {created} jobs and {claimed} leases;"
+            f" the limit is {NUMBERED_PER_ENTRY} of each per entry"
+        )
+    return None
 
 
 def _lead(store: Store, operation: operations.Lead) -> str | None:
@@ -195,16 +233,12 @@ _RULES: Final[dict[type, Callable[[Store, Any], object]]] = {
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
-class StateMachine:
-    """The state of the cluster. Only `apply` and `load` change it.
-
-    The collections that it exposes (`pending`, `leased` and so on) are read-only to callers. `load`
-    replaces them, so do not keep references to them.
-    """
+class StateMachine(StateReader):
+    """The state of the cluster. Only `apply` and `load` change it."""
 
     def __init__(self, supported_level: int = SUPPORTED_LEVEL) -> None:
         """Create an empty state that supports feature levels up to `supported_level`."""
-        self._store = Store()
+        super().__init__(Store())
         self.supported_level = supported_level
         self.halted: str | None = None
         """Why no further entry is applied; None in normal operation."""
@@ -220,18 +254,13 @@ class StateMachine:
         if self.halted is None:
             # The only broad catch: any unexpected error halts the state machine.
             try:
-                self.halted = self._check_index(index)
-                if self.halted is None:
+                previous = self._store.applied_index
+                if index > previous:
                     return self._apply(index, decode_entry(entry))
+                self.halted = f"entry {index} does not follow entry {previous}"
             except Exception as error:  # noqa: BLE001
                 self.halted = f"entry {index}: {type(error).__name__}: {error}"
         return ApplyResult(self.halted, [], [])
-
-    def _check_index(self, index: int) -> str | None:
-        previous = self._store.applied_index
-        if index <= previous:
-            return f"entry {index} does not follow entry {previous}"
-        return None
 
     def _apply(self, index: int, entry: Entry) -> ApplyResult:
         store = self._store
@@ -261,115 +290,6 @@ class StateMachine:
             store.deleted_runs,
         )
 
-    @property
-    def settings(self) -> ClusterSettings:
-        """The cluster settings, as set by the latest leader."""
-        return self._store.settings
-
-    @property
-    def level(self) -> int:
-        """The cluster's current feature level."""
-        return self._store.level
-
-    @property
-    def log_time_ms(self) -> int:
-        """The log time of the latest entry, epoch milliseconds."""
-        return self._store.log_time_ms
-
-    @property
-    def applied_index(self) -> int:
-        """The index of the latest entry applied; 0 before the first."""
-        return self._store.applied_index
-
-    @property
-    def counters(self) -> Counters:
-        """Totals since the start of the log."""
-        return self._store.counters
-
-    @property
-    def queues(self) -> Mapping[str, QueueCounts]:
-        """Each queue's counts, by name."""
-        return self._store.queues
-
-    @property
-    def configured(self) -> Mapping[str, ConfiguredQueue]:
-        """The queues whose settings are not the default, by name; with or without jobs."""
-        return self._store.configured
-
-    @property
-    def queue_names(self) -> SortedNames:
-        """The keys of `queues`, sorted."""
-        return self._store.queue_names
-
-    @property
-    def configured_names(self) -> SortedNames:
-        """The keys of `configured`, sorted."""
-        return self._store.configured_names
-
-    @property
-    def instructions(self) -> Mapping[str, tuple[str, int]]:
-        """Each worker's instruction and the log time at which it was given, by worker name."""
-        return self._store.instructions
-
-    @property
-    def served(self) -> Collection[str]:
-        """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
-        return self._store.served
-
-    @property
-    def pending(self) -> TimeBuckets[Execution]:
-        """Every scheduled execution by its due time."""
-        return self._store.pending
-
-    @property
-    def timetables(self) -> TimeBuckets[Job]:
-        """Every job with a running timetable, by the due time of its planned occurrence."""
-        return self._store.timetables
-
-    @property
-    def leased(self) -> Mapping[int, Execution]:
-        """Every leased or running execution by its token, in the order of the grants."""
-        return self._store.leased
-
-    @property
-    def retrying(self) -> Collection[Execution]:
-        """Every scheduled execution that has used an attempt."""
-        return self._store.retrying
-
-    @property
-    def dead(self) -> OrderedDict[Execution, None]:
-        """The dead executions in memory, in the order in which they died."""
-        return self._store.dead
-
-    def finished_executions(self) -> Iterator[Execution]:
-        """Iterate over the finished executions in memory as of now, while the state may change."""
-        return queries.finished_executions(self._store)
-
-    @property
-    def workflows(self) -> Workflows:
-        """The workflows, and the step of each job that has one."""
-        return self._store.workflows
-
-    @property
-    def durable(self) -> DurableIndex:
-        """What is derived from the tables of executions. A table itself is `Execution.table`."""
-        return self._store.durable
-
-    @property
-    def backlog(self) -> int:
-        """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
-        return self._store.backlog
-
-    @property
-    def memory(self) -> MemoryAccount:
-        """The size of the state, and its budget."""
-        return self._store.memory
-
-    @property
-    def has_staged_letter(self) -> bool:
-        """Whether parts of a dead letter's record wait for the operation that uses them."""
-        return any(self._store.staged_letter)
-
     def refusal_of(self, demand: dict[str, Usage]) -> ChangeStatus | None:
         """Return why the budget or a quota would refuse this new work, given by queue."""
         return budget.refusal_of_all(self._store, demand)
@@ -386,69 +306,9 @@ class StateMachine:
         """Return the result of creating a workflow with this idempotency key, if it is held."""
         return lifecycle.find_keyed(self._store, scope, key, fingerprint)
 
-    def job(self, job_id: int) -> Job | None:
-        """Return a job by id; None if it never existed or retention has removed it."""
-        return self._store.jobs.get(job_id)
-
-    def named(self, name: str) -> Job | None:
-        """Return the recurring job with this name; None once its timetable has ended."""
-        return self._store.names.get(name)
-
-    @property
-    def recurring(self) -> RecurringJobs:
-        """The recurring jobs that have not ended, by name."""
-        return self._store.recurring
-
-    @property
-    def paused_timetables(self) -> int:
-        """How many timetables are paused."""
-        return self._store.paused
-
-    @property
-    def parked_timetables(self) -> int:
-        """How many timetables are parked because they could not be evaluated."""
-        return self._store.parked
-
     def catch_up_budget(self, now_ms: int) -> int:
         """Return how many catch-up runs the cluster's budget allows at `now_ms`."""
-        return catchup_budget.available(self._store, now_ms)
-
-    def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
-        """Return an execution; None if it never existed or retention has removed it."""
-        return self._store.execution(job_id, nominal_ms)
-
-    def debounce_blocker(self, execution: Execution) -> Execution | None:
-        """Return the run with the same debounce key that an unfinished execution waits for."""
-        return self._store.debounced.blocker_of(execution)
-
-    def executions_of(self, job: Job) -> Sequence[Execution]:
-        """Return a job's stored executions by nominal time."""
-        return self._store.executions_of(job)
-
-    def key_of(self, job: Job) -> IdempotencyKey | None:
-        """Return a job's idempotency key; None if it has none or no longer holds it."""
-        return self._store.keys.of_job(job, self._store.log_time_ms)
-
-    @property
-    def keys(self) -> IdempotencyKeys:
-        """Every idempotency key."""
-        return self._store.keys
-
-    def oldest_finished(self, limit: int) -> list[Execution]:
-        """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
-        store = self._store
-        finished = [one for one in islice(store.finished, limit) if isinstance(one, Execution)]
-        return [*islice(store.dead, limit), *finished]
-
-    @property
-    def windowed_keys(self) -> int:
-        """How many idempotency keys with a window are in memory."""
-        return self._store.keys.windowed
-
-    @property
-    def held_keys(self) -> int:
-        """How many idempotency keys are held until their jobs end."""
-        return self._store.keys.held
+        return timetables.catch_up_available(self._store, now_ms)
 
     def remembered_claim(self, request_id: str) -> Sequence[tuple[int, int, int]] | None:
         """Return the leases (job, nominal_ms, token) that the claim with this id still holds.
@@ -460,84 +320,6 @@ class StateMachine:
     def receipt(self, request_id: str) -> Recorded | None:
         """The outcome of the administrative write with this request id, while it is remembered."""
         return receipts.find_receipt(self._store, request_id)
-
-    @property
-    def declarations(self) -> Declarations:
-        """What is known about the jobs and queues that are declared in code."""
-        return self._store.declarations
-
-    @property
-    def row_receipts(self) -> RowReceipts:
-        """What the rows of outbox tables have created."""
-        return self._store.outbox
-
-    @property
-    def bulk_actions(self) -> BulkActions:
-        """The running bulk actions, and the latest that have ended."""
-        return self._store.bulk_actions
-
-    @property
-    def notification_rules(self) -> dict[str, NotificationRule]:
-        """The notification rules, by name."""
-        return self._store.notification_rules
-
-    def api_key(self, digest: bytes) -> ApiKey | None:
-        """Return the API key with this SHA-256 digest. It may be revoked or expired."""
-        return self._store.api_keys.with_digest(digest)
-
-    def list_api_keys(self, after: str, limit: int) -> list[ApiKey]:
-        """Return the first `limit` API keys whose names sort after `after`."""
-        return self._store.api_keys.after(after, limit)
-
-    def list_jobs(
-        self,
-        *,
-        after: int | None = None,
-        limit: int = 100,
-        queue: str | None = None,
-        state: JobState | None = None,
-        tag: str | None = None,
-        created: queries.Span = queries.ALWAYS,
-        visible: queries.QueuePredicate | None = None,
-        task: str | None = None,
-    ) -> queries.Page[Job, int]:
-        """List jobs, newest first, starting after the cursor `after`."""
-        return queries.list_jobs(
-            self._store, after, limit, queue, state, tag, created, visible, task
-        )
-
-    def list_executions(
-        self,
-        *,
-        after: tuple[int, int] | None = None,
-        limit: int = 100,
-        queue: str | None = None,
-        state: ExecutionState | None = None,
-        tag: str | None = None,
-        due: queries.Span = queries.ALWAYS,
-        visible: queries.QueuePredicate | None = None,
-        task: str | None = None,
-    ) -> queries.Page[Execution, tuple[int, int]]:
-        """List executions by descending job id, then by descending nominal time."""
-        return queries.list_executions(
-            self._store, after, limit, queue, state, tag, due, visible, task
-        )
-
-    def list_unfinished(
-        self, after: tuple[int, int], before_job: int, limit: int
-    ) -> queries.Page[Execution, tuple[int, int]]:
-        """List unfinished executions, oldest job first, examining up to `limit` records."""
-        return queries.list_unfinished(self._store, after, before_job, limit)
-
-    def list_dead(
-        self,
-        *,
-        after: tuple[int, int] | None = None,
-        limit: int = 100,
-        wanted: queries.DeadFilter = queries.ALL_DEAD,
-    ) -> queries.Page[Execution, tuple[int, int]]:
-        """List dead executions, most recently dead first."""
-        return queries.list_dead(self._store, after, limit, wanted)
 
     def dump(self) -> writer.SnapshotWriter:
         """Start a snapshot of the current state, as an iterator of chunks.
@@ -571,7 +353,8 @@ class StateMachine:
 
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""
-        self._store, previous = store, self._store
+        previous = self._store
+        self._expose(store)
         self.halted = None
         return previous
 

@@ -1,4 +1,4 @@
-"""Paged reads of jobs, executions and dead letters.
+"""Reads of the state: its collections, lookups, and pages of jobs, executions and dead letters.
 
 A cursor is the position of the last record seen in a fixed order, so concurrent inserts and deletes
 neither repeat nor hide other records. One call scans a bounded number of records: a page may be
@@ -9,16 +9,27 @@ short or empty and still have a next page.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from mypy_extensions import mypyc_attr
+
+from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKey
+from timeball.cluster.state.model.counts import ConfiguredQueue, QueueCounts
 from timeball.cluster.state.model.dead_reasons import matches_reason
 from timeball.cluster.state.model.events import error_type_of
-from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobState
+from timeball.cluster.state.model.records import (
+    Execution,
+    ExecutionState,
+    Job,
+    JobState,
+)
 from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.limits import MAX_TIME_MS
+from timeball.cluster.state.schema.settings import ClusterSettings
 from timeball.cluster.state.store import Store
 
 MAX_SCANNED = 10_000
@@ -60,101 +71,6 @@ class Span(NamedTuple):
 ALWAYS: Final = Span()
 
 
-def list_jobs(
-    store: Store,
-    after: int | None,
-    limit: int,
-    queue: str | None,
-    state: JobState | None,
-    tag: str | None = None,
-    created: Span = ALWAYS,
-    visible: QueuePredicate | None = None,
-    task: str | None = None,
-) -> Page[Job, int]:
-    """List jobs by descending id, starting below `after`."""
-    upto = None if after is None else after - 1
-
-    # Only one nested function: when compiled, two that refer to each other would leave a
-    # reference cycle behind on every call.
-    def found() -> Iterator[tuple[Job, int, bool]]:
-        for job in store.jobs.newest_first(upto):
-            if job.created_ms < created.from_ms:
-                return  # ids and log time rise together
-            wanted = (
-                (queue is None or job.queue == queue)
-                and (visible is None or is_visible(job, visible))
-                and (state is None or job.state is state)
-                and (tag is None or tag in job.options.tags)
-                and (task is None or task == job.options.task)
-                and created.holds(job.created_ms)
-            )
-            yield job, job.id, wanted
-
-    return _page(found(), limit)
-
-
-def list_executions(
-    store: Store,
-    after: tuple[int, int] | None,
-    limit: int,
-    queue: str | None,
-    state: ExecutionState | None,
-    tag: str | None = None,
-    due: Span = ALWAYS,
-    visible: QueuePredicate | None = None,
-    task: str | None = None,
-) -> Page[Execution, tuple[int, int]]:
-    """List executions by descending (job id, nominal time), starting below `after`."""
-
-    def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
-        for job in store.jobs.newest_first(None if after is None else after[0]):
-            of_job = (
-                (queue is None or job.queue == queue)
-                and (visible is None or is_visible(job, visible))
-                and (tag is None or tag in job.options.tags)
-                and (task is None or task == job.options.task)
-            )
-            for execution in reversed(store.executions_of(job)):
-                place = (job.id, execution.nominal_ms)
-                if after is None or place < after:
-                    wanted = state in (None, execution.state) and due.holds(execution.due_ms)
-                    yield execution, place, of_job and wanted
-
-    return _page(found(), limit)
-
-
-def list_unfinished(
-    store: Store, after: tuple[int, int], before_job: int, limit: int
-) -> Page[Execution, tuple[int, int]]:
-    """List unfinished executions by ascending (job id, nominal time), starting above `after`.
-
-    It examines up to `limit` records, whether or not they have finished.
-    """
-    items: list[Execution] = []
-    for job in store.jobs.oldest_first(after[0]):
-        if job.id >= before_job:
-            break
-        executions, recurrence = job.executions, job.recurrence
-        if recurrence is not None:
-            first_ms = after[1] + 1 if job.id == after[0] else 0
-            times = sorted([ms for ms in recurrence.live if ms >= first_ms])
-            items += [recurrence.live[ms] for ms in times[:limit]]
-            if len(times) > limit:
-                return Page(items, (job.id, times[limit - 1]))
-            limit -= len(times)
-        elif job.id != after[0]:  # by its id alone, because an edit changes its nominal time
-            assert isinstance(executions, Execution)
-            if executions.state not in TERMINAL:
-                items.append(executions)
-        else:
-            continue
-        if job.id != after[0]:
-            limit -= 1
-        if limit <= 0:
-            return Page(items, (job.id, MAX_TIME_MS))
-    return Page(items, None)
-
-
 @dataclass(frozen=True, kw_only=True)
 class DeadFilter:
     """A filter on dead executions. All conditions must match; None matches anything."""
@@ -189,29 +105,263 @@ class DeadFilter:
 ALL_DEAD: Final = DeadFilter()
 
 
-def list_dead(
-    store: Store, after: tuple[int, int] | None, limit: int, wanted: DeadFilter
-) -> Page[Execution, tuple[int, int]]:
-    """List dead executions by descending (time of death, token), starting below `after`."""
+@mypyc_attr(allow_interpreted_subclasses=True)
+class StateReader:
+    """The side of the state machine that only reads.
 
-    def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
-        # `store.dead` is ordered by log time; sort only within one millisecond.
-        for ended_ms, dead in groupby(reversed(store.dead), key=lambda one: one.finished_ms):
-            if after is not None and ended_ms > after[0]:
+    The collections that it exposes (`pending`, `leased` and so on) are read-only to callers.
+    Loading a snapshot replaces them, so do not keep references to them.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._expose(store)
+
+    def _expose(self, store: Store) -> None:
+        """Read from a store that is complete. From then on it replaces none of these objects."""
+        self._store = store
+        self.counters = store.counters
+        """Totals since the start of the log."""
+        self.queues: Mapping[str, QueueCounts] = store.queues
+        """Each queue's counts, by name."""
+        self.configured: Mapping[str, ConfiguredQueue] = store.configured
+        """The queues whose settings are not the default, by name; with or without jobs."""
+        self.queue_names = store.queue_names
+        """The keys of `queues`, sorted."""
+        self.configured_names = store.configured_names
+        """The keys of `configured`, sorted."""
+        self.instructions: Mapping[str, tuple[str, int]] = store.instructions
+        """Each worker's instruction and the log time at which it was given, by worker name."""
+        self.served: Collection[str] = store.served
+        """The queues that have ever had a worker, up to `limits.MAX_SERVED_QUEUES`."""
+        self.pending = store.pending
+        """Every scheduled execution by its due time."""
+        self.timetables = store.timetables
+        """Every job with a running timetable, by the due time of its planned occurrence."""
+        self.leased: Mapping[int, Execution] = store.leased
+        """Every leased or running execution by its token, in the order of the grants."""
+        self.retrying: Collection[Execution] = store.retrying
+        """Every scheduled execution that has used an attempt."""
+        self.dead = store.dead
+        """The dead executions in memory, in the order in which they died."""
+        self.workflows = store.workflows
+        """The workflows, and the step of each job that has one."""
+        self.durable = store.durable
+        """What is derived from the tables of executions. A table itself is `Execution.table`."""
+        self.memory = store.memory
+        """The size of the state, and its budget."""
+        self.recurring = store.recurring
+        """The recurring jobs that have not ended, by name."""
+        self.keys = store.keys
+        """Every idempotency key."""
+        self.declarations = store.declarations
+        """What is known about the jobs and queues that are declared in code."""
+        self.row_receipts = store.outbox
+        """What the rows of outbox tables have created."""
+        self.bulk_actions = store.bulk_actions
+        """The running bulk actions, and the latest that have ended."""
+        self.notification_rules = store.notification_rules
+        """The notification rules, by name."""
+
+    @property
+    def settings(self) -> ClusterSettings:
+        """The cluster settings, as set by the latest leader."""
+        return self._store.settings
+
+    @property
+    def level(self) -> int:
+        """The cluster's current feature level."""
+        return self._store.level
+
+    @property
+    def log_time_ms(self) -> int:
+        """The log time of the latest entry, epoch milliseconds."""
+        return self._store.log_time_ms
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the latest entry applied; 0 before the first."""
+        return self._store.applied_index
+
+    @property
+    def backlog(self) -> int:
+        """What `max_pending` limits: scheduled executions, and steps that workflows hold."""
+        return self._store.backlog
+
+    @property
+    def has_staged_letter(self) -> bool:
+        """Whether parts of a dead letter's record wait for the operation that uses them."""
+        return any(self._store.staged_letter)
+
+    @property
+    def paused_timetables(self) -> int:
+        """How many timetables are paused."""
+        return self._store.paused
+
+    @property
+    def parked_timetables(self) -> int:
+        """How many timetables are parked because they could not be evaluated."""
+        return self._store.parked
+
+    def job(self, job_id: int) -> Job | None:
+        """Return a job by id; None if it never existed or retention has removed it."""
+        return self._store.jobs.get(job_id)
+
+    def named(self, name: str) -> Job | None:
+        """Return the recurring job with this name; None once its timetable has ended."""
+        return self._store.names.get(name)
+
+    def execution(self, job_id: int, nominal_ms: int) -> Execution | None:
+        """Return an execution; None if it never existed or retention has removed it."""
+        return self._store.execution(job_id, nominal_ms)
+
+    def debounce_blocker(self, execution: Execution) -> Execution | None:
+        """Return the run with the same debounce key that an unfinished execution waits for."""
+        return self._store.debounced.blocker_of(execution)
+
+    def executions_of(self, job: Job) -> Sequence[Execution]:
+        """Return a job's stored executions by nominal time."""
+        return self._store.executions_of(job)
+
+    def key_of(self, job: Job) -> IdempotencyKey | None:
+        """Return a job's idempotency key; None if it has none or no longer holds it."""
+        return self._store.keys.of_job(job, self._store.log_time_ms)
+
+    def oldest_finished(self, limit: int) -> list[Execution]:
+        """Return the oldest dead executions and the oldest other finished ones, `limit` of each."""
+        store = self._store
+        finished = [one for one in islice(store.finished, limit) if isinstance(one, Execution)]
+        return [*islice(store.dead, limit), *finished]
+
+    def api_key(self, digest: bytes) -> ApiKey | None:
+        """Return the API key with this SHA-256 digest. It may be revoked or expired."""
+        return self._store.api_keys.with_digest(digest)
+
+    def list_api_keys(self, after: str, limit: int) -> list[ApiKey]:
+        """Return the first `limit` API keys whose names sort after `after`."""
+        return self._store.api_keys.after(after, limit)
+
+    def list_jobs(
+        self,
+        *,
+        after: int | None = None,
+        limit: int = 100,
+        queue: str | None = None,
+        state: JobState | None = None,
+        tag: str | None = None,
+        created: Span = ALWAYS,
+        visible: QueuePredicate | None = None,
+        task: str | None = None,
+    ) -> Page[Job, int]:
+        """List jobs by descending id, starting below `after`."""
+        upto = None if after is None else after - 1
+
+        # Only one nested function: when compiled, two that refer to each other would leave a
+        # reference cycle behind on every call.
+        def found() -> Iterator[tuple[Job, int, bool]]:
+            for job in self._store.jobs.newest_first(upto):
+                if job.created_ms < created.from_ms:
+                    return  # ids and log time rise together
+                wanted = (
+                    (queue is None or job.queue == queue)
+                    and (visible is None or is_visible(job, visible))
+                    and (state is None or job.state is state)
+                    and (tag is None or tag in job.options.tags)
+                    and (task is None or task == job.options.task)
+                    and created.holds(job.created_ms)
+                )
+                yield job, job.id, wanted
+
+        return _page(found(), limit)
+
+    def list_executions(
+        self,
+        *,
+        after: tuple[int, int] | None = None,
+        limit: int = 100,
+        queue: str | None = None,
+        state: ExecutionState | None = None,
+        tag: str | None = None,
+        due: Span = ALWAYS,
+        visible: QueuePredicate | None = None,
+        task: str | None = None,
+    ) -> Page[Execution, tuple[int, int]]:
+        """List executions by descending (job id, nominal time), starting below `after`."""
+
+        def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
+            for job in self._store.jobs.newest_first(None if after is None else after[0]):
+                of_job = (
+                    (queue is None or job.queue == queue)
+                    and (visible is None or is_visible(job, visible))
+                    and (tag is None or tag in job.options.tags)
+                    and (task is None or task == job.options.task)
+                )
+                for execution in reversed(self._store.executions_of(job)):
+                    place = (job.id, execution.nominal_ms)
+                    if after is None or place < after:
+                        wanted = state in (None, execution.state) and due.holds(execution.due_ms)
+                        yield execution, place, of_job and wanted
+
+        return _page(found(), limit)
+
+    def list_unfinished(
+        self, after: tuple[int, int], before_job: int, limit: int
+    ) -> Page[Execution, tuple[int, int]]:
+        """List unfinished executions by ascending (job id, nominal time), starting above `after`.
+
+        It examines up to `limit` records, whether or not they have finished.
+        """
+        items: list[Execution] = []
+        for job in self._store.jobs.oldest_first(after[0]):
+            if job.id >= before_job:
+                break
+            executions, recurrence = job.executions, job.recurrence
+            if recurrence is not None:
+                first_ms = after[1] + 1 if job.id == after[0] else 0
+                times = sorted([ms for ms in recurrence.live if ms >= first_ms])
+                items += [recurrence.live[ms] for ms in times[:limit]]
+                if len(times) > limit:
+                    return Page(items, (job.id, times[limit - 1]))
+                limit -= len(times)
+            elif job.id != after[0]:  # by its id alone, because an edit changes its nominal time
+                assert isinstance(executions, Execution)
+                if executions.state not in TERMINAL:
+                    items.append(executions)
+            else:
                 continue
-            if ended_ms < wanted.died_after_ms:
-                return
-            for execution in sorted(dead, key=lambda one: one.token, reverse=True):
-                place = (ended_ms, execution.token)
-                if after is None or place < after:
-                    yield execution, place, wanted.admits(execution)
+            if job.id != after[0]:
+                limit -= 1
+            if limit <= 0:
+                return Page(items, (job.id, MAX_TIME_MS))
+        return Page(items, None)
 
-    return _page(found(), limit)
+    def list_dead(
+        self,
+        *,
+        after: tuple[int, int] | None = None,
+        limit: int = 100,
+        wanted: DeadFilter = ALL_DEAD,
+    ) -> Page[Execution, tuple[int, int]]:
+        """List dead executions by descending (time of death, token), starting below `after`."""
 
+        def found() -> Iterator[tuple[Execution, tuple[int, int], bool]]:
+            # `store.dead` is ordered by log time; sort only within one millisecond.
+            for ended_ms, dead in groupby(
+                reversed(self._store.dead), key=lambda one: one.finished_ms
+            ):
+                if after is not None and ended_ms > after[0]:
+                    continue
+                if ended_ms < wanted.died_after_ms:
+                    return
+                for execution in sorted(dead, key=lambda one: one.token, reverse=True):
+                    place = (ended_ms, execution.token)
+                    if after is None or place < after:
+                        yield execution, place, wanted.admits(execution)
 
-def finished_executions(store: Store) -> Iterator[Execution]:
-    """Iterate over the finished executions, dead ones included, unaffected by later changes."""
-    return _executions_among(chain(list(store.dead), iter(store.finished)))
+        return _page(found(), limit)
+
+    def finished_executions(self) -> Iterator[Execution]:
+        """Iterate over the finished executions, dead ones included, unaffected by later changes."""
+        return _executions_among(chain(list(self._store.dead), iter(self._store.finished)))
 
 
 def _executions_among(records: Iterable[object]) -> Iterator[Execution]:

@@ -12,10 +12,7 @@ from typing import Final
 
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.indexes.api_keys import ApiKeys
-from timeball.cluster.state.indexes.bulk_actions import BulkActions
 from timeball.cluster.state.indexes.debounce import DebounceLines
-from timeball.cluster.state.indexes.declarations import Declarations
 from timeball.cluster.state.indexes.dedup import (
     DedupCache,
     Receipt,
@@ -28,9 +25,14 @@ from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.job_map import JobMap
 from timeball.cluster.state.indexes.listings import RecurringJobs, SortedNames
 from timeball.cluster.state.indexes.memory import MemoryAccount
-from timeball.cluster.state.indexes.outbox import RowReceipts
+from timeball.cluster.state.indexes.registries import (
+    ApiKeys,
+    BulkActions,
+    Declarations,
+    RowReceipts,
+)
 from timeball.cluster.state.indexes.workflows import Workflows
-from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts
+from timeball.cluster.state.model.counts import ConfiguredQueue, Counters, QueueCounts, add_count
 from timeball.cluster.state.model.events import EventBatch
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, RunDetails
 from timeball.cluster.state.model.sizes import OUTCOME_BYTES, execution_bytes, job_bytes, kept_bytes
@@ -420,11 +422,7 @@ def count_key(counts: QueueCounts, job: Job, one: int) -> None:
         counts.leased_to_workflows += one
     key = job.options.concurrency_key
     if key:
-        leased = counts.leased_by_key.get(key, 0) + one
-        if leased:
-            counts.leased_by_key[key] = leased
-        else:
-            del counts.leased_by_key[key]
+        add_count(counts.leased_by_key, key, one)
 
 
 def is_idle(job: Job) -> bool:

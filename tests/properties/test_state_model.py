@@ -225,7 +225,7 @@ class Driver:
         held = sorted(e.token for e in model.executions() if e.state in HELD)
         assert list(machine.leased) == held
         assert all(execution.token == token for token, execution in machine.leased.items())
-        assert (machine.windowed_keys, machine.held_keys) == (len(model.keys), len(model.held))
+        assert (machine.keys.windowed, machine.keys.held) == (len(model.keys), len(model.held))
         known = {model.holder(name)[1] for name in [*model.held, *(key[0] for key in model.keys)]
                  if model.holder(name)}  # fmt: skip
         kept = machine.list_jobs(limit=10_000).items

@@ -137,8 +137,8 @@ def describe_state(machine: StateMachine) -> str:
             *(list(machine.leased), machine.paused_timetables, machine.parked_timetables),
             *(dict(machine.queues), dict(machine.configured), dict(machine.instructions)),
             *(
-                machine.windowed_keys,
-                machine.held_keys,
+                machine.keys.windowed,
+                machine.keys.held,
                 machine.catch_up_budget(machine.log_time_ms),
             ),
             *([job.id for job in jobs.items], jobs.next_after),

@@ -24,7 +24,7 @@ from timeball.cluster.api.writes import Write
 from timeball.cluster.background.notifications import Composer, latest_error
 from timeball.cluster.log_time import format_duration
 from timeball.cluster.services.node import Services
-from timeball.cluster.state.apply.notifications.counting import error_type_of
+from timeball.cluster.state.apply.notification_counts import error_type_of
 from timeball.cluster.state.model.records import ExecutionState
 from timeball.cluster.state.schema import feature_levels, notifications, operations
 from timeball.cluster.state.schema.defaults import DEFAULT_POLICY, NO_OPTIONS

@@ -15,13 +15,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.leases.tracker import HELD
 from timeball.cluster.state.apply.queues import rate_available_at_ms, rate_capacity
 from timeball.cluster.state.indexes.key_holders import KeyRight, key_right
 from timeball.cluster.state.machine import StateMachine
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.records import Execution, Job
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.settings import PAUSED
@@ -113,7 +114,7 @@ class QueueLimiter:
             self.bound += 1
             key = execution.job.options.concurrency_key
             if key:
-                self.bound_by_key[key] = self.bound_by_key.get(key, 0) + 1
+                add_count(self.bound_by_key, key, 1)
 
     def unbind(self, executions: Iterable[Execution]) -> None:
         """Stop counting executions as bound. The state counts those that it leased."""
@@ -121,11 +122,7 @@ class QueueLimiter:
             self.bound -= 1
             key = execution.job.options.concurrency_key
             if key:
-                left = self.bound_by_key[key] - 1
-                if left:
-                    self.bound_by_key[key] = left
-                else:
-                    del self.bound_by_key[key]
+                add_count(self.bound_by_key, key, -1)
 
     def _leased(self) -> int:
         counts = self._state.queues.get(self.queue)
@@ -134,14 +131,6 @@ class QueueLimiter:
 
 def _key_capacity(limiter: QueueLimiter | None, key: str, right: KeyRight) -> int:
     return _UNBOUNDED if limiter is None else limiter.key_capacity(key, right)
-
-
-class Taken(NamedTuple):
-    """The executions that a claim takes from a queue with custom settings."""
-
-    executions: list[Execution]
-    looked: int
-    """Number of executions examined for the claim."""
 
 
 class QueueLimits:
@@ -190,15 +179,15 @@ class QueueLimits:
 
     def take(
         self, limiter: QueueLimiter, limit: int, looks: int, offered: frozenset[str], tasks: Tasks
-    ) -> Taken:
+    ) -> tuple[list[Execution], int]:
         """Take up to `limit` executions for a claim, examining at most `looks`.
 
-        Executions whose key is at its limit are blocked.
+        Executions whose key is at its limit are blocked. Also returns how many were examined.
         """
         if not limiter.limits_keys:
             executions = self._ready.take(limiter.queue, limit, offered, tasks)
             limiter.bind(executions)
-            return Taken(executions, len(executions))
+            return executions, len(executions)
         taken: list[Execution] = []
         looked, free_bytes = 0, MAX_CLAIM_BYTES
         while len(taken) < limit:
@@ -216,7 +205,7 @@ class QueueLimits:
                     free_bytes -= delivery_bytes(execution)
                 else:
                     self._ready.blocked.put(execution)
-        return Taken(taken, looked)
+        return taken, looked
 
     def ahead(
         self, limiter: QueueLimiter, executions: Sequence[Execution], now_ms: int

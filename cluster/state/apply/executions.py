@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from timeball.cluster.state.apply import notification_counts
 from timeball.cluster.state.apply.durable import endings, tables
-from timeball.cluster.state.apply.notifications import counting
 from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.counts import QueueCounts
 from timeball.cluster.state.model.events import EventKind
@@ -200,7 +200,7 @@ def finish(
     if store.notification_rules and (
         target is _DEAD or execution.table is not None or NOTIFICATION_TAG in job.options.tags
     ):
-        counting.execution_ended(store, execution)
+        notification_counts.execution_ended(store, execution)
     if job.state is _ACTIVE:
         complete_if_idle(store, job)
     else:

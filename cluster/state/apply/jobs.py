@@ -9,9 +9,9 @@ from typing import Final, TypeAlias
 from msgspec.structs import astuple, replace
 from mypy_extensions import mypyc_attr
 
-from timeball.cluster.state.apply import budget
+from timeball.cluster.state.apply import budget, cleanup
 from timeball.cluster.state.apply.debounce import debounced_due_ms, merge, refusal_of_merge
-from timeball.cluster.state.apply.durable import cleanup, endings
+from timeball.cluster.state.apply.durable import endings
 from timeball.cluster.state.apply.executions import add_execution, free_key_if_idle
 from timeball.cluster.state.indexes.dedup import RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (

@@ -21,8 +21,9 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
+from timeball.cluster.state.apply import cleanup
 from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import cleanup, room
+from timeball.cluster.state.apply.durable import room
 from timeball.cluster.state.apply.durable.tables import set_progress
 from timeball.cluster.state.apply.executions import (
     CLEANUP_FAILED,

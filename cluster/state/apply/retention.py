@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply.notifications import counting
+from timeball.cluster.state.apply import notification_counts
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import (
     Execution,
@@ -147,7 +147,7 @@ def _remove_oldest_dead(store: Store) -> None:
     step = None if oldest.table is None else store.workflows.steps_by_job.get(oldest.job.id)
     if step is None or not is_awaited_by_run(store, step[0].workflow):
         if store.notification_rules:
-            counting.leaves_memory(store, oldest)
+            notification_counts.leaves_memory(store, oldest)
         delete_dead(store, oldest, RETENTION)
         return
     store.will_change(oldest)

@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply.notifications.rules import rewind_rules
+from timeball.cluster.state.apply.notification_rules import rewind_rules
 from timeball.cluster.state.apply.rewind_timetables import forget_skipped, rewind_timetable
 from timeball.cluster.state.indexes.dedup import DedupCache
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState, Job

@@ -6,8 +6,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget, catchup_budget
-from timeball.cluster.state.apply.durable import cleanup
+from timeball.cluster.state.apply import budget, cleanup
 from timeball.cluster.state.apply.executions import (
     add_execution,
     complete_if_idle,
@@ -68,6 +67,9 @@ _SCHEDULED: Final = ExecutionState.SCHEDULED
 _KINDS: Final = frozenset({OutcomeKind.COALESCED, OutcomeKind.SKIPPED, OutcomeKind.MISSED})
 """The outcomes that a planner may record."""
 
+BURST_S: Final = 10
+"""The budget of catch-up runs holds this many seconds' worth of runs."""
+
 
 def advance_timetables(store: Store, operation: AdvanceTimetables) -> list[AdvanceResult]:
     """Advance each timetable that is still at the version and time that the planner saw."""
@@ -83,9 +85,9 @@ def _advance(store: Store, item: Advance) -> AdvanceResult:
         return AdvanceResult.STALE
     if not _is_valid_advance(item):
         return AdvanceResult.INVALID
-    if item.caught_up > catchup_budget.available(store, store.log_time_ms):
+    if item.caught_up > catch_up_available(store, store.log_time_ms):
         return AdvanceResult.NO_BUDGET
-    catchup_budget.spend(store, item.caught_up)
+    _spend_catch_up(store, item.caught_up)
     store.counters.caught_up += item.caught_up
     store.unplan(job)
     before = (item.after_ms, *item.nominals[:-1], *[outcome.last_ms for outcome in item.outcomes])
@@ -444,3 +446,25 @@ def _add_requested(
     sequence = store.number_occurrence()
     in_order = origin is not Origin.BACKFILL
     return add_execution(store, job, nominal_ms, due_ms, sequence, in_order=in_order)
+
+
+def catch_up_available(store: Store, now_ms: int) -> int:
+    """Return how many catch-up runs are allowed now. A rate of 0 means no limit.
+
+    This cluster-wide limit prevents a flood after a long outage. It is a token bucket that refills
+    with log time, stored as one number: the time at which it will be full again (the generic cell
+    rate algorithm of ITU-T I.371, in its virtual scheduling form).
+    """
+    rate = store.settings.catch_up_per_s
+    if not rate:
+        return store.settings.max_pending
+    owed_us = max(store.catch_up_us - now_ms * 1_000, 0)
+    return max(BURST_S * rate - -(-owed_us * rate // 1_000_000), 0)
+
+
+def _spend_catch_up(store: Store, runs: int) -> None:
+    """Charge the budget for `runs` catch-up runs."""
+    rate = store.settings.catch_up_per_s
+    if rate and runs:
+        now_us = store.log_time_ms * 1_000
+        store.catch_up_us = max(store.catch_up_us, now_us) + -(-runs * 1_000_000 // rate)

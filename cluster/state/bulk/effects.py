@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget
-from timeball.cluster.state.apply.durable import cleanup
+from timeball.cluster.state.apply import budget, cleanup
 from timeball.cluster.state.apply.durable.tables import wake
 from timeball.cluster.state.apply.job_updates import update_job
 from timeball.cluster.state.apply.jobs import cancel_job

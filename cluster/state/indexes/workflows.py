@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from timeball.cluster.state.indexes.memory import MemoryAccount
+from timeball.cluster.state.model.counts import add_count
 from timeball.cluster.state.model.events import EventBatch, EventKind
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.sizes import add_usage, string_bytes
@@ -183,9 +184,7 @@ class Workflows:
         if workflow.state is _RUNNING:
             self.held += one * (len(states) - states.count(ACTIVE))
         for queue in graph.queues:
-            workflow.queues[queue] = workflow.queues.get(queue, 0) + one
-            if not workflow.queues[queue]:
-                del workflow.queues[queue]
+            add_count(workflow.queues, queue, one)
         workflow.edges += one * graph.edges
         workflow.size += one * (graph.size + len(subgraph.prefix) + subgraph.result_bytes)
         for queue, usage in graph.usage.items():

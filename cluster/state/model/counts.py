@@ -5,10 +5,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from timeball.cluster.state.schema.definitions import Options
 from timeball.cluster.state.schema.limits import max_requirements
 from timeball.cluster.state.schema.settings import QueueSettings
+
+
+def add_count(counts: dict[Any, int], key: object, one: int) -> None:
+    """Change the count of a key. One whose count is 0 is not listed."""
+    count = counts.get(key, 0) + one
+    if count:
+        counts[key] = count
+    else:
+        del counts[key]
 
 
 @dataclass
@@ -48,19 +58,10 @@ class QueueCounts:
 
     def count_options(self, options: Options, one: int) -> None:
         """Add (1) or remove (-1) a job with these options."""
-        task, requires = options.task, options.requires
-        if task:
-            count = self.tasks.get(task, 0) + one
-            if count:
-                self.tasks[task] = count
-            else:
-                del self.tasks[task]
-        if requires:
-            count = self.requirements.get(requires, 0) + one
-            if count:
-                self.requirements[requires] = count
-            else:
-                del self.requirements[requires]
+        if task := options.task:
+            add_count(self.tasks, task, one)
+        if requires := options.requires:
+            add_count(self.requirements, requires, one)
 
     @property
     def leased_to_workers(self) -> int:

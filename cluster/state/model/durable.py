@@ -28,6 +28,7 @@ from timeball.cluster.state.schema.durable import (
     Parent,
     TableRecord,
 )
+from timeball.cluster.state.schema.layouts import slots
 
 TABLE_BYTES: Final = 1_500
 """An empty table, with its parent."""
@@ -41,35 +42,11 @@ _PENDING: Final = CheckpointStatus.PENDING
 class Table:
     """What one execution has stored. `Execution.table` is None until it needs one."""
 
-    __slots__ = (
-        "_mailbox",
-        "_message_ids",
-        "_past_bytes",
-        "_past_message_ids",
-        "_receivers",
-        "abandoned",
-        "checkpoint_bytes",
-        "checkpoints",
-        "children",
-        "cleanup",
-        "debt",
-        "failure_reported",
-        "generation",
-        "has_suspended",
-        "holds_key",
-        "key_lender",
-        "mailbox_bytes",
-        "overdraws",
-        "parent",
-        "queues",
-        "recent_failures",
-        "scope",
-        "skips_cleanup",
-        "suspended",
-        "unread",
-        "waiting_for",
-        "warning_bytes",
-        "warnings",
+    __slots__ = slots(
+        TableRecord,
+        *("children", "checkpoint_bytes", "mailbox_bytes", "unread", "warning_bytes"),
+        *("_mailbox", "_message_ids", "_past_bytes", "_past_message_ids", "_receivers"),
+        without=("messages", "past_message_ids"),
     )
 
     def __init__(self) -> None:

@@ -60,11 +60,7 @@ def record_outcome(recurrence: Recurrence, outcome: OccurrenceOutcome, merge: bo
         latest = history[-1]
         if (
             merge
-            and (latest.kind, latest.reason)
-            == (
-                outcome.kind,
-                outcome.reason,
-            )
+            and (latest.kind, latest.reason) == (outcome.kind, outcome.reason)
             and latest.last_ms < outcome.first_ms
         ):
             count = latest.count + outcome.count

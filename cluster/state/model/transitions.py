@@ -56,6 +56,24 @@ _EXHAUSTED: Final = "no attempts left, or not retryable"
 _CANCEL_ASKED: Final = "cancel was requested"
 _EXPIRED: Final = "it would expire before the next attempt"
 
+_ENDS_OF_LEASE: Final[list[tuple[TransitionEvent, ExecutionState, str]]] = [
+    (TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),
+    (TransitionEvent.FAIL, _SCHEDULED, _RETRY),
+    (TransitionEvent.FAIL, _DEAD, _EXHAUSTED),
+    (TransitionEvent.FAIL, _SKIPPED, _EXPIRED),
+    (TransitionEvent.FAIL, _CANCELLED, _CANCEL_ASKED),
+    (TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
+    (TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
+    (TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
+    (TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
+    (TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
+    (TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
+    (TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
+    (TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
+    (TransitionEvent.EXPIRE, _CANCELLED, _CANCEL_ASKED),
+]
+"""The same whether or not the execution has started."""
+
 TRANSITIONS: tuple[Transition, ...] = (
     Transition(
         _SCHEDULED, TransitionEvent.CLAIM, _LEASED, "due by log-time, or nearly, and not expired"
@@ -79,34 +97,11 @@ TRANSITIONS: tuple[Transition, ...] = (
         "not yet due, and the job was paused or edited: removed",
     ),
     Transition(_LEASED, TransitionEvent.START, _RUNNING, _HOLDER),
-    Transition(_LEASED, TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),
-    Transition(_LEASED, TransitionEvent.FAIL, _SCHEDULED, _RETRY),
-    Transition(_LEASED, TransitionEvent.FAIL, _DEAD, _EXHAUSTED),
-    Transition(_LEASED, TransitionEvent.FAIL, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, TransitionEvent.FAIL, _CANCELLED, _CANCEL_ASKED),
-    Transition(_LEASED, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
-    Transition(_LEASED, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_LEASED, TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
-    Transition(_LEASED, TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
-    Transition(_LEASED, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
-    Transition(_LEASED, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
-    Transition(_LEASED, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
-    Transition(_LEASED, TransitionEvent.EXPIRE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, TransitionEvent.SUCCEED, _SUCCEEDED, _HOLDER),
-    Transition(_RUNNING, TransitionEvent.FAIL, _SCHEDULED, _RETRY),
-    Transition(_RUNNING, TransitionEvent.FAIL, _DEAD, _EXHAUSTED),
-    Transition(_RUNNING, TransitionEvent.FAIL, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, TransitionEvent.FAIL, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, TransitionEvent.RELEASE, _SCHEDULED, "attempt not counted"),
-    Transition(_RUNNING, TransitionEvent.RELEASE, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, TransitionEvent.RELEASE, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, TransitionEvent.SUSPEND, _SCHEDULED, "attempt not counted"),
-    Transition(_RUNNING, TransitionEvent.SUSPEND, _CANCELLED, _CANCEL_ASKED),
-    Transition(_RUNNING, TransitionEvent.EXPIRE, _SCHEDULED, _RETRY),
-    Transition(_RUNNING, TransitionEvent.EXPIRE, _DEAD, _EXHAUSTED),
-    Transition(_RUNNING, TransitionEvent.EXPIRE, _SKIPPED, _EXPIRED),
-    Transition(_RUNNING, TransitionEvent.EXPIRE, _CANCELLED, _CANCEL_ASKED),
+    *[
+        Transition(held, event, to, guard)
+        for held in (_LEASED, _RUNNING)
+        for event, to, guard in _ENDS_OF_LEASE
+    ],
     Transition(_DEAD, TransitionEvent.REPLAY, _SCHEDULED, "new attempt budget"),
 )
 

@@ -152,7 +152,7 @@ class Options(msgspec.Struct, frozen=True, array_like=True, gc=False):
     searching. Both tuples are sorted and have no duplicates. A claim that names tasks must name
     `task`, if it is set. A job with a `workflow` is never claimed.
 
-    With `cleanup_timeout_ms`, see `apply.durable.cleanup`. With `hold_key`, an execution counts
+    With `cleanup_timeout_ms`, see `apply.cleanup`. With `hold_key`, an execution counts
     against its key's limit while it waits; None means that the user has not chosen.
     """
 

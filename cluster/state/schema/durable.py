@@ -165,7 +165,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     `RECEIVE` has `message`, and may have a deadline given in the same way (a `delay_ms` of -1:
     none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce.
 
-    Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.durable.checkpoints`.
+    Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.checkpoints`.
     """
 
     job: int

@@ -12,7 +12,7 @@ import msgspec
 from mypy_extensions import mypyc_attr
 
 from timeball.cluster.state.apply.declarations import is_valid_queue_declaration
-from timeball.cluster.state.apply.notifications.rules import is_valid_rule
+from timeball.cluster.state.apply.notification_rules import is_valid_rule
 from timeball.cluster.state.apply.queues import has_valid_charge
 from timeball.cluster.state.apply.workers import is_valid_instruction
 from timeball.cluster.state.indexes.dedup import (
@@ -58,7 +58,7 @@ from timeball.cluster.state.snapshot.format import (
     decode_frame,
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
-from timeball.cluster.state.snapshot.workflow_loader import WorkflowLoader, dismantle_workflows
+from timeball.cluster.state.snapshot.workflows import WorkflowLoader, dismantle_workflows
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
 _DISMANTLED_AT_ONCE: Final = 500
@@ -118,79 +118,65 @@ class SnapshotLoader(JobLoader):
             refuse(f"feature level {self._store.level} has no chunk of kind {kind}")
         else:
             self._counts[kind] += len(content)
-            self._section(kind, content)
+            for record in content:
+                self._record(kind, record)
 
-    def _section(self, kind: int, content: list[Any]) -> None:
+    def _record(self, kind: int, record: Any) -> None:
         store = self._store
         if kind == sections.QUEUES:
-            for totals in content:
-                self._queue(totals)
+            self._queue(record)
         elif kind == sections.CONFIGURED:
-            for configured in content:
-                self._configured(configured)
+            self._configured(record)
         elif kind == sections.INSTRUCTED:
-            for instructed in content:
-                self._instructed(instructed)
+            self._instructed(record)
         elif kind == sections.JOBS:
-            for record in content:
-                self._job(record)
+            self._job(record)
         elif kind == sections.EXECUTIONS:
-            for record in content:
-                self._occurrence(record)
+            self._occurrence(record)
         elif kind == sections.FINISHED:
-            for place in content:
-                self._finished_place(place)
+            self._finished_place(record)
         elif kind == sections.DEAD:
-            for place in content:
-                self._dead_place(place)
+            self._dead_place(record)
         elif kind == sections.KEYS:
-            for key in content:
-                self._key(key)
+            self._key(record)
         elif kind == sections.RECEIPTS:
-            for receipt in content:
-                self._past(receipt.since_ms)
-                store.receipts.add(Receipt(receipt.key, receipt.since_ms, receipt.recorded))
+            self._past(record.since_ms)
+            store.receipts.add(Receipt(record.key, record.since_ms, record.recorded))
         elif kind == sections.API_KEYS:
-            for api_key in content:
-                self._api_key(api_key)
+            self._api_key(record)
         elif kind == sections.WORKFLOWS:
-            for record in content:
-                self._workflows.add(record)
+            self._workflows.add(record)
         elif kind == sections.DECLARATIONS:
-            for declaration in content:
-                if not declaration.is_valid() or store.declarations.get(declaration.name):
-                    refuse(f"the declaration {declaration.name!r} is invalid or appears twice")
-                store.declarations.put(declaration)
+            if not record.is_valid() or store.declarations.get(record.name):
+                refuse(f"the declaration {record.name!r} is invalid or appears twice")
+            store.declarations.put(record)
         elif kind == sections.DECLARED_QUEUES:
-            for declared in content:
-                if not is_valid_queue_declaration(declared):
-                    refuse(f"the declaration of queue {declared.queue!r} is invalid")
-                store.declarations.queues[declared.queue] = declared
+            if not is_valid_queue_declaration(record):
+                refuse(f"the declaration of queue {record.queue!r} is invalid")
+            store.declarations.queues[record.queue] = record
         elif kind == sections.SERVED_QUEUES:
-            store.served.update(dict.fromkeys(content))
+            store.served[record] = None
         elif kind == sections.OUTBOX:
-            for row in content:
-                if store.outbox.find(row.key) or not 0 <= row.released_index <= store.applied_index:
-                    refuse(f"the receipt of outbox row {row.key!r} is invalid or appears twice")
-                store.outbox.put(row)
+            if (
+                store.outbox.find(record.key)
+                or not 0 <= record.released_index <= store.applied_index
+            ):
+                refuse(f"the receipt of outbox row {record.key!r} is invalid or appears twice")
+            store.outbox.put(record)
         elif kind == sections.BULK_ACTIONS:
-            for action in content:
-                if not action.request.is_valid() or store.bulk_actions.get(action.id):
-                    refuse(f"bulk action {action.id} is invalid or appears twice")
-                store.bulk_actions.put(action)
+            if not record.request.is_valid() or store.bulk_actions.get(record.id):
+                refuse(f"bulk action {record.id} is invalid or appears twice")
+            store.bulk_actions.put(record)
         elif kind == sections.NOTIFICATION_RULES:
-            for rule in content:
-                self._notification_rule(rule)
+            self._notification_rule(record)
         elif kind == sections.STAGED_LETTER:
-            store.staged_letter = (*store.staged_letter, *content)
+            store.staged_letter = (*store.staged_letter, record)
         elif kind == sections.REQUESTS:
-            for request in content:
-                self._past(request.since_ms)
-                store.requests.add(_request(request))
+            self._past(record.since_ms)
+            store.requests.add(_request(record))
         else:
-            for claim in content:
-                self._past(claim.since_ms)
-                store.claims.add(_granted(claim))
+            self._past(record.since_ms)
+            store.claims.add(_granted(record))
 
     def store(self) -> Store:
         """Return the finished store. Raises `ValueError` if it is incomplete or inconsistent."""

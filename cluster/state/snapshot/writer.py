@@ -19,11 +19,13 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import astuple
+from operator import attrgetter
 from struct import Struct as Layout
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from timeball.cluster.state.indexes.dedup import RememberedClaim, RememberedRequest
 from timeball.cluster.state.indexes.idempotency_keys import (
     IdempotencyKey,
     IdempotencyKeys,
@@ -40,7 +42,7 @@ from timeball.cluster.state.snapshot.format import (
     CreatedRecord,
     Header,
 )
-from timeball.cluster.state.snapshot.workflow_writer import workflow_records
+from timeball.cluster.state.snapshot.workflows import workflow_records
 from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob, Store
 
 RECORDS_PER_CHUNK = 250
@@ -49,6 +51,8 @@ BYTES_PER_CHUNK = 262_144
 _encode = msgspec.msgpack.Encoder().encode
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
+_Sections: TypeAlias = dict[int, Iterable[object]]
+"""The fields of the records of each kind, as they were when the snapshot began."""
 _CHUNK_HEAD: Final = Layout(">BBBI")
 _PAIR, _ARRAY_32 = 0x92, 0xDD
 """MessagePack's marks of an array of two, and of one whose length follows in four bytes."""
@@ -83,6 +87,64 @@ def _place(ended: Execution | EndedJob) -> tuple[int, int, int]:
     if isinstance(ended, EndedJob):
         return ended.job.id, ENDED_JOB, ended.finished_ms
     return ended.job.id, ended.nominal_ms, ended.finished_ms
+
+
+def _request_fields(request: RememberedRequest) -> tuple[Any, ...]:
+    answer = [CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()]
+    fields: tuple[Any, ...] = (request.key, request.since_ms, answer, request.of_trigger)
+    return (*fields, request.checksum) if request.checksum else fields
+
+
+def _claim_fields(claim: RememberedClaim) -> tuple[Any, ...]:
+    return claim.key, claim.since_ms, claim.numbers()
+
+
+def _sections_before_jobs(store: Store) -> _Sections:
+    return {
+        sections.QUEUES: [
+            (
+                q.name,
+                q.total_created,
+                q.total_succeeded,
+                q.total_dead,
+                q.total_cancelled,
+                q.total_skipped,
+            )
+            for q in store.queues.values()
+        ],
+        sections.CONFIGURED: [
+            (name, one.settings.stored(), one.version, one.charged, one.charged_ms)
+            for name, one in store.configured.items()
+        ],
+        sections.INSTRUCTED: [(name, *fields) for name, fields in store.instructions.items()],
+    }
+
+
+def _sections_after_jobs(store: Store, workflows: WorkflowsView) -> _Sections:
+    """The iterators of the store's indexes are not affected by later changes."""
+    return {
+        sections.FINISHED: map(_place, iter(store.finished)),
+        sections.DEAD: map(attrgetter("job.id", "nominal_ms"), list(store.dead)),
+        sections.KEYS: map(_key_fields, iter(store.keys)),
+        sections.REQUESTS: map(_request_fields, iter(store.requests)),
+        sections.CLAIMS: map(_claim_fields, iter(store.claims)),
+        sections.RECEIPTS: map(attrgetter("key", "since_ms", "recorded"), iter(store.receipts)),
+        sections.API_KEYS: iter(store.api_keys),
+        sections.WORKFLOWS: workflow_records(workflows),
+        sections.DECLARATIONS: iter(store.declarations),
+        sections.OUTBOX: store.outbox.all(),
+        sections.BULK_ACTIONS: iter(store.bulk_actions),
+        sections.NOTIFICATION_RULES: [rule.stored() for rule in store.notification_rules.values()],
+        sections.STAGED_LETTER: store.staged_letter,
+        sections.DECLARED_QUEUES: list(store.declarations.queues.values()),
+        sections.SERVED_QUEUES: list(store.served),
+    }
+
+
+def _encoded(by_kind: _Sections) -> Iterator[tuple[int, bytes]]:
+    for kind, records in by_kind.items():
+        for record in records:
+            yield kind, _encode(record)
 
 
 class SnapshotWriter(ChangeListener):
@@ -125,38 +187,10 @@ class SnapshotWriter(ChangeListener):
                 ).stored(),
             )
         )
-        self._queues = [
-            (
-                q.name,
-                q.total_created,
-                q.total_succeeded,
-                q.total_dead,
-                q.total_cancelled,
-                q.total_skipped,
-            )
-            for q in store.queues.values()
-        ]
-        self._configured = [
-            (name, one.settings.stored(), one.version, one.charged, one.charged_ms)
-            for name, one in store.configured.items()
-        ]
-        self._instructed = [(name, *fields) for name, fields in store.instructions.items()]
         self._shards = store.jobs.shards()
-        self._finished = iter(store.finished)
-        self._dead = list(store.dead)
-        self._keys = iter(store.keys)
-        self._requests = iter(store.requests)
-        self._claims = iter(store.claims)
-        self._receipts = iter(store.receipts)
-        self._api_keys = iter(store.api_keys)
-        self._declarations = iter(store.declarations)
-        self._row_receipts = store.outbox.all()
-        self._bulk_actions = iter(store.bulk_actions)
-        self._notification_rules = list(store.notification_rules.values())
-        self._staged_letter = store.staged_letter
-        self._declared_queues = list(store.declarations.queues.values())
-        self._served = list(store.served)
         self._workflows = WorkflowsView(store.workflows, self._end)
+        self._before_jobs = _sections_before_jobs(store)
+        self._after_jobs = _sections_after_jobs(store, self._workflows)
 
     def __iter__(self) -> Iterator[bytes]:
         return self
@@ -244,52 +278,11 @@ class SnapshotWriter(ChangeListener):
 
     def _sections(self) -> Iterator[tuple[int, bytes]]:
         """Every record with its kind, in the order of the stream."""
-        for totals in self._queues:
-            yield sections.QUEUES, _encode(totals)
-        for configured in self._configured:
-            yield sections.CONFIGURED, _encode(configured)
-        for instructed in self._instructed:
-            yield sections.INSTRUCTED, _encode(instructed)
+        yield from _encoded(self._before_jobs)
         for shard in self._shards:
             for entry in self._store.jobs.entries_of(shard):
                 yield from self._created_by(entry)
-        for ended in self._finished:
-            yield sections.FINISHED, _encode(_place(ended))
-        for execution in self._dead:
-            yield sections.DEAD, _encode((execution.job.id, execution.nominal_ms))
-        for key in self._keys:
-            yield sections.KEYS, _encode(_key_fields(key))
-        for request in self._requests:
-            answer = [
-                CreatedRecord(one.status, one.job, one.nominal_ms) for one in request.answer()
-            ]
-            fields: tuple[Any, ...] = (request.key, request.since_ms, answer, request.of_trigger)
-            yield (
-                sections.REQUESTS,
-                _encode((*fields, request.checksum) if request.checksum else fields),
-            )
-        for claim in self._claims:
-            yield sections.CLAIMS, _encode((claim.key, claim.since_ms, claim.numbers()))
-        for receipt in self._receipts:
-            yield sections.RECEIPTS, _encode((receipt.key, receipt.since_ms, receipt.recorded))
-        for api_key in self._api_keys:
-            yield sections.API_KEYS, _encode(api_key)
-        for record in workflow_records(self._workflows):
-            yield sections.WORKFLOWS, _encode(record)
-        for declaration in self._declarations:
-            yield sections.DECLARATIONS, _encode(declaration)
-        for row_receipt in self._row_receipts:
-            yield sections.OUTBOX, _encode(row_receipt)
-        for action in self._bulk_actions:
-            yield sections.BULK_ACTIONS, _encode(action)
-        for rule in self._notification_rules:
-            yield sections.NOTIFICATION_RULES, _encode(rule.stored())
-        for letter_part in self._staged_letter:
-            yield sections.STAGED_LETTER, _encode(letter_part)
-        for declared in self._declared_queues:
-            yield sections.DECLARED_QUEUES, _encode(declared)
-        for queue in self._served:
-            yield sections.SERVED_QUEUES, _encode(queue)
+        yield from _encoded(self._after_jobs)
 
     def _created_by(self, entry: int) -> Iterator[tuple[int, bytes]]:
         """The jobs that one entry created, each followed by the executions of its timetable."""

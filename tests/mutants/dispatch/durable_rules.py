@@ -2,8 +2,9 @@
 
 from mutants.mutant import Mutant
 
-DURABLE = "cluster/state/apply/durable"
-CHECKPOINTS, TABLES = f"{DURABLE}/checkpoints.py", f"{DURABLE}/tables.py"
+APPLY = "cluster/state/apply"
+DURABLE = f"{APPLY}/durable"
+CHECKPOINTS, TABLES = f"{APPLY}/checkpoints.py", f"{DURABLE}/tables.py"
 MODEL = "cluster/state/model/durable.py"
 NOT_EARLY = ["test_sleep_does_not_end_before_its_time"]
 EACH_ONCE = ["test_messages_are_received_in_order_and_each_once"]
@@ -46,7 +47,7 @@ RULES = (
     Mutant(
         "durable-stale-token-suspends",
         "Only the latest token suspends or restarts an execution.",
-        f"{DURABLE}/suspension.py::_suspend",
+        f"{APPLY}/suspension.py::_suspend",
         "execution, item.token, Outcome.SUSPENDED",
         "execution, execution.token, Outcome.SUSPENDED",
         STALE,
@@ -126,7 +127,7 @@ RULES = (
     Mutant(
         "durable-waits-for-the-past",
         "An execution does not wait for a checkpoint that is already settled.",
-        f"{DURABLE}/suspension.py::_wait",
+        f"{APPLY}/suspension.py::_wait",
         "all(one.status is CheckpointStatus.PENDING for one in settled)",
         "True",
         ["test_message_just_before_the_suspension_makes_it_due_at_once"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-BUDGET = "cluster/state/apply/catchup_budget.py"
+BUDGET = "cluster/state/apply/timetables.py"
 CHANGES = "cluster/state/apply/job_updates.py"
 LEASES = "cluster/state/apply/leases.py"
 HISTORY = "cluster/state/model/timetables.py"
@@ -74,14 +74,14 @@ STEPS = (
         "past-runs-without-budget",
         "Catch-up runs are limited by the cluster's budget.",
         f"{TIMETABLES}::_advance",
-        "if item.caught_up > catchup_budget.available(store, store.log_time_ms):",
+        "if item.caught_up > catch_up_available(store, store.log_time_ms):",
         "if False:",
         ["test_catch_up_runs_use_a_budget_that_refills_with_log_time"],
     ),
     Mutant(
         "budget-is-never-spent",
         "Each catch-up run is charged to the budget.",
-        f"{BUDGET}::spend",
+        f"{BUDGET}::_spend_catch_up",
         "if rate and runs:",
         "if False:",
         ["test_catch_up_runs_use_a_budget_that_refills_with_log_time"],

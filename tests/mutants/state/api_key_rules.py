@@ -42,7 +42,7 @@ RULES = (
     Mutant(
         "api-keys-left-out-of-snapshots",
         "A snapshot contains the API keys.",
-        "cluster/state/snapshot/writer.py::SnapshotWriter.__init__",
+        "cluster/state/snapshot/writer.py::_sections_after_jobs",
         "iter(store.api_keys)",
         "iter(())",
         ["test_snapshot_has_the_api_keys_as_of_its_start"],

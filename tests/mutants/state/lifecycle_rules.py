@@ -120,7 +120,7 @@ RULES = (
     Mutant(
         "unhandled-child-is-not-reported",
         "The death of a child counts once its parent has died of it.",
-        f"{APPLY}/notifications/counting.py::execution_ended",
+        f"{APPLY}/notification_counts.py::execution_ended",
         "_count_unhandled_children(store, execution)",
         "pass",
         ["test_child_needs_attention_only_if_its_parent_died_of_it"],
@@ -128,7 +128,7 @@ RULES = (
     Mutant(
         "removed-child-is-not-reported",
         "The death of a child counts if it leaves memory before its parent has handled it.",
-        f"{APPLY}/notifications/counting.py::leaves_memory",
+        f"{APPLY}/notification_counts.py::leaves_memory",
         "_awaits_ancestor(store, dead)",
         "False",
         ["test_death_of_a_child_that_nobody_handles_is_reported_once"],

@@ -2,7 +2,7 @@
 
 from mutants.mutant import Mutant
 
-STATE = "cluster/state/apply/notifications"
+STATE = "cluster/state/apply"
 CLIENT = "client/notifications"
 REPEAT = ["test_repeated_or_outdated_decision_creates_no_second_notification"]
 PILE = ["test_undelivered_notifications_do_not_pile_up_and_go_to_a_new_receiver"]
@@ -13,7 +13,7 @@ RULES = (
     Mutant(
         "notify-applied-twice",
         "A decision that is proposed again creates no second notification.",
-        f"{STATE}/rules.py::notify",
+        f"{STATE}/notification_rules.py::notify",
         "or rule.revision != operation.revision",
         "",
         REPEAT,
@@ -21,7 +21,7 @@ RULES = (
     Mutant(
         "notify-loses-late-events",
         "Events that come while a notification is proposed stay counted.",
-        f"{STATE}/rules.py::notify",
+        f"{STATE}/notification_rules.py::notify",
         "count=rule.count - operation.count",
         "count=0",
         REPEAT,
@@ -29,7 +29,7 @@ RULES = (
     Mutant(
         "notify-about-notification",
         "No rule counts the death of a notification.",
-        f"{STATE}/counting.py::execution_ended",
+        f"{STATE}/notification_counts.py::execution_ended",
         "elif execution.state is",
         "if execution.state is",
         ["test_dead_notification_notifies_nobody_but_needs_attention"],
@@ -37,7 +37,7 @@ RULES = (
     Mutant(
         "notify-about-job-of-notification",
         "No rule counts the death of a job that a notification's task has enqueued.",
-        f"{STATE}/counting.py::_count_death",
+        f"{STATE}/notification_counts.py::_count_death",
         "not _stems_from_notification(job.payload)",
         "True",
         ["test_job_that_a_notification_enqueues_notifies_nobody"],
@@ -45,7 +45,7 @@ RULES = (
     Mutant(
         "notify-piles-up",
         "A rule has at most one notification on its way.",
-        f"{STATE}/rules.py::is_on_its_way",
+        f"{STATE}/notification_rules.py::is_on_its_way",
         "job is not None and not is_idle(job)",
         "False",
         PILE,
@@ -77,7 +77,7 @@ RULES = (
     Mutant(
         "notify-replaces-foreign-rule",
         "A key cannot replace a rule that it may not see.",
-        f"{STATE}/rules.py::put_rule",
+        f"{STATE}/notification_rules.py::put_rule",
         "not old.definition.is_within(definition.scope)",
         "False",
         SCOPE,

@@ -27,7 +27,7 @@ RULES = (
     Mutant(
         "applies-above-the-level",
         "An operation above the state's level halts every node, even one that supports it.",
-        "cluster/state/entry_checks.py::check_level",
+        "cluster/state/machine.py::check_level",
         "if needed > level:",
         "if needed > supported:",
         ["test_operation_above_the_feature_level_halts_old_and_new_releases_alike"],
@@ -35,7 +35,7 @@ RULES = (
     Mutant(
         "old-release-goes-on-after-a-raise",
         "A node stops at the raise to a level that its release does not support.",
-        "cluster/state/entry_checks.py::check_level",
+        "cluster/state/machine.py::check_level",
         "and operation.level > supported",
         "and operation.level < 0",
         ["test_raise_to_an_unsupported_feature_level_halts_and_names_both_levels"],

@@ -78,7 +78,7 @@ RULES = (
     Mutant(
         "outbox-receipts-are-not-in-snapshots",
         "Snapshots contain the held and the released receipts.",
-        "cluster/state/indexes/outbox.py::RowReceipts.all",
+        "cluster/state/indexes/registries.py::RowReceipts.all",
         ", *self.released.values()",
         "",
         ["test_receipts_and_the_forgotten_index_survive_a_snapshot"],

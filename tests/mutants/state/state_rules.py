@@ -162,7 +162,7 @@ GRANTS = (
     Mutant(
         "entry-numbers-too-many",
         "An entry creates no more jobs or leases than it has ids for.",
-        "cluster/state/entry_checks.py::check_limits",
+        "cluster/state/machine.py::check_limits",
         "if max(created, claimed) > NUMBERED_PER_ENTRY:",
         "if False:",
         ["test_entry_that_creates_more_than_4096_jobs_halts_the_state_machine"],
@@ -221,9 +221,9 @@ ONCE = (
     Mutant(
         "log-is-applied-twice",
         "An entry that was already applied halts the state machine.",
-        f"{MACHINE}::StateMachine._check_index",
-        "if index <= previous:",
-        "if False:",
+        f"{MACHINE}::StateMachine.apply",
+        "if index > previous:",
+        "if True:",
         ["test_entry_with_an_already_applied_index_halts_the_state_machine"],
     ),
     Mutant(
@@ -240,7 +240,7 @@ CANCELS = (
     Mutant(
         "cancel-leaves-scheduled-executions",
         "A scheduled execution of a cancelled job is never delivered.",
-        "cluster/state/apply/durable/cleanup.py::cancel",
+        "cluster/state/apply/cleanup.py::cancel",
         "finish_cancelled(store, execution, TransitionEvent.CANCEL)",
         "pass",
         ["test_cancelling_a_scheduled_job_ends_it"],
@@ -248,7 +248,7 @@ CANCELS = (
     Mutant(
         "cancel-ignores-leased-executions",
         "A leased execution of a cancelled job is not retried.",
-        "cluster/state/apply/durable/cleanup.py::cancel",
+        "cluster/state/apply/cleanup.py::cancel",
         "request_cancel(store, execution, why)",
         "pass",
         ["test_failure_release_or_expiry_after_a_cancel_request_cancels_the_execution"],

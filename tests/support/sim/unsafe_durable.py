@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from timeball.client.durable.batch_writer import CheckpointWriter
 from timeball.cluster.api.views import executions as views
-from timeball.cluster.state.apply import jobs
-from timeball.cluster.state.apply.durable import checkpoints, children, tables
+from timeball.cluster.state.apply import checkpoints, children, jobs
+from timeball.cluster.state.apply.durable import tables
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import feature_levels

@@ -1,1 +1,4 @@
-"""The rules of durable tasks: checkpoints, suspension, messages and children (decision 0043)."""
+"""The tables of durable tasks: how they change, grow and end (decision 0043).
+
+The operations that workers send are applied by `checkpoints` and `suspension`, which build on this.
+"""

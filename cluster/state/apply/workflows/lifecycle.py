@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from timeball.cluster.state.apply import budget
-from timeball.cluster.state.apply.notifications import counting
+from timeball.cluster.state.apply import budget, notification_counts
 from timeball.cluster.state.apply.retention import allowed_bytes, is_awaited_by_run
 from timeball.cluster.state.apply.workflows.graphs import (
     refusal_of_budget,
@@ -186,7 +185,7 @@ def end_workflow(store: Store, workflow: Workflow) -> None:
     store.ended_workflows.append(workflow)
     workflow_event(store.events, _END_EVENTS[state], workflow)
     if state is WorkflowState.FAILED and store.notification_rules:
-        counting.workflow_failed(store, workflow)
+        notification_counts.workflow_failed(store, workflow)
 
 
 def trim_workflows(store: Store) -> None:

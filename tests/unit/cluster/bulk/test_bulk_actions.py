@@ -467,7 +467,7 @@ async def test_numbers_of_running_and_remembered_bulk_actions_are_limited(
     nodes = history_nodes()
     client = await nodes.ready()
     monkeypatch.setattr(bulk, "MAX_RUNNING", 1)
-    monkeypatch.setattr("timeball.cluster.state.indexes.bulk_actions.MAX_KEPT", 2)
+    monkeypatch.setattr("timeball.cluster.state.indexes.registries.MAX_KEPT", 2)
     await submit(client, 200)
     first = await client.start_bulk("empty", queue="mail")
     with pytest.raises(Overloaded, match="bulk actions are running"):

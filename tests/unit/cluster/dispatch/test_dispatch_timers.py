@@ -332,7 +332,7 @@ def sizes(world):
         "pending": len(state.pending),
         "spans": len(state.pending._spans),
         "span numbers": len(state.pending._span_numbers),
-        "keys": state.windowed_keys,
+        "keys": state.keys.windowed,
         "finished": len(state._store.finished),
         "places": len(scheduler._places),
         "timers": len(wheel),

@@ -214,8 +214,8 @@ def test_idempotency_keys_are_trimmed_in_bounded_steps(log):
         log.create_all(*[keyed(f"{batch}-{number}") for number in range(100)])
     log.settings(idempotency_keys=0)
     kept = []
-    while log.machine.windowed_keys:
-        kept.append(log.machine.windowed_keys)
+    while log.machine.keys.windowed:
+        kept.append(log.machine.keys.windowed)
         log.apply()
     assert [a - b for a, b in itertools.pairwise(kept)] == [limits.TRIM_STEP] * 2
 

@@ -118,19 +118,19 @@ def test_expired_idempotency_keys_of_each_window_are_trimmed_in_bounded_steps(lo
     for batch in range(10):
         rules = [KeyRule(1_000), KeyRule(9_000)]
         log.create_all(*[keyed(f"{batch}-{n}", rules[n % 2]) for n in range(200)])
-    assert log.machine.windowed_keys == 2_000
+    assert log.machine.keys.windowed == 2_000
     log.pass_ms(1_000)
     sizes = [2_000]
     while sizes[-1] > 1_000:
         log.apply()
-        sizes.append(log.machine.windowed_keys)
+        sizes.append(log.machine.keys.windowed)
     assert all(a - b <= limits.TRIM_STEP for a, b in itertools.pairwise(sizes))
     assert sizes[-1] == 1_000
     assert create_keyed(log, "0-1", KeyRule(9_000)).status is DUPLICATE
     log.pass_ms(8_000)
     for _ in range(5):
         log.apply()
-    assert log.machine.windowed_keys == 0
+    assert log.machine.keys.windowed == 0
     assert log.machine.counters.keys_forgotten == 0
 
 
@@ -141,10 +141,10 @@ def test_expired_idempotency_key_stays_in_memory_at_most_twice_its_window(log):
     assert create_keyed(log, "short", KeyRule(1_024)).status is CREATED
     log.pass_ms(1_022)
     log.apply()
-    assert log.machine.windowed_keys == 3
+    assert log.machine.keys.windowed == 3
     log.pass_ms(1)
     log.apply()
-    assert log.machine.windowed_keys == 1
+    assert log.machine.keys.windowed == 1
     assert create_keyed(log, "short", KeyRule(1_024)).status is DUPLICATE, (
         "removing the older record keeps the newer"
     )
@@ -168,7 +168,7 @@ def test_newer_record_of_a_reused_idempotency_key_wins_after_a_restart(log):
     log.pass_ms(4_096)
     later = create_keyed(log, "k", KeyRule(3_000))
     assert later.status is CREATED
-    assert log.machine.windowed_keys == 4
+    assert log.machine.keys.windowed == 4
     assert create_keyed(reloaded(log), "k").job == later.job
 
 
@@ -261,10 +261,10 @@ def test_unique_key_is_held_until_its_job_ends_and_then_released_at_once(log, en
         reloaded(log)
     assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
     end(log, hold, token)
-    assert log.machine.held_keys == 0
+    assert log.machine.keys.held == 0
     second = create_keyed(log, "k", UNTIL_ENDED)
     assert second.status is CREATED
-    assert (log.machine.job(first.job).idempotency_key, log.machine.held_keys) == ("k", 1)
+    assert (log.machine.job(first.job).idempotency_key, log.machine.keys.held) == ("k", 1)
     assert log.machine.key_of(log.machine.job(first.job)) is None
     assert log.machine.key_of(log.machine.job(second.job)).job == second.job
 
@@ -317,7 +317,7 @@ def test_schedule_that_ends_without_another_run_releases_its_unique_key(log):
         log.succeed(hold, log.claim(hold)[0])
         assert create_keyed(log, "k", UNTIL_ENDED).job == first.job
         end(first.job)
-        assert log.machine.held_keys == 0
+        assert log.machine.keys.held == 0
 
 
 def test_rule_of_the_first_job_decides_how_long_its_key_is_held(log):
@@ -391,7 +391,7 @@ def test_dead_run_of_an_active_recurring_job_is_replayed_under_its_own_key(log):
     hold = first.job, first.nominal_ms
     log.fail(hold, log.claim(hold)[0], non_retryable=True)
     assert log.replay(hold) is ItemResult.ACCEPTED
-    assert log.machine.held_keys == 1
+    assert log.machine.keys.held == 1
 
 
 def test_windowed_idempotency_key_does_not_block_a_dead_letter_replay(log):
@@ -407,7 +407,7 @@ def test_reacquired_unique_key_overrides_an_expired_record_after_a_restart(log):
     create_keyed(log, "k", KeyRule(1_024))
     log.pass_ms(1_024)
     assert log.replay(hold) is ItemResult.ACCEPTED
-    assert log.machine.windowed_keys == 2, "the later job's record is still there"
+    assert log.machine.keys.windowed == 2, "the later job's record is still there"
     assert create_keyed(reloaded(log), "k", UNTIL_ENDED).job == hold[0]
 
 
@@ -427,7 +427,7 @@ def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
         for one in jobs[5:]:
             log.cancel((one.job, one.nominal_ms))
         log.pass_ms(100)
-        sizes.append(log.machine.windowed_keys)
+        sizes.append(log.machine.keys.windowed)
         if batch % 20 == 19:
             assert sum(map(len, log.machine.dump())) < 2_000 * 330 + 100 * 700
     assert max(sizes) <= 2_000 + 500
@@ -435,7 +435,7 @@ def test_idempotency_key_memory_is_bounded_by_window_and_count(log):
     log.pass_ms(60_000)
     for _ in range(10):
         log.apply()
-    assert log.machine.windowed_keys == 0
+    assert log.machine.keys.windowed == 0
     assert not any(log.machine._store.keys._shards)
 
 

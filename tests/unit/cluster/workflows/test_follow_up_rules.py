@@ -122,7 +122,7 @@ def test_job_can_pass_its_unique_key_to_its_follow_up(fingerprint):
     driver = Driver(idempotency_keys_held=1)
     unique = replace(KEYED, key_rule=KeyRule(until_ended=True))
     driver.apply(completion(leased_job(driver, unique), replace(unique, fingerprint=fingerprint)))
-    assert (len(driver.machine.pending), driver.machine.held_keys) == (1, 1)
+    assert (len(driver.machine.pending), driver.machine.keys.held) == (1, 1)
 
 
 def test_added_steps_are_limited_in_number_and_depth(monkeypatch):

@@ -8,16 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import leases
+from timeball.cluster.state.apply import checkpoints, cleanup, leases
 from timeball.cluster.state.apply.budget import may_grow, shed_details
-from timeball.cluster.state.apply.durable import (
-    checkpoints,
-    cleanup,
-    deadlocks,
-    overdraft,
-    room,
-    tables,
-)
+from timeball.cluster.state.apply.durable import deadlocks, overdraft, room, tables
 from timeball.cluster.state.apply.durable.tables import warn
 from timeball.cluster.state.apply.executions import finish_cancelled, reschedule
 from timeball.cluster.state.apply.queues import has_limited_key

@@ -1,4 +1,4 @@
-"""Putting and deleting notification rules, and creating the jobs of their notifications.
+"""Putting and deleting notification rules, and creating their jobs (decision 0042).
 
 No limit of the cluster or of a queue refuses such a job, because the limit may be what it reports.
 Instead a rule has at most one notification and one test on their way.

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import budget
-from timeball.cluster.state.apply.durable import children, overdraft, room, tables
+from timeball.cluster.state.apply import budget, children
+from timeball.cluster.state.apply.durable import overdraft, room, tables
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt

@@ -1,1 +1,0 @@
-"""Notification rules: counting their events, and creating their jobs (decision 0042)."""

@@ -1,0 +1,192 @@
+"""The small collections of the state that count their own bytes for the memory budget."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Final
+
+from timeball.cluster.state.indexes.listings import SortedNames
+from timeball.cluster.state.model.sizes import string_bytes
+from timeball.cluster.state.schema.api_keys import ApiKey
+from timeball.cluster.state.schema.bulk import MAX_KEPT, RUNNING, BulkAction
+from timeball.cluster.state.schema.declarations import Declaration, QueueDeclaration
+from timeball.cluster.state.schema.outbox import RELEASED_KEPT, RowReceipt
+
+_KEY_BYTES = 600
+
+_ACTION_BYTES = 3_000
+
+_DECLARATION_BYTES = 400
+
+_RECEIPT_BYTES: Final = 280
+
+
+class ApiKeys:
+    """The stored API keys, including revoked and expired ones. Names and digests are unique."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, ApiKey] = {}
+        self._by_digest: dict[bytes, ApiKey] = {}
+        self._names = SortedNames()
+        self.size = 0
+        """Their bytes in the memory budget."""
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def __iter__(self) -> Iterator[ApiKey]:
+        """Iterate over the current keys by name, unaffected by later changes."""
+        return iter([self._by_name[name] for name in self._names])
+
+    def named(self, name: str) -> ApiKey | None:
+        """Return the key with this name."""
+        return self._by_name.get(name)
+
+    def with_digest(self, digest: bytes) -> ApiKey | None:
+        """Return the key with this SHA-256 digest."""
+        return self._by_digest.get(digest)
+
+    def after(self, name: str, limit: int) -> list[ApiKey]:
+        """Return the first `limit` keys whose names sort after `name`."""
+        return [self._by_name[each] for each in self._names.after(name, limit)]
+
+    def put(self, key: ApiKey) -> None:
+        """Add a key, replacing any that has its name."""
+        if key.name in self._by_name:
+            self.remove(key.name)
+        self._by_name[key.name] = self._by_digest[key.digest] = key
+        self._names.add(key.name)
+        self.size += _key_size(key)
+
+    def remove(self, name: str) -> None:
+        """Remove a key, which must be present."""
+        self.size -= _key_size(self._by_name[name])
+        del self._by_digest[self._by_name.pop(name).digest]
+        self._names.remove(name)
+
+
+def _key_size(key: ApiKey) -> int:
+    return _KEY_BYTES + sum(map(string_bytes, (key.name, *key.queues)))
+
+
+class BulkActions:
+    """The running bulk actions and the latest that have ended, by id, oldest first."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[int, BulkAction] = {}
+        self.running: dict[int, BulkAction] = {}
+        self.size = 0
+        """Their bytes in the memory budget."""
+
+    def __iter__(self) -> Iterator[BulkAction]:
+        """Iterate over a copy, which later changes do not affect."""
+        return iter(list(self._by_id.values()))
+
+    def get(self, action_id: int) -> BulkAction | None:
+        """Return an action; None if it never existed or has been forgotten."""
+        return self._by_id.get(action_id)
+
+    def put(self, action: BulkAction) -> None:
+        """Store a new action, or the progress of a known one."""
+        if action.id not in self._by_id:
+            self.size += _action_size(action)
+        self._by_id[action.id] = action
+        if action.state == RUNNING:
+            self.running[action.id] = action
+        else:
+            self.running.pop(action.id, None)
+        if len(self._by_id) > MAX_KEPT:
+            oldest = next(one for one in self._by_id if one not in self.running)
+            self.size -= _action_size(self._by_id.pop(oldest))
+
+
+def _action_size(action: BulkAction) -> int:
+    return _ACTION_BYTES + sum(map(string_bytes, (action.request.filter, *action.request.scope)))
+
+
+class Declarations:
+    """What the cluster remembers about the recurring jobs and queues that are declared in code.
+
+    Those of jobs are found by name and by module, and iterated in the order of their changes.
+    """
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, Declaration] = {}
+        self._by_module: dict[str, set[str]] = {}
+        self.size = 0
+        """Their bytes in the memory budget."""
+        self.queues: dict[str, QueueDeclaration] = {}
+        """Those of queues, by name. The store counts their bytes."""
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def __iter__(self) -> Iterator[Declaration]:
+        """Iterate over a copy, which later changes do not affect."""
+        return iter(list(self._by_name.values()))
+
+    def get(self, name: str) -> Declaration | None:
+        """Return the declaration of a job name."""
+        return self._by_name.get(name)
+
+    def of_module(self, module: str) -> list[Declaration]:
+        """Return a module's declarations, sorted by name."""
+        return [self._by_name[name] for name in sorted(self._by_module.get(module, ()))]
+
+    def put(self, declaration: Declaration) -> None:
+        """Store a declaration in place of the one with its name."""
+        self.discard(declaration.name)
+        self._by_name[declaration.name] = declaration
+        self.size += _declaration_size(declaration)
+        self._by_module.setdefault(declaration.module, set()).add(declaration.name)
+
+    def discard(self, name: str) -> None:
+        """Forget a name, if it is known."""
+        if (declaration := self._by_name.pop(name, None)) is not None:
+            self.size -= _declaration_size(declaration)
+            names = self._by_module[declaration.module]
+            names.remove(name)
+            if not names:
+                del self._by_module[declaration.module]
+
+
+def _declaration_size(declaration: Declaration) -> int:
+    texts = (declaration.name, declaration.queue, declaration.module, declaration.fingerprint)
+    return _DECLARATION_BYTES + sum(map(string_bytes, (*texts, *declaration.superseded)))
+
+
+class RowReceipts:
+    """The receipts of outbox rows by key: all that are held, and the latest that were released.
+
+    Neither time nor a lack of memory removes one that is held.
+    """
+
+    def __init__(self) -> None:
+        self.held: dict[str, RowReceipt] = {}
+        self.released: OrderedDict[str, RowReceipt] = OrderedDict()
+        self.size = 0
+        """Their bytes."""
+
+    def all(self) -> list[RowReceipt]:
+        """Return the receipts in an order in which `put` rebuilds this index."""
+        return [*self.held.values(), *self.released.values()]
+
+    def find(self, key: str) -> RowReceipt | None:
+        """Return the receipt of a row, if it is held or was released recently."""
+        return self.held.get(key) or self.released.get(key)
+
+    def put(self, receipt: RowReceipt) -> None:
+        """Add a receipt, or replace the one with its key."""
+        if (self.held.pop(receipt.key, None) or self.released.pop(receipt.key, None)) is None:
+            self.size += _RECEIPT_BYTES + string_bytes(receipt.key)
+        (self.released if receipt.released_index else self.held)[receipt.key] = receipt
+        if len(self.released) > RELEASED_KEPT:
+            key, _ = self.released.popitem(last=False)
+            self.size -= _RECEIPT_BYTES + string_bytes(key)
+
+    def forgotten_index(self) -> int:
+        """Return an index such that every receipt that was released after it is still here."""
+        if len(self.released) < RELEASED_KEPT:
+            return 0
+        return next(iter(self.released.values())).released_index
