@@ -136,8 +136,6 @@ class ReadyQueue(Generic[T]):
     within its partition, and O(log n) for others.
     """
 
-    __slots__ = ("_entries", "_lanes", "_occupied", "_partitions", "_pushes", "_turns", "_waiting")
-
     def __init__(self, partitions: int = 16) -> None:
         """Start empty, with the given number of partitions."""
         assert partitions >= 1

@@ -23,8 +23,6 @@ _Tags: TypeAlias = tuple[str, ...]
 class _Merge(Generic[T]):
     """The non-empty queues that one offer may take from, with a heap of their first items."""
 
-    __slots__ = ("count", "heads", "offered", "queues", "tasks")
-
     def __init__(
         self, offered: frozenset[str], tasks: Tasks, queues: list[tuple[_Tags, TaskQueues[T]]]
     ) -> None:
@@ -52,17 +50,6 @@ class ReadySets(Generic[T]):
     The sets are searched as a trie of their sorted tags, so a set that an offer does not satisfy
     costs that offer nothing. Successive takes with the same offer share one merge.
     """
-
-    __slots__ = (
-        "_arrivals",
-        "_idle",
-        "_merge",
-        "_partitions",
-        "_plain",
-        "_prefixes",
-        "_sets",
-        "searched",
-    )
 
     def __init__(self, partitions: int = 16) -> None:
         """Create an empty collection whose queues have `partitions` partitions each."""

@@ -21,8 +21,6 @@ _MAX_ROUND_ROBINS: Final = 256
 class _Selection(Generic[T]):
     """The queues that one set of tasks may take from, read as if they were one queue."""
 
-    __slots__ = ("_heads", "_occupied", "_queues", "_turns", "count", "tasks")
-
     def __init__(
         self, tasks: Tasks, queues: list[tuple[str, ReadyQueue[T]]], turns: list[int]
     ) -> None:
@@ -95,8 +93,6 @@ class TaskQueues(Generic[T]):
     `ReadyQueue` that holds only them. So priorities, the fairness between partitions and the order
     within a partition hold across tasks, and the items of other tasks cost the claim nothing.
     """
-
-    __slots__ = ("_partitions", "_selection", "_turns", "named", "plain")
 
     def __init__(self, partitions: int = 16) -> None:
         """Start empty, with the given number of partitions."""

@@ -48,8 +48,6 @@ class TimeBuckets(Generic[T]):
     about 90 alone in its bucket.
     """
 
-    __slots__ = ("_count", "_latest", "_latest_group", "_span_numbers", "_spans", "_width_ms")
-
     def __init__(self, width_ms: int = 1000) -> None:
         """Create an empty set whose buckets are `width_ms` milliseconds wide."""
         assert width_ms >= 1

@@ -104,23 +104,6 @@ class TimingWheel(Generic[T]):
     level, and one call moves at most `moves_limit` groups.
     """
 
-    __slots__ = (
-        "_block_numbers",
-        "_blocks",
-        "_cascading",
-        "_count",
-        "_draining",
-        "_draining_ms",
-        "_groups",
-        "_late",
-        "_latest",
-        "_latest_ms",
-        "_moves_limit",
-        "_occupied",
-        "_slots",
-        "_time",
-    )
-
     def __init__(self, now_ms: int, *, moves_limit: int = 5000) -> None:
         """Create an empty wheel.
 

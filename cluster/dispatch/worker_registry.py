@@ -27,17 +27,6 @@ _EXPIRED_AT_ONCE: Final = 8
 class Presence:
     """One worker in one queue. Times are on the monotonic clock."""
 
-    __slots__ = (
-        "concurrency",
-        "host",
-        "queue",
-        "seen_ms",
-        "tasks",
-        "until_ms",
-        "version",
-        "worker",
-    )
-
     def __init__(self, worker: str, queue: str) -> None:
         self.worker: Final = worker
         self.queue: Final = queue

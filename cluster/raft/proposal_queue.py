@@ -32,8 +32,6 @@ class Proposal:
 class ProposalQueue:
     """A FIFO queue of proposals that tracks their total slots and bytes."""
 
-    __slots__ = ("bytes", "proposals", "slots")
-
     def __init__(self) -> None:
         self.proposals: deque[Proposal] = deque()
         self.bytes = 0
@@ -75,8 +73,6 @@ class ProposalQueue:
 
 class WrittenEntry:
     """An entry in flight."""
-
-    __slots__ = ("backlogged", "index", "oldest", "proposals", "slots", "term", "weight")
 
     def __init__(
         self, index: int, term: int, proposals: list[Proposal], slots: int, backlogged: bool

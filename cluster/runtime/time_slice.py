@@ -18,8 +18,6 @@ class TimeSlice:
     saves that coroutine: it calls `yield_now` only if `time_slice.clock() >= time_slice.ends_s`.
     """
 
-    __slots__ = ("_active", "clock", "ends_s")
-
     def __init__(self) -> None:
         """An instance must be used within one event loop."""
         self._active = False

@@ -165,8 +165,6 @@ def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:
 class _WalkCost:
     """The work done by a walk, and the time at which it gave up, if it did."""
 
-    __slots__ = ("count", "spent_at_ms")
-
     def __init__(self) -> None:
         self.count = 0
         self.spent_at_ms: int | None = None

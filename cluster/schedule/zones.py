@@ -72,8 +72,6 @@ def zone_names() -> frozenset[str]:
 class Zone:
     """One time zone, as a sequence of offset periods."""
 
-    __slots__ = ("_changes", "_info", "_latest", "name")
-
     def __init__(self, name: str) -> None:
         """Load the zone; raises `TimetableError` for a name that is not on the list."""
         if name not in zone_names():

@@ -50,8 +50,6 @@ def is_visible(job: Job, visible: QueuePredicate) -> bool:
 class Page(Generic[R, C]):
     """A page of records and the cursor of the next page; `next_after` is None at the end."""
 
-    __slots__ = ("items", "next_after")
-
     def __init__(self, items: list[R], next_after: C | None) -> None:
         self.items = items
         self.next_after = next_after

@@ -43,8 +43,6 @@ class _Lane:
 class _DueTimes:
     """The due times of all blocked executions of one queue."""
 
-    __slots__ = ("_counts", "_heap", "total")
-
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
         self._heap: list[int] = []

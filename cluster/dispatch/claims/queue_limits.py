@@ -37,8 +37,6 @@ _UNBOUNDED: Final = 1 << 40
 class QueueLimiter:
     """The limits of one queue, counting the executions bound to claims in flight."""
 
-    __slots__ = ("_state", "bound", "bound_by_key", "held", "queue", "timer")
-
     def __init__(self, state: StateMachine, queue: str) -> None:
         self._state = state
         self.queue = queue

@@ -76,8 +76,6 @@ _REMEMBERED: Final = (CreateStatus.CREATED, CreateStatus.DUPLICATE, CreateStatus
 class _Settings:
     """A retry policy and options: checked, interned and measured once for the jobs of a batch."""
 
-    __slots__ = ("debounced", "given", "options", "policy", "requires", "size", "valid")
-
     def __init__(self, store: Store, retry: RetryPolicy | None, options: Options | None) -> None:
         self.given = (retry, options)
         policy = shared_policy(store, retry)

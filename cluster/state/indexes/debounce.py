@@ -31,8 +31,6 @@ class _Line:
 class DebounceLines:
     """The executions of debounced jobs that have not ended."""
 
-    __slots__ = ("_shards", "count")
-
     def __init__(self) -> None:
         self._shards: list[dict[LineName, _Line]] = [{} for _ in range(_SHARDS)]
         self.count = 0

@@ -148,8 +148,6 @@ def _keeping_hashes() -> dict[str, Any]:
 class DedupCache(Generic[R]):
     """Records by key, evicted oldest first."""
 
-    __slots__ = ("_order", "_shards", "size", "total")
-
     def __init__(self) -> None:
         self._order: Fifo[R] = Fifo()
         self._shards: list[dict[str, R]] = [_keeping_hashes() for _ in range(_SHARDS)]

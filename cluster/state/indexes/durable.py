@@ -32,17 +32,6 @@ class Shortage(NamedTuple):
 class DurableIndex:
     """Finds durable executions without a scan. It is rebuilt when a snapshot is loaded."""
 
-    __slots__ = (
-        "_memory",
-        "abandoned",
-        "debtors",
-        "debts",
-        "holders",
-        "keys",
-        "shortages",
-        "suspended",
-    )
-
     def __init__(self, memory: MemoryAccount) -> None:
         self._memory = memory
         self.suspended = 0

@@ -22,8 +22,6 @@ _BLOCK: Final = 64
 class Fifo(Generic[T]):
     """Items in the order in which they were appended, taken from the left."""
 
-    __slots__ = ("_blocks", "_first", "_last", "_taken")
-
     def __init__(self) -> None:
         self._last: list[T] = []
         self._blocks: deque[list[T]] = deque([self._last])

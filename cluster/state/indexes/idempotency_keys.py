@@ -108,8 +108,6 @@ def window_class(window_ms: int) -> int:
 class IdempotencyKeys:
     """All held keys, and the keys of stored jobs that may be held again."""
 
-    __slots__ = ("_of_jobs", "_orders", "_shards", "held", "size", "windowed")
-
     def __init__(self) -> None:
         self._shards: list[dict[KeyName, IdempotencyKey]] = [{} for _ in range(_SHARDS)]
         self._orders: dict[int, Fifo[IdempotencyKey]] = {}

@@ -76,8 +76,6 @@ class _Row:
 class JobMap:
     """Jobs by id. Ids rise with the log, so iteration follows creation time."""
 
-    __slots__ = ("_cached_row", "_count", "_entry", "_keys", "_shards")
-
     def __init__(self) -> None:
         self._shards: dict[int, dict[int, Job | _Row]] = {}
         """Per shard and entry: a row, or the job itself if the entry has only one."""

@@ -32,8 +32,6 @@ def key_right(execution: Execution) -> KeyRight:
 class KeyHolders:
     """The executions whose tables have `holds_key` set."""
 
-    __slots__ = ("_borrowers", "_by_key")
-
     def __init__(self) -> None:
         self._by_key: dict[tuple[str, str], dict[_Identity, KeyRight]] = {}
         """By queue and key: the lender of each holder, by the holder's identity."""

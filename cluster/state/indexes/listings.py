@@ -13,8 +13,6 @@ _CHUNK = 1_024
 class SortedNames:
     """A sorted list of distinct names. A change moves memory: some microseconds at 100,000."""
 
-    __slots__ = ("_names",)
-
     def __init__(self) -> None:
         self._names: list[str] = []
 
@@ -49,8 +47,6 @@ def listing_key(job: Job) -> str:
 
 class RecurringJobs:
     """The recurring jobs that have not ended, in chunks, so that a change moves little memory."""
-
-    __slots__ = ("_bounds", "_chunks")
 
     def __init__(self) -> None:
         self._chunks: list[list[Job]] = [[]]

@@ -108,24 +108,6 @@ class EventBatch:
     bytes and never become objects. Each string is stored once and referenced by index.
     """
 
-    __slots__ = (
-        "_last_durations",
-        "_last_key",
-        "_places",
-        "_queue",
-        "_queue_place",
-        "_read",
-        "_step_queues",
-        "_tasks",
-        "_texts",
-        "_who",
-        "_who_place",
-        "_written",
-        "cancelled_leases",
-        "task_transitions",
-        "transitions",
-    )
-
     def __init__(self) -> None:
         """Create an empty batch."""
         self._written = BytesWriter()
