@@ -20,9 +20,7 @@ from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
 from timeball.cluster.config import Settings, load_settings
-from timeball.cluster.config.join_marker import JoinMarker
-from timeball.cluster.dev.companion import Companion
-from timeball.cluster.dev.local_cluster import LocalCluster, NodeFailed, write_config
+from timeball.cluster.dev.local_cluster import Companion, LocalCluster, NodeFailed, write_config
 from timeball.cluster.exit_codes import (
     EXIT_CONFIG,
     EXIT_DAMAGED,
@@ -37,6 +35,7 @@ from timeball.cluster.raft.errors import Removed
 from timeball.cluster.raft.storage.filesystem import RealDisk
 from timeball.cluster.raft.storage.metadata import MAX_INCARNATION, MetadataStore, cluster_id
 from timeball.cluster.raft.storage.recovery import recover_from_survivor
+from timeball.cluster.roster import JoinMarker
 from timeball.cluster.runtime import timerfd as alarm
 from timeball.cluster.runtime.resources import MIB, plan_memory
 from timeball.cluster.runtime.timers import AlignedTimers, LoopTimers, Timers, wall_clock_ms

@@ -17,6 +17,7 @@ from typing import Final
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.state.machine import ApplyResult
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +36,17 @@ SHOWN_S: Final = 3_600.0
 """How long after its latest failure a view needs attention."""
 LOG_INTERVAL_S: Final = 60.0
 """A view that fails at every entry logs this often."""
+
+
+class StateObserver(Observer):
+    """An observer of the node's own state machine, which gets the effects of each entry."""
+
+    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
+        self.on_entry(index, applied)
+
+    def on_entry(self, index: int, applied: ApplyResult) -> None:
+        """An entry was applied; see `Observer.on_applied`."""
 
 
 @dataclass

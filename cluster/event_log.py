@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
 import msgspec
 
-from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.derived import StateObserver
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.events import EventBatch, RawEvent
 
@@ -75,13 +76,58 @@ class Counts(msgspec.Struct):
     """Events sent."""
 
 
-class EventLog(Observer):
+class Waiters(StateObserver):
+    """Requests that wait for a log entry, by a key for what it must do."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Hashable, set[asyncio.Future[None]]] = {}
+        self._count = 0
+        self.closed = False
+        """Set when the node is stopping."""
+
+    def on_installed(self, index: int) -> None:  # noqa: ARG002
+        """Wake all waiters: anything may have happened in the entries that a snapshot covers."""
+        self._wake_all()
+
+    def close(self) -> None:
+        """Wake all waiters and accept no more, because the node is stopping."""
+        self.closed = True
+        self._wake_all()
+
+    async def _wait(self, key: Hashable, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        end: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(seconds, self._wake, (end,))
+        self._waiting.setdefault(key, set()).add(end)
+        self._count += 1
+        try:
+            await end
+        finally:
+            timer.cancel()
+            self._count -= 1
+            waiting = self._waiting[key]
+            waiting.discard(end)
+            if not waiting:
+                del self._waiting[key]
+
+    def _wake_all(self) -> None:
+        for waiting in self._waiting.values():
+            self._wake(waiting)
+
+    def _wake(self, waiting: Iterable[asyncio.Future[None]]) -> None:
+        for end in waiting:
+            if not end.done():
+                end.set_result(None)
+
+
+class EventLog(Waiters):
     """The retained batches, oldest first, numbered consecutively.
 
     It must observe each entry before any observer that may read it.
     """
 
     def __init__(self, state: StateMachine, max_events: int, max_bytes: int) -> None:
+        super().__init__()
         self._state = state
         self._max_events = max_events
         self._max_bytes = max_bytes
@@ -89,24 +135,14 @@ class EventLog(Observer):
         self._first = 0
         self._index = 0
         self._oldest = 0
-        self._waiting: set[asyncio.Future[None]] = set()
         self.events = 0
         """The number of retained events."""
         self.bytes = 0
         """Their size."""
         self.counts = Counts()
-        self.closed = False
-        """Set when the node is stopping."""
 
-    def on_applied(
-        self,
-        index: int,
-        term: int,  # noqa: ARG002 — the interface of observers
-        entry: bytes,  # noqa: ARG002
-        applied: Applied,
-    ) -> None:
+    def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Record the events of an entry."""
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         if applied.previous != self._index:
             self._begin(applied.previous)
         self._index = index
@@ -118,17 +154,12 @@ class EventLog(Observer):
             self.bytes += batch.bytes
             while self.events > self._max_events or self.bytes > self._max_bytes:
                 self._drop_oldest()
-        if self._waiting:
-            self._wake()
-
-    def on_installed(self, index: int) -> None:  # noqa: ARG002
-        """Wake the readers, which must notice that a snapshot has skipped events."""
-        self._wake()
+        self._wake_all()
 
     def on_failed(self, index: int) -> None:
         """Drop the events. Readers notice that, as they do after a snapshot."""
         self._begin(index)
-        self._wake()
+        self._wake_all()
 
     @property
     def index(self) -> int:
@@ -160,28 +191,9 @@ class EventLog(Observer):
         return self._batches[place] if place >= 0 else None
 
     async def wait(self, seconds: float) -> None:
-        """Wait for the next entry, the timeout or `close`."""
-        if self.closed:
-            return
-        loop = asyncio.get_running_loop()
-        news = loop.create_future()
-        timer = loop.call_later(seconds, _end, news)
-        self._waiting.add(news)
-        try:
-            await news
-        finally:
-            timer.cancel()
-            self._waiting.discard(news)
-
-    def close(self) -> None:
-        """Mark the log as closed and wake the readers."""
-        self.closed = True
-        self._wake()
-
-    def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, set()
-        for news in waiting:
-            _end(news)
+        """Wait for the next entry, a snapshot that skips events, the timeout or `close`."""
+        if not self.closed:
+            await self._wait(None, seconds)
 
     def _follow_the_state(self) -> None:
         """Restart the log if a snapshot has advanced the state without events."""
@@ -251,8 +263,3 @@ class Reader:
         if self._place >= batch.events:
             self._number += 1
             self._place = 0
-
-
-def _end(news: asyncio.Future[None]) -> None:
-    if not news.done():
-        news.set_result(None)

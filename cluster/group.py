@@ -27,9 +27,9 @@ from timeball.cluster.background.bulk_runner import BulkRunner
 from timeball.cluster.background.notifier import Notifier
 from timeball.cluster.budget import BudgetKeeper
 from timeball.cluster.config import Settings
+from timeball.cluster.derived import StateObserver
 from timeball.cluster.dispatch.config import DispatchSettings
-from timeball.cluster.dispatch.dispatcher import Dispatcher
-from timeball.cluster.dispatch.urgency import blocks_proposer, may_wait
+from timeball.cluster.dispatch.dispatcher import Dispatcher, blocks_proposer, may_wait
 from timeball.cluster.event_log import EventLog
 from timeball.cluster.log_time import LogTime
 from timeball.cluster.monitoring import build_info
@@ -43,7 +43,6 @@ from timeball.cluster.raft.group_commit import GroupCommit
 from timeball.cluster.raft.guarded_clock import GuardedClock
 from timeball.cluster.raft.interface import Member
 from timeball.cluster.raft.members import Members
-from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.raft.storage.filesystem import Disk
 from timeball.cluster.raft.transport.interface import Network
 from timeball.cluster.raft.transport.tls import PeerTls
@@ -68,7 +67,7 @@ REBUILD_PAUSE_S = 1.0
 """The least time between two rebuilds of the leader's work, if it keeps failing."""
 
 
-class RaftGroup(Observer):
+class RaftGroup(StateObserver):
     """This node's member of one group."""
 
     def __init__(
@@ -324,16 +323,9 @@ class RaftGroup(Observer):
             _log.info("node %s is the leader in term %d", self._name, term)
             self._activate(term)
 
-    def on_applied(
-        self,
-        index: int,  # noqa: ARG002 — the interface of observers
-        term: int,  # noqa: ARG002
-        entry: bytes,  # noqa: ARG002
-        applied: Applied,
-    ) -> None:
+    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Let the dispatcher update its timers from what has changed."""
         if self.serving:
-            assert isinstance(applied, ApplyResult), "the group's own state machine applied it"
             self.dispatcher.applied(applied)
             if self.state.notification_rules:
                 self._notifier.wake()

@@ -11,10 +11,9 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from timeball.cluster.raft.clock_vote import MAX_SKEW_MS
 from timeball.cluster.raft.errors import ConsensusError, LevelTooLow, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
-from timeball.cluster.raft.guarded_clock import GuardedClock
+from timeball.cluster.raft.guarded_clock import MAX_SKEW_MS, GuardedClock
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.runtime.eager_task import shielded
 from timeball.cluster.state.machine import StateMachine

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from timeball.cluster.archive import rows
 from timeball.cluster.archive.packing import FREQUENT, Packer, Templates, duration_ms, lag_ms
-from timeball.cluster.archive.workflow_records import step_parts, summary_fields
+from timeball.cluster.archive.rebuild import SUMMARY_FIELDS
 from timeball.cluster.state.apply.retention import RETENTION
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
 from timeball.cluster.state.indexes.workflows import Workflows
@@ -49,6 +49,11 @@ _FAILURES: Final = (Outcome.FAILED, Outcome.LEASE_EXPIRED, Outcome.TIMED_OUT)
 _SUCCEEDED: Final = Outcome.SUCCEEDED
 _STEP_ENDED: Final = EventKind.WORKFLOW_STEP_ENDED
 _NO_LABELS: Final[tuple[str, ...]] = ()
+
+_STEPS_PART_BYTES: Final = 64 * 1024
+_STEP_BYTES: Final = 128
+_EDGE_BYTES: Final = 4
+"""Estimates. A part has at most 512 steps, so one is decoded without stalling the event loop."""
 
 
 class Part:
@@ -257,7 +262,9 @@ class Capture:
         row.nominal_ms = 0 if origin is None else origin[0]
         row.task, row.reason = workflow.name, state
         row.labels = tuple([rows.USES + name for name in sorted(workflow.queues)])
-        row.body = rows.as_body(summary_fields(workflow, len(parts)))
+        row.body = rows.as_body(
+            SUMMARY_FIELDS.stored(workflow, sorted(workflow.queues), len(parts))
+        )
         self._add(row, len(row.body))
         for steps, size in parts:
             head = (self._position, rows.STEPS, workflow.id, 0, self._time_ms, queue)
@@ -296,3 +303,29 @@ def _for_one_run(fields: tuple[Any, ...], nominal_ms: int, details: RunDetails) 
     recurrence[_ASKED] = {} if origin is None else {nominal_ms: origin}
     recurrence[_BEGUN] = {} if definition is None else {nominal_ms: definition}
     return (*fields[:_RECURRENCE], recurrence, *fields[_RECURRENCE + 1 :])
+
+
+def step_parts(workflow: Workflow) -> list[tuple[list[Any], int]]:
+    """Return the steps as lists of `StepRecord` fields, each list with its estimated size.
+
+    Payloads are left out, because the row of each step's execution has them.
+    """
+    parts: list[tuple[list[Any], int]] = []
+    steps: list[Any] = []
+    size = 0
+    for subgraph in workflow.subgraphs.values():
+        owner = subgraph.owner
+        head: Any = (subgraph.number, -1 if owner is None else owner.number, subgraph.owner_place)
+        for place, step in enumerate(subgraph.graph.steps):
+            job, end, after = step.job, subgraph.ends[place], step.after
+            task = "" if job.options is None else job.options.task
+            state = subgraph.states[place]
+            steps.append((step.name, job.queue, task, after, step.when, state, end, head))
+            head = None
+            size += _STEP_BYTES + _EDGE_BYTES * len(after) + (0 if end is None else len(end.result))
+            if size >= _STEPS_PART_BYTES:
+                parts.append((steps, size))
+                steps, size = [], 0
+    if steps:
+        parts.append((steps, size))
+    return parts

@@ -298,18 +298,6 @@ class Names(Message, frozen=True):
     queues: list[str]
 
 
-class Grouped(Message, frozen=True):
-    """The reply to `GroupDead`."""
-
-    groups: DeadGroups
-
-
-class Summarized(Message, frozen=True):
-    """The reply to `Summarize`."""
-
-    statistics: Statistics
-
-
 class Failure(Message, frozen=True):
     """The command changed nothing."""
 
@@ -336,4 +324,4 @@ Read = (
     | Export
     | ExportStatistics
 )
-Reply = Summary | Found | Names | Grouped | Summarized | Piece | StatisticsPage | Failure
+Reply = Summary | Found | Names | DeadGroups | Statistics | Piece | StatisticsPage | Failure

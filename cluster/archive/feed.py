@@ -19,7 +19,7 @@ from timeball.cluster.archive.capture import Capture
 from timeball.cluster.archive.commands import Gap, QueueLimits, Sample, Write
 from timeball.cluster.archive.packing import Templates
 from timeball.cluster.archive.rows import encode
-from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.derived import StateObserver
 from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.records import Execution, RunDetails, run_details
 
@@ -47,7 +47,7 @@ class _Chunk(NamedTuple):
     """Encoded or, in a large entry, yet to be. None means that all up to `through` was skipped."""
 
 
-class Feed(Observer):
+class Feed(StateObserver):
     """The rows that have not been taken yet. `due` is called when a write is worth its cost."""
 
     def __init__(self, state: StateMachine, due: Callable[[], None]) -> None:
@@ -76,15 +76,8 @@ class Feed(Observer):
         self._in_memory: dict[Execution, RunDetails] = {}
         """The finished executions that memory held when the latest gap began."""
 
-    def on_applied(
-        self,
-        index: int,
-        term: int,  # noqa: ARG002 — the interface of observers
-        entry: bytes,  # noqa: ARG002
-        applied: Applied,
-    ) -> None:
+    def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Buffer the rows of an entry."""
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         if applied.previous != self.index:
             self._skip_to(applied.previous)
         self._capture(index, applied)

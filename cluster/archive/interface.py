@@ -2,26 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from timeball.client.messages import HistoryState
-from timeball.cluster.archive.commands import Export, ExportStatistics, Names, Piece, StatisticsPage
+from timeball.cluster.archive import commands, rebuild
+from timeball.cluster.archive.commands import (
+    Export,
+    ExportStatistics,
+    Found,
+    Names,
+    Piece,
+    StatisticsPage,
+)
 from timeball.cluster.archive.queries import (
+    END_MS,
     DeadGroups,
     Filter,
     Statistics,
     StatisticsQuery,
     WorkflowFilter,
 )
+from timeball.cluster.archive.rows import Row
+from timeball.cluster.archive.storage import outlines
+from timeball.cluster.archive.storage.contents import decode_body
 from timeball.cluster.state.model.records import Execution, Job, JobRecord
 from timeball.cluster.state.model.workflows import Workflow
 from timeball.cluster.state.schema.workflows import StepEnd
 
 DIRECTORY = "archive"
 """The archive's directory within a data directory."""
+CACHE_S = 10.0
+"""How long the last rebuilt workflow is kept for a reader who pages through its steps."""
+_MAX_PARTS_READ = 32
+"""For the results of one page of steps."""
+_LOOKUPS = 200
+"""In one read."""
+
+R = TypeVar("R")
 
 
 class ArchiveUnavailable(Exception):
@@ -93,71 +116,164 @@ class Archive:
     from the event loop, and may raise ArchiveUnavailable.
     """
 
+    is_on = False
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._rebuilding = asyncio.Lock()
+        """One large workflow is rebuilt at a time, because it takes much memory."""
+        self._last_rebuilt: tuple[int, Workflow | None] | None = None
+        """The position of its row, and the workflow."""
+        self._used_at = 0.0
+
+    async def read(self, command: commands.Read, expected: type[R]) -> R:  # noqa: ARG002
+        """Execute a command once the archive has caught up."""
+        raise ArchiveUnavailable(_OFF)
+
+    async def _look_up(self, command: commands.Read) -> Found:
+        """Read records by their ids. An archive that is off has none."""
+        return await self.read(command, Found) if self.is_on else Found([])
+
     def status(self) -> Status:
         """Return the current condition, without any I/O."""
         return Status(state="off", detail=_OFF)
 
-    async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:  # noqa: ARG002
+    async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
         """Look up a finished execution."""
-        return None
+        found = await self._look_up(commands.Lookup(job_id, nominal_ms))
+        return archived(found.rows[0]) if found.rows else None
 
     async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
         """Look up as many leading ones as fit in a page, by job id and nominal time."""
-        return [None] * len(named)
+        if not (named and self.is_on):
+            return [None] * len(named)
+        page = await _page_of(await self.read(commands.LookupMany(list(named[:_LOOKUPS])), Found))
+        found = {(one.execution.job.id, one.execution.nominal_ms): one for one in page.items}
+        return [found.get(one) for one in named[: page.next_after]]
 
-    async def job(self, job_id: int) -> Job | None:  # noqa: ARG002
+    async def job(self, job_id: int) -> Job | None:
         """Look up a job as it was last archived. It holds no execution."""
-        return None
+        found = await self._look_up(commands.Lookup(job_id, None))
+        return rebuild.job_of(found.rows[0]) if found.rows else None
 
-    async def executions_of(
-        self,
-        job_id: int,  # noqa: ARG002
-        before_nominal_ms: int | None,  # noqa: ARG002
-        limit: int,  # noqa: ARG002
-    ) -> Page:
+    async def executions_of(self, job_id: int, before_nominal_ms: int | None, limit: int) -> Page:
         """List a job's executions by descending nominal time. `next_after` is a nominal time."""
-        return Page([], None)
+        before_ms = END_MS if before_nominal_ms is None else before_nominal_ms
+        return await _page_of(await self._look_up(commands.ListRuns(job_id, before_ms, limit)))
 
     async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
         """List matching executions by descending position, starting below `after`."""
         return (await self.scan(wanted, after, limit)).page
 
-    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:  # noqa: ARG002
+    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:
         """Do what `search` does, and report how far it got."""
-        raise ArchiveUnavailable(_OFF)
+        found = await self.read(commands.Search(wanted, after, limit), Found)
+        return Scan(await _page_of(found), found.reached_ms, found.indexing)
 
-    async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:  # noqa: ARG002
+    async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:
         """List the tasks and queues of recent days whose names contain `text`, in lower case."""
-        raise ArchiveUnavailable(_OFF)
+        return await self.read(commands.ListNames(text, queue, scope), Names)
 
-    async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:  # noqa: ARG002
+    async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:
         """Look up a workflow as it last ended. Callers share it and must not change it.
 
-        Large results of its steps are left out; `whole_ends` reads them.
+        Large results of its steps are left out; `whole_ends` reads them. It is gone once retention
+        has removed any of its steps.
         """
-        return None
+        command = commands.ListWorkflows(WorkflowFilter(id=workflow_id), END_MS, 1)
+        found = await self._look_up(command)
+        if not found.rows:
+            return None
+        row = found.rows[0]
+        builder = rebuild.WorkflowBuilder(row)
+        if not with_steps:
+            return builder.workflow
+        if builder.parts == 1:
+            return await self._rebuild(row)
+        async with self._rebuilding:
+            last = self._last_rebuilt
+            if last is None or last[0] != row.position:
+                last = (row.position, await self._rebuild(row))
+            self._last_rebuilt, self._used_at = (last if last[1] else None), self._clock()
+            return last[1]
 
-    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:  # noqa: ARG002
-        """Return as many leading ends of archived steps as fit, with their results."""
-        raise ArchiveUnavailable(_OFF)
+    async def _rebuild(self, summary: Row) -> Workflow | None:
+        builder, after = rebuild.WorkflowBuilder(summary), summary.position
+        while builder.parts:
+            command = commands.ListSteps(after, after + builder.parts, outline=True)
+            rows = (await self.read(command, Found)).rows
+            if not rows or rows[-1].position != after + len(rows):
+                return None
+            for row in rows:
+                builder.add(row)
+                await asyncio.sleep(0)
+            after = rows[-1].position
+        return builder.workflow
+
+    def _forget_unused_workflow(self) -> None:
+        """Free the last workflow if no request is reading it."""
+        if self._clock() - self._used_at >= CACHE_S:
+            self._last_rebuilt = None
+
+    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:
+        """Return the leading ends of archived steps that fit, at least one, with their results."""
+        whole: list[StepEnd] = []
+        position = reads = size = 0
+        part: list[StepEnd | None] = []
+        for end in ends:
+            found = outlines.reference(end.result)
+            elsewhere = found is not None and found[0] != position
+            if size >= max_bytes or (elsewhere and reads == _MAX_PARTS_READ):
+                break
+            if found is not None and elsewhere:
+                position, reads = found[0], reads + 1
+                rows = (await self.read(commands.ListSteps(position - 1, position), Found)).rows
+                if not rows:
+                    self._last_rebuilt = None
+                    raise ArchiveUnavailable("the workflow has just left this node's archive")
+                part = [step.end for step in rebuild.decode_steps(rows[0].body)]
+            full = end if found is None else part[found[1]] or end
+            whole.append(replace(end, result=full.result, error=full.error))
+            size += len(whole[-1].result) + len(whole[-1].error)
+        return whole
 
     async def workflows(
-        self,
-        wanted: WorkflowFilter,  # noqa: ARG002
-        below: int | None,  # noqa: ARG002
-        limit: int,  # noqa: ARG002
+        self, wanted: WorkflowFilter, below: int | None, limit: int
     ) -> tuple[list[Workflow], int | None]:
         """List ended workflows without their steps by descending id, and where to continue."""
-        raise ArchiveUnavailable(_OFF)
+        command = commands.ListWorkflows(wanted, END_MS if below is None else below, limit)
+        found = await self.read(command, Found)
+        return [rebuild.WorkflowBuilder(row).workflow for row in found.rows], found.next_after
 
-    async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:  # noqa: ARG002
+    async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:
         """Group matching dead letters by queue, task and error type. `states` is ignored."""
-        raise ArchiveUnavailable(_OFF)
+        return await self.read(commands.GroupDead(wanted, limit), DeadGroups)
 
-    async def statistics(self, query: StatisticsQuery) -> Statistics:  # noqa: ARG002
+    async def statistics(self, query: StatisticsQuery) -> Statistics:
         """Return statistics over time."""
-        raise ArchiveUnavailable(_OFF)
+        return await self.read(commands.Summarize(query), Statistics)
 
     async def export(self, question: Export | ExportStatistics) -> Piece | StatisticsPage:  # noqa: ARG002
         """Return a part of the archive for a peer or a backup."""
         raise ArchiveUnavailable(_OFF)
+
+
+async def _page_of(found: Found) -> Page:
+    items = []
+    for count, row in enumerate(found.rows, 1):
+        items.append(archived(row))
+        if count % 50 == 0:
+            await asyncio.sleep(0)
+    return Page(items, found.next_after)
+
+
+def archived(row: Row) -> Archived:
+    """Rebuild an execution with its job."""
+    job_record, record = decode_body(row.body)
+    record = record or job_record.execution
+    assert record is not None, "the row is an execution's"
+    execution = Execution.from_record(record, Job.from_record(job_record))
+    if execution.finished_ms > row.finished_ms:
+        execution.job.rewind(row.finished_ms)
+        execution.rewind(row.finished_ms)
+    return Archived(execution, row.position, replace(job_record, execution=record), row.step)

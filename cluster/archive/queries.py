@@ -81,7 +81,7 @@ class DeadGroup(msgspec.Struct, frozen=True):
     latest_message: str
 
 
-class DeadGroups(msgspec.Struct, frozen=True):
+class DeadGroups(msgspec.Struct, frozen=True, tag=True):
     """The largest groups, largest first."""
 
     groups: list[DeadGroup]
@@ -149,7 +149,7 @@ class Series(msgspec.Struct, frozen=True):
     """One per step, oldest first, including empty ones."""
 
 
-class Statistics(msgspec.Struct, frozen=True):
+class Statistics(msgspec.Struct, frozen=True, tag=True):
     """Series over one range, the busiest first. Without `group_by` there is exactly one."""
 
     from_ms: int

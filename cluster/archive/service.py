@@ -5,43 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TypeVar
 
 from msgspec.structs import replace
 
-from timeball.cluster.archive import commands, rebuild
-from timeball.cluster.archive.commands import Found, Limits, Names, Piece, StatisticsPage, Write
+from timeball.cluster.archive import commands
+from timeball.cluster.archive.commands import Limits, Piece, StatisticsPage, Write
 from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
-from timeball.cluster.archive.interface import (
-    Archive,
-    Archived,
-    ArchiveUnavailable,
-    Page,
-    Scan,
-    Status,
-)
+from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.archive.peers import Answer, PeerChannel, Peers, Question
-from timeball.cluster.archive.queries import (
-    END_MS,
-    DeadGroups,
-    Filter,
-    Statistics,
-    StatisticsQuery,
-    WorkflowFilter,
-)
+from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
-from timeball.cluster.archive.workflow_reader import WorkflowReader
 from timeball.cluster.derived import ARCHIVE, DerivedViews
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
-from timeball.cluster.state.model.records import Job
-from timeball.cluster.state.model.workflows import Workflow
-from timeball.cluster.state.schema.workflows import StepEnd
 
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
@@ -58,8 +40,6 @@ MAX_AGEING = 60
 FAILING_S = 60.0
 """A new member whose archive is degraded for this long gets its vote without the history."""
 _IDLE_SAMPLES = 10
-_LOOKUPS = 200
-"""In one read."""
 
 
 class ArchiveService(Archive):
@@ -67,6 +47,8 @@ class ArchiveService(Archive):
 
     With an `InlineLink` it uses no timer while all is well, and writes only when it is read.
     """
+
+    is_on = True
 
     def __init__(
         self,
@@ -80,12 +62,12 @@ class ArchiveService(Archive):
         wall_clock_ms: Callable[[], int],
         views: DerivedViews,
     ) -> None:
+        super().__init__(clock)
         self._views = views
         self._state = state
         self._replica = replica
         link, self._directory = location
         self._limits = limits
-        self._clock = clock
         self._wall_clock_ms = wall_clock_ms
         self._inline = isinstance(link, InlineLink)
         self._wake = asyncio.Event()
@@ -95,7 +77,6 @@ class ArchiveService(Archive):
         self._filler = GapFiller(
             self.storage, self.feed, self._peers, clock, self.caught_up, self._write_through
         )
-        self._workflows = WorkflowReader(lambda command: self.read(command, Found), clock)
         self._tasks: list[asyncio.Task[None]] = []
         self._filling: asyncio.Task[None] | None = None
         self._waiting: dict[asyncio.Future[None], int] = {}
@@ -146,7 +127,7 @@ class ArchiveService(Archive):
         while True:
             await asyncio.sleep(TICK_S)
             self._sample_backlog()
-            self._workflows.forget_unused()
+            self._forget_unused_workflow()
             self._wake.set()
 
     def _sample_backlog(self) -> None:
@@ -301,7 +282,6 @@ class ArchiveService(Archive):
     # Reading.
 
     async def read(self, command: commands.Read, expected: type[R]) -> R:
-        """Execute a command once the archive has caught up. Raises ArchiveUnavailable."""
         if self._is_slow():
             raise ArchiveUnavailable(_SLOW)
         while True:
@@ -310,49 +290,6 @@ class ArchiveService(Archive):
             found = await _within(asyncio.create_task(self.storage.read(command, expected)), SLOW_S)
             if not lacked or self._lacks_records():  # or `status` would not admit what it missed
                 return found
-
-    async def execution(self, job_id: int, nominal_ms: int) -> Archived | None:
-        found = await self.read(commands.Lookup(job_id, nominal_ms), Found)
-        return rebuild.archived(found.rows[0]) if found.rows else None
-
-    async def executions(self, named: Sequence[tuple[int, int]]) -> list[Archived | None]:
-        if not named:
-            return []
-        page = await _page_of(await self.read(commands.LookupMany(list(named[:_LOOKUPS])), Found))
-        found = {(one.execution.job.id, one.execution.nominal_ms): one for one in page.items}
-        return [found.get(one) for one in named[: page.next_after]]
-
-    async def job(self, job_id: int) -> Job | None:
-        found = await self.read(commands.Lookup(job_id, None), Found)
-        return rebuild.job_of(found.rows[0]) if found.rows else None
-
-    async def executions_of(self, job_id: int, before_nominal_ms: int | None, limit: int) -> Page:
-        before_ms = END_MS if before_nominal_ms is None else before_nominal_ms
-        return await _page_of(await self.read(commands.ListRuns(job_id, before_ms, limit), Found))
-
-    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:
-        found = await self.read(commands.Search(wanted, after, limit), Found)
-        return Scan(await _page_of(found), found.reached_ms, found.indexing)
-
-    async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:
-        return await self.read(commands.ListNames(text, queue, scope), Names)
-
-    async def workflow(self, workflow_id: int, *, with_steps: bool) -> Workflow | None:
-        return await self._workflows.one(workflow_id, with_steps=with_steps)
-
-    async def whole_ends(self, ends: Sequence[StepEnd], max_bytes: int) -> list[StepEnd]:
-        return await self._workflows.whole_ends(ends, max_bytes)
-
-    async def workflows(
-        self, wanted: WorkflowFilter, below: int | None, limit: int
-    ) -> tuple[list[Workflow], int | None]:
-        return await self._workflows.page(wanted, below, limit)
-
-    async def dead_groups(self, wanted: Filter, limit: int) -> DeadGroups:
-        return (await self.read(commands.GroupDead(wanted, limit), commands.Grouped)).groups
-
-    async def statistics(self, query: StatisticsQuery) -> Statistics:
-        return (await self.read(commands.Summarize(query), commands.Summarized)).statistics
 
     async def export(self, question: Question) -> Answer:
         if isinstance(question, commands.Export):
@@ -422,15 +359,6 @@ _LOST = (
     "some executions that finished before {} were not archived by any node, or were deleted for "
     "lack of disk space"
 )
-
-
-async def _page_of(found: Found) -> Page:
-    items = []
-    for count, row in enumerate(found.rows, 1):
-        items.append(rebuild.archived(row))
-        if count % 50 == 0:
-            await asyncio.sleep(0)
-    return Page(items, found.next_after)
 
 
 async def _within(future: asyncio.Future[R], timeout_s: float) -> R:

@@ -12,17 +12,16 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.cluster.archive.links import InlineLink, Location
 from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
+from timeball.cluster.derived import StateObserver
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
 from timeball.cluster.node import DISPATCH, Node
-from timeball.cluster.raft.observer import Applied, Observer
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.records import AT_INSTANT, Execution, ExecutionState
 from timeball.cluster.wire.ids import encode_execution_id
@@ -48,11 +47,11 @@ _LOOK_MS = 3_600_000
 _ADDRESS = Address("virtual", 80)
 
 
-class _ChangeObserver(Observer):
-    def __init__(self, changed: Callable[[Any], None]) -> None:
+class _ChangeObserver(StateObserver):
+    def __init__(self, changed: Callable[[ApplyResult], None]) -> None:
         self._changed = changed
 
-    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         self._changed(applied)
 
 

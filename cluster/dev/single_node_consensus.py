@@ -36,7 +36,7 @@ class SingleNodeConsensus:
 
     def __init__(self, name: str, machine: StateMachine) -> None:
         self.leader = name
-        self.members = self.committed_members = Members.first([ClusterMember(name, ("", 0))])
+        self.members = Members.first([ClusterMember(name, ("", 0))])
         self.leading_term: int | None = None
         self.applied_index = 0
         self.last_index = 0

@@ -22,8 +22,10 @@ from timeball.cluster.state.machine import ApplyResult, StateMachine
 from timeball.cluster.state.model.expiry import may_run_on
 from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.schema import feature_levels
+from timeball.cluster.state.schema.definitions import ALLOW
+from timeball.cluster.state.schema.operations import Succeed, WriteCheckpoints
 
-__all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease"]
+__all__ = ["ClaimRequest", "Dispatcher", "Heartbeat", "Lease", "blocks_proposer", "may_wait"]
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -221,3 +223,35 @@ class Dispatcher:
                 yield from self._scheduler.source(log_time_ms, room)
             except Exception as error:  # noqa: BLE001 — executions may have been lost on their way
                 self._context.failed(error)
+
+
+def blocks_proposer(operation: object) -> bool:
+    """Whether a handler waits for the result. A worker has one batch of checkpoints in flight."""
+    return isinstance(operation, WriteCheckpoints)
+
+
+def may_wait(state: StateMachine, operation: object) -> bool:
+    """Whether an operation only completes executions that were leased ahead and block no other.
+
+    It may then wait for a later log entry (decision 0004). A worker that runs a stream of scheduled
+    jobs reports every few milliseconds. Its slots are free without the result, so these reports can
+    share the entries that lease the next jobs.
+    """
+    if not isinstance(operation, Succeed):
+        return False
+    for success in operation.items:
+        execution = state.leased.get(success.token)
+        if execution is None:
+            return False
+        job, attempt = execution.job, execution.latest
+        # A client without reserved leases may wait for the result before it claims again.
+        if not (attempt.reserved and job.created_ms < attempt.claimed_ms == execution.due_ms):
+            return False
+        if job.queue in state.configured or job.id in state.workflows.steps_by_job:
+            return False
+        if execution.table is not None:  # a parent may wait for it
+            return False
+        timetable = job.timetable
+        if timetable is not None and timetable.overlap != ALLOW:
+            return False
+    return True

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
+from timeball.cluster.dispatch.claims.lease_ahead import SchedulerHooks
 from timeball.cluster.dispatch.claims.matcher import ClaimMatcher, count_by_lag
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
-from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, LeaseTracker
 from timeball.cluster.dispatch.recurring.catchup import is_undecided

@@ -8,6 +8,8 @@ import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.clock_monitor import Clocks
 from timeball.cluster.raft.core.context import STOPPED
@@ -264,10 +266,6 @@ class Consensus:
     def members(self) -> Members:
         return self._members if self._engine is None else self._engine.roster.newest
 
-    @property
-    def committed_members(self) -> Members:
-        return self._members if self._engine is None else self._engine.roster.committed
-
     def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
         if isinstance(self._network, TcpNetwork) and not self._network.can_authenticate:
             reason = "nodes cannot authenticate each other: configure [tls] or a cluster secret"
@@ -406,16 +404,16 @@ class Consensus:
                     waiting_for = engine.changes.promotion_obstacle(engine.leadership, member)
             standing, incarnation = engine.membership.of(peer)
             connected, skew = engine.connected(peer), engine.clocks.skew_ms(peer)
-            capacity, in_file = (
-                engine.membership.state_capacity(peer),
-                engine.membership.in_file(peer),
-            )
-            reported = (level, skew, capacity, waiting_for, in_file, engine.membership.report(peer))
-            statuses.append(
-                PeerStatus(
-                    peer, connected, match_index, age, standing, incarnation, share, *reported
+            status = PeerStatus(peer, connected, match_index, age, standing, incarnation, share)
+            status = replace(status, level=level, clock_skew_ms=skew, waiting_for=waiting_for)
+            if (said := engine.membership.introduction(peer)) is not None:
+                status = replace(
+                    status,
+                    state_capacity=said.state_capacity,
+                    in_file=said.in_file,
+                    report=said.report,
                 )
-            )
+            statuses.append(status)
         return statuses
 
     @property

@@ -12,6 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+MAX_SKEW_MS: Final = 500
+"""Clocks that are further apart disagree."""
+
 TOLERANCE_MS: Final = 50
 """The wall clock is used as it is while it is this close to the node's time."""
 SETTLE_S: Final = 0.25

@@ -198,10 +198,6 @@ class Replica(Protocol):
         list the node itself at first.
         """
 
-    @property
-    def committed_members(self) -> Members:
-        """The latest members that this node knows to be committed."""
-
     def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:
         """Add a non-voter. The leader promotes it once it has caught up.
 

@@ -49,7 +49,7 @@ class Observer:
         self.on_installed(index)
 
     def on_members(self, members: Members) -> None:
-        """`Replica.members` is now `members`, or `Replica.committed_members` has changed.
+        """`Replica.members` is now `members`, or the committed members have changed.
 
         It is also called at the start, if the stored members replace those of the file.
         """

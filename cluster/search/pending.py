@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.derived import StateObserver
 from timeball.cluster.search import hashing
 from timeball.cluster.search.hashing import BUCKETS, ENTRY_BYTES, Candidates, Probe
 from timeball.cluster.search.terms import Content, Query, names_of
@@ -55,7 +55,7 @@ def cost_of(content: Content) -> int:
     return 1 + (len(content.payload) + sum(map(len, content.errors))) // _BYTES_PER_UNIT
 
 
-class PendingIndex(Observer):
+class PendingIndex(StateObserver):
     """Finds the unfinished jobs that may match a query."""
 
     def __init__(self, state: StateMachine) -> None:
@@ -90,12 +90,11 @@ class PendingIndex(Observer):
         """Drop the index, because any job may have changed."""
         self.clear()
 
-    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Note the indexed jobs that may have changed."""
         through, changed = self._through, self._changed
         if not through:
             return
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         before = len(changed)
         for record in applied.touched:
             job = record.job if isinstance(record, Execution) else record

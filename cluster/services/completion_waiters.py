@@ -6,12 +6,10 @@ request waits.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Hashable, Iterable
 from itertools import takewhile
 
-from timeball.cluster.raft.observer import Applied, Observer
+from timeball.cluster.event_log import Waiters
 from timeball.cluster.state.machine import ApplyResult
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import Execution
@@ -27,66 +25,20 @@ _WHOLE = -1
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
-class _Waiters(Observer):
-    """Requests that wait for a log entry, by a key for what it must do."""
-
-    def __init__(self) -> None:
-        self._waiting: dict[Hashable, set[asyncio.Future[None]]] = {}
-        self._count = 0
-        self._closed = False
-
+class _Limited(Waiters):
     @property
     def has_capacity(self) -> bool:
         """Whether one more request may wait."""
-        return self._count < MAX_WAITING and not self._closed
-
-    def on_installed(self, index: int) -> None:  # noqa: ARG002
-        """Wake all waiters: any execution may have ended in the entries that a snapshot covers."""
-        for waiting in self._waiting.values():
-            self._wake(waiting)
-
-    def close(self) -> None:
-        """Wake all waiters and accept no more, because the node is stopping."""
-        self._closed = True
-        for waiting in self._waiting.values():
-            self._wake(waiting)
-
-    async def _wait(self, key: Hashable, seconds: float) -> None:
-        loop = asyncio.get_running_loop()
-        end: asyncio.Future[None] = loop.create_future()
-        timer = loop.call_later(seconds, self._wake, (end,))
-        self._waiting.setdefault(key, set()).add(end)
-        self._count += 1
-        try:
-            await end
-        finally:
-            timer.cancel()
-            self._count -= 1
-            waiting = self._waiting[key]
-            waiting.discard(end)
-            if not waiting:
-                del self._waiting[key]
-
-    def _wake(self, waiting: Iterable[asyncio.Future[None]]) -> None:
-        for end in waiting:
-            if not end.done():
-                end.set_result(None)
+        return self._count < MAX_WAITING and not self.closed
 
 
-class CompletionWaiters(_Waiters):
+class CompletionWaiters(_Limited):
     """The requests that wait for an end, by job id and nominal time."""
 
-    def on_applied(
-        self,
-        index: int,  # noqa: ARG002 — the interface of observers
-        term: int,  # noqa: ARG002
-        entry: bytes,  # noqa: ARG002
-        applied: Applied,
-    ) -> None:
+    def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""
         if not self._waiting:
             return
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         for what, state, _, job, nominal_ms, *_ in applied.events:
             if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
                 self._wake(self._waiting.get((job, nominal_ms), ()))
@@ -104,7 +56,7 @@ class CompletionWaiters(_Waiters):
             await self._wait((workflow.id, _WHOLE), seconds)
 
 
-class CancelWaiters(_Waiters):
+class CancelWaiters(_Limited):
     """The workers that wait for their leases to be cancelled, by name."""
 
     def __init__(self) -> None:
@@ -112,9 +64,8 @@ class CancelWaiters(_Waiters):
         self._recent: deque[tuple[int, str, str, int]] = deque(maxlen=_RECENT_CANCELLATIONS)
         """The log index, worker, queue and token of each, for workers between two requests."""
 
-    def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:  # noqa: ARG002
+    def on_entry(self, index: int, applied: ApplyResult) -> None:
         """Wake the workers whose leases the entry has cancelled."""
-        assert isinstance(applied, ApplyResult), "the node's own state machine applied it"
         for worker, queue, token in applied.events.cancelled_leases:
             self._recent.append((index, worker, queue, token))
             self._wake(self._waiting.get(worker, ()))

@@ -24,6 +24,7 @@ from support.workflows.state_driver import Driver, steps
 from timeball.bench.archive.searches import succeeded
 from timeball.cluster.archive import packing, rebuild, rows
 from timeball.cluster.archive.capture import Capture
+from timeball.cluster.archive.interface import archived
 from timeball.cluster.archive.rebuild import WorkflowBuilder
 from timeball.cluster.state.indexes.fifo import Fifo
 from timeball.cluster.state.indexes.idempotency_keys import IdempotencyKeys
@@ -325,9 +326,7 @@ def archive_and_rebuild(state, record, repaired_to_ms):
     first, *others = rows.decode_rows(written)
     first.finished_ms = min(first.finished_ms, repaired_to_ms)  # as the storage repairs a row
     if not isinstance(record, Workflow):
-        return (
-            rebuild.job_of(first) if first.state == rows.JOB else rebuild.archived(first).execution
-        )
+        return rebuild.job_of(first) if first.state == rows.JOB else archived(first).execution
     builder = WorkflowBuilder(first)
     for row in others:
         builder.add(row)
@@ -447,7 +446,7 @@ def captured(execution, templates):
     capture.finished([execution], set())
     items = rows.decode_items(rows.encode(capture.parts[0].rows))
     row = rows.unpack(items)[0]
-    return items[0], msgspec.structs.replace(row, body=rebuild.archived(row).record)
+    return items[0], msgspec.structs.replace(row, body=archived(row).record)
 
 
 def test_packed_row_keeps_every_field(states):

@@ -8,7 +8,7 @@ import pytest
 
 from support.clock_nodes import DECADE_MS, HOUR_MS, Nodes, claim
 from support.raft_harness import virtual
-from timeball.cluster.raft.clock_vote import Reading, cautious_clock, majority_clock
+from timeball.cluster.raft.core.clock_monitor import Reading, cautious_clock, majority_clock
 from timeball.cluster.raft.transport.messages import (
     ClockProbe,
     ClockReply,

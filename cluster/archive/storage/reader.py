@@ -73,9 +73,9 @@ class Reader:
                 case commands.ListSteps():
                     return Found(self._steps(command))
                 case commands.GroupDead():
-                    return commands.Grouped(self._group_dead(command.wanted, command.limit))
+                    return self._group_dead(command.wanted, command.limit)
                 case commands.Summarize():
-                    return commands.Summarized(statistics.summarize(self.db, command.query))
+                    return statistics.summarize(self.db, command.query)
                 case commands.Export():
                     piece = self._export(command.after, command.through)
                     if command.for_backup and self._replayed.forgotten > command.through:

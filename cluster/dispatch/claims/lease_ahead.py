@@ -20,15 +20,16 @@ After a recall, or after having claims to spare, a queue keeps its last claim fo
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final
+
+from mypy_extensions import trait
 
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import MAX_CLAIM_BYTES, ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Waiter
-from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Context
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.state.model.records import Execution
@@ -40,6 +41,38 @@ _CLOCK_STEP_TOLERANCE_MS: Final = 100
 """How long a held response waits for a wall clock that was set back."""
 KEEP_LAST_MS: Final = 2_000
 """How long a queue keeps its last claim for work that is due immediately."""
+
+
+@trait
+class SchedulerHooks:
+    """The interface through which claim matching calls back into `Scheduler`.
+
+    A trait instead of a `Protocol`, so that compiled code calls these methods directly.
+    """
+
+    def now_ms(self) -> int:
+        """Return the time against which due times are compared, in epoch milliseconds."""
+        raise NotImplementedError
+
+    def reserve(self, executions: Sequence[Execution]) -> None:
+        """Take executions out of the wheel: they were bound to a claim before they are due."""
+        raise NotImplementedError
+
+    def unbind(self, executions: Sequence[Execution]) -> None:
+        """Forget executions that were bound to a claim, which now has its result."""
+        raise NotImplementedError
+
+    def reschedule(self, executions: Sequence[Execution]) -> None:
+        """Schedule again executions whose claim was not granted."""
+        raise NotImplementedError
+
+    def wake_by(self, at_ms: int) -> None:
+        """Run a tick no later than `at_ms` on the monotonic clock."""
+        raise NotImplementedError
+
+    def retry_lease_ahead(self) -> None:
+        """Reconsider upcoming executions: a claim has arrived that may be leased ahead."""
+        raise NotImplementedError
 
 
 def group_by_queue(upcoming: Iterable[list[Execution]], most: int) -> dict[str, list[Execution]]:
@@ -154,8 +187,6 @@ def _known_prefix(request: ClaimRequest, executions: list[Execution]) -> int:
 
 class _DueGroup:
     """The claims whose last execution has the same due time, in response order."""
-
-    __slots__ = ("answers", "by_ms")
 
     def __init__(self, by_ms: int) -> None:
         self.by_ms = by_ms

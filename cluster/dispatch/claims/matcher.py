@@ -19,12 +19,11 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
-from timeball.cluster.dispatch.claims.lease_ahead import LeaseAhead
+from timeball.cluster.dispatch.claims.lease_ahead import LeaseAhead, SchedulerHooks
 from timeball.cluster.dispatch.claims.queue_limits import QueueLimiter, QueueLimits
 from timeball.cluster.dispatch.claims.ready import ReadyWork
 from timeball.cluster.dispatch.claims.waiter_queue import WaiterQueue
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest, Listener, Waiter
-from timeball.cluster.dispatch.hooks import SchedulerHooks
 from timeball.cluster.dispatch.interfaces import Context, NotServing, TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import HELD, Lease, LeaseTracker
 from timeball.cluster.raft.errors import Expired, NotLeader, OutcomeUnknown, Overloaded

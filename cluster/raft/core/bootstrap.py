@@ -34,7 +34,6 @@ from typing import Protocol
 from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.interface import MemberStatus
-from timeball.cluster.raft.members import ClusterMember
 from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
 from timeball.cluster.raft.transport.messages import (
     Admission,
@@ -129,20 +128,9 @@ class Membership:
         seen = self._seen.get(peer)
         return None if seen is None else seen.accepts_asides
 
-    def state_capacity(self, peer: str) -> int:
-        """Return the bytes of state that a connected peer can hold; 0 if unknown."""
-        seen = self._seen.get(peer)
-        return 0 if seen is None else seen.state_capacity
-
-    def in_file(self, peer: str) -> ClusterMember | None:
-        """Return a connected peer as its own file describes it; None if unknown."""
-        seen = self._seen.get(peer)
-        return None if seen is None else seen.in_file
-
-    def report(self, peer: str) -> bytes:
-        """Return what a connected peer has announced last; empty if nothing."""
-        seen = self._seen.get(peer)
-        return b"" if seen is None else seen.report
+    def introduction(self, peer: str) -> Introduction | None:
+        """Return what a connected peer has said of itself last; None if nothing."""
+        return self._seen.get(peer)
 
     def obstacle(self) -> str | None:
         """Explain why no leader can be elected or this node cannot vote; None if all is well."""

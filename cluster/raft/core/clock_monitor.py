@@ -17,12 +17,11 @@ Decision 0027 has the reasons.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from timeball.cluster.raft.clock_vote import MAX_SKEW_MS, Reading, cautious_clock, majority_clock
 from timeball.cluster.raft.core.context import Leading, Networked
-from timeball.cluster.raft.guarded_clock import SETTLE_S, TOLERANCE_MS, GuardedClock
+from timeball.cluster.raft.guarded_clock import MAX_SKEW_MS, SETTLE_S, TOLERANCE_MS, GuardedClock
 from timeball.cluster.raft.members import MEMBERS_PREFIX
 from timeball.cluster.raft.transport.messages import ClockProbe, ClockReply, Introduction, Message
 
@@ -35,6 +34,44 @@ ROUND_S = 2.0
 """A round ends after this long even if replies are missing."""
 HAND_OVER_AGAIN_S = 10.0
 """The pause after a failed hand-over; the leader accepts no writes while it tries."""
+
+
+class Reading(NamedTuple):
+    """The offset of a clock is between `low_ms` and `high_ms`.
+
+    Both are offsets from the reading node's monotonic clock. A reading is an interval, because the
+    peer read its clock at some moment between the probe and the reply.
+    """
+
+    low_ms: int
+    high_ms: int
+
+    def agrees_with(self, other: Reading) -> bool:
+        """Whether the clocks are certainly close: a slow reply confirms nothing."""
+        return max(self.high_ms - other.low_ms, other.high_ms - self.low_ms) <= MAX_SKEW_MS
+
+
+def majority_clock(own: Reading, peers: Sequence[Reading], quorum: int) -> Reading | None:
+    """A clock that a majority agrees with, preferably the node's own; None if there is none."""
+    if 1 + sum(own.agrees_with(peer) for peer in peers) >= quorum:
+        return own
+    for anchor in peers:
+        group = sorted(clock for clock in (own, *peers) if anchor.agrees_with(clock))
+        if len(group) >= quorum:
+            return group[(len(group) - 1) // 2]
+    return None
+
+
+def cautious_clock(clocks: Sequence[Reading], quorum: int, log_time_ms: int) -> Reading:
+    """The clock to follow when they disagree and no node remembers a confirmed time.
+
+    It is the latest time that a majority has reached: late can be corrected, early cannot. A clock
+    behind log time has probably been reset, and then the one nearest to log time is taken.
+    """
+    reached = sorted(clocks, reverse=True)[:quorum][-1]
+    if reached.high_ms >= log_time_ms - MAX_SKEW_MS:
+        return reached
+    return min(clocks, key=lambda clock: abs(clock.low_ms - log_time_ms))
 
 
 class Clocks(NamedTuple):

@@ -8,6 +8,7 @@ import pytest
 
 from support.clock_nodes import EPOCH_MS
 from timeball.cluster.archive import commands, rebuild, rows
+from timeball.cluster.archive.interface import archived
 from timeball.cluster.archive.queries import Filter, StatisticsQuery
 from timeball.cluster.archive.storage import database
 from timeball.cluster.archive.storage.engine import Engine
@@ -35,7 +36,7 @@ def engine(tmp_path, request):
 
 def search(engine, **wanted):
     found = engine.read(commands.Search(Filter(**wanted), None, 100))
-    return [rebuild.archived(row).execution for row in found.rows]
+    return [archived(row).execution for row in found.rows]
 
 
 def test_current_archive_schema_equals_the_recorded_one(tmp_path):
@@ -56,13 +57,13 @@ def test_schema_1_archive_records_indexes_and_statistics_are_readable(engine):
     )
     assert [one.error.error_type for one in dead.attempts] == ["Timeout", "Refused"]
     assert engine.read(commands.Lookup(dead.job.id, dead.nominal_ms)).rows
-    assert engine.read(commands.GroupDead(Filter(), 9)).groups.total == 1
+    assert engine.read(commands.GroupDead(Filter(), 9)).total == 1
     (run,) = search(engine, queue="nightly", states=(rows.SUCCEEDED,))
     assert (run.result, len(search(engine, job=run.job.id))) == (b"\x01", 2)
     (job,) = engine.read(commands.Lookup(run.job.id, None)).rows
     assert rebuild.job_of(job).state is JobState.CANCELLED
     query = StatisticsQuery(from_ms=EPOCH_MS, before_ms=EPOCH_MS + DAY_MS, step_ms=1_000 * 60)
-    total = engine.read(commands.Summarize(query)).statistics.series[0].total
+    total = engine.read(commands.Summarize(query)).series[0].total
     assert (total.succeeded, total.dead, total.cancelled, total.failed_attempts) == (4, 2, 1, 3)
     assert total.duration_ms is not None
 

@@ -10,9 +10,9 @@ from timeball.client import Client
 from timeball.client.messages import Success
 from timeball.cluster.config import load_settings
 from timeball.cluster.config.editing import node_table
-from timeball.cluster.config.join_marker import JoinMarker
 from timeball.cluster.dev.local_cluster import LocalCluster, free_ports
 from timeball.cluster.exit_codes import EXIT_REMOVED
+from timeball.cluster.roster import JoinMarker
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

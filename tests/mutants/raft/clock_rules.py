@@ -12,7 +12,7 @@ MONITOR = "cluster/raft/core/clock_monitor.py"
 GROUP = "cluster/group.py"
 REWIND = "cluster/state/apply/rewind.py"
 TIMETABLES = "cluster/state/apply/rewind_timetables.py"
-VOTE = "cluster/raft/clock_vote.py"
+VOTE = "cluster/raft/core/clock_monitor.py"
 
 RULES = (
     Mutant(

@@ -18,7 +18,7 @@ RULES = (
     Mutant(
         "entry-hides-an-event-gap",
         "Each entry names its predecessor, so a gap is not mistaken for an idle period.",
-        f"{HISTORY}::EventLog.on_applied",
+        f"{HISTORY}::EventLog.on_entry",
         "if applied.previous != self._index:",
         "if False:",
         ["test_event_gap_after_a_snapshot_is_detected_even_without_an_open_stream"],
@@ -66,7 +66,7 @@ RULES = (
     Mutant(
         "retry-is-an-end",
         "A retry does not wake a request that waits for the execution to finish.",
-        f"{WAITING}::CompletionWaiters.on_applied",
+        f"{WAITING}::CompletionWaiters.on_entry",
         "state in TERMINAL or what in _GONE",
         "True",
         ["test_waiting_read_ignores_a_retry_and_returns_at_once_for_a_finished_execution"],

@@ -38,7 +38,7 @@ RULES = (
     Mutant(
         "search-misses-changed-jobs",
         "An unfinished job is indexed again after it has changed.",
-        "cluster/search/pending.py::PendingIndex.on_applied",
+        "cluster/search/pending.py::PendingIndex.on_entry",
         "changed.add(job.id)",
         "pass",
         ["test_index_of_unfinished_jobs_follows_edits_failures_and_replays"],

@@ -184,7 +184,7 @@ class MembersWitness(Observer):
         return self._place.node.group.consensus._engine
 
     def on_members(self, members: Members) -> None:
-        committed = self._place.node.group.consensus.committed_members
+        committed = self._engine.roster.committed
         self._report(self._machines.on_members, self._place.name, members, committed)
 
     def on_applied(self, index: int, term: int, entry: bytes, applied: Applied) -> None:

@@ -28,6 +28,6 @@ async def test_cheap_archive_reads_overtake_expensive_ones(tmp_path):
         assert (await link.read(commands.Lookup(7, 1))).rows[0].job == 7
         assert (await link.read(commands.Search(Filter(), None, 1))).rows[0].job == COUNT
         assert not all(one.done() for one in expensive)
-        assert {one.groups.total for one in await asyncio.gather(*expensive)} == {COUNT}
+        assert {one.total for one in await asyncio.gather(*expensive)} == {COUNT}
     finally:
         await link.close()

@@ -6,8 +6,7 @@ import asyncio
 
 import pytest
 
-from timeball.cluster.dispatch.dispatcher import ClaimRequest
-from timeball.cluster.dispatch.urgency import may_wait
+from timeball.cluster.dispatch.dispatcher import ClaimRequest, may_wait
 from timeball.cluster.state.schema.feature_levels import SUPPORTED_LEVEL
 from timeball.cluster.state.schema.operations import (
     ConfigureQueue,

@@ -116,4 +116,4 @@ async def test_applied_entry_is_not_inspected_when_no_read_is_waiting() -> None:
     class Untouched:
         """An object that has no attributes to read."""
 
-    CompletionWaiters().on_applied(1, 1, b"", Untouched())
+    CompletionWaiters().on_entry(1, Untouched())
