@@ -53,7 +53,7 @@ from timeball.bench.verify.history import AnyEvent, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
-from timeball.cluster.state.indexes import outbox as row_receipts
+from timeball.cluster.state.indexes import registries
 from timeball.cluster.state.schema import workflows as workflow_limits
 from timeball.cluster.state.schema.feature_levels import DURABLE_TASKS
 
@@ -550,7 +550,7 @@ def quiet() -> Iterator[None]:
 def simulate(plan: Plan) -> Outcome:
     """Run a plan."""
     work = {"WORK_PER_ENTRY": 15, "WORK_PER_TOUCHED": 0} if plan.limits.small_entries else {}
-    forgetful = mock.patch.object(row_receipts, "RELEASED_KEPT", RELEASED_KEPT)
+    forgetful = mock.patch.object(registries, "RELEASED_KEPT", RELEASED_KEPT)
     with quiet(), mock.patch.dict(vars(workflow_limits), work), forgetful:
         run = Simulation(plan)
         workers = run.tasks.patches() if plan.real_worker else contextlib.nullcontext()
