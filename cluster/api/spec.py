@@ -167,7 +167,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     def all_problems(self) -> list[ErrorReply]:
         """Return every error that the endpoint can respond with."""
-        shared = [*ANY_REQUEST, *BY_KIND[self.kind]]
+        shared: list[type[TimeballError]] = [*ANY_REQUEST, *BY_KIND[self.kind]]
         if self.idempotent:
             shared.append(errors.KeyReused)
         if self.permission is not PUBLIC:
