@@ -33,20 +33,10 @@ from timeball.cluster.dev.time_limits import in_time
 
 __all__ = ["bench", "demo"]
 
-bench.add_command(archive)
-bench.add_command(bulk)
-bench.add_command(capacity)
-bench.add_command(chaos)
-bench.add_command(durable)
-bench.add_command(growth)
-bench.add_command(hangups)
-bench.add_command(history)
-bench.add_command(members)
-bench.add_command(restore)
-bench.add_command(schedule_apply)
-bench.add_command(timetables)
-bench.add_command(ui)
-bench.add_command(workflow)
+_FAULTS = (bulk, capacity, chaos, hangups, history, members, restore, timetables)
+_COSTS = (archive, durable, growth, schedule_apply, ui, workflow)
+for _command in (*_FAULTS, *_COSTS):
+    bench.add_command(_command)
 
 LIMIT_S = 60.0
 """A demo that takes longer is stopped: the machine is too slow, or something hangs."""

@@ -11,6 +11,7 @@ import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple, NoReturn
@@ -21,7 +22,6 @@ from timeball.bench.harness.console import (
     Show,
     WorkloadFailed,
     json_option,
-    progress_printer,
     report_and_exit,
     run_or_exit,
 )
@@ -226,9 +226,7 @@ def workflow(chain: int, fan: int, rounds: int, as_json: bool) -> None:
     Exits with 1 if a step's delay or the fan-out takes more than 1.5 times as long as with plain
     jobs, or the fan-out more than 15 times as long as a tenth of it.
     """
-    with progress_printer() as show:
-        results = run_or_exit(measure_workflows(chain, fan, rounds, show))
-    report_ratios(results, as_json)
+    report_ratios(run_or_exit(partial(measure_workflows, chain, fan, rounds)), as_json)
 
 
 @click.command("schedule-apply")
@@ -245,6 +243,4 @@ def schedule_apply(schedules: int, rounds: int, as_json: bool) -> None:
 
     Exits with 1 if the large file takes more than 15 times as long.
     """
-    with progress_printer() as show:
-        results = run_or_exit(measure_apply(schedules, rounds, show))
-    report_ratios(results, as_json)
+    report_ratios(run_or_exit(partial(measure_apply, schedules, rounds)), as_json)

@@ -6,13 +6,13 @@ A round is too short for the archive's retention to remove anything, so nothing 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from timeball.bench.durable import faults, shop
 from timeball.bench.harness import numbered_jobs
 from timeball.bench.verify.checkers import Finding
+from timeball.bench.verify.run import grouped
 from timeball.client import Client, NotFound
 from timeball.client.messages import FoundExecution
 from timeball.client.messages.notifications import NOTIFICATION_QUEUE
@@ -81,8 +81,7 @@ async def scan_node(
 async def _read_each(
     name: str, node: Client, execution_ids: Iterator[str], finding: Finding
 ) -> None:
-    for execution_id in execution_ids:
-        finding.examined += 1
+    for execution_id in finding.examine(execution_ids):
         try:
             if (state := (await node.execution(execution_id)).state) != "succeeded":
                 finding.violated(name, f"{execution_id} is {state}")
@@ -116,13 +115,10 @@ def compare_scans(scans: dict[str, list[FoundExecution]], expected: Expected) ->
     finding = expected.finding("readable")
     outcomes = {one.execution_id: (one.state, one.result) for s in scans.values() for one in s}
     for name, scan in scans.items():
-        own = defaultdict(list)
-        for one in scan:
-            own[one.execution_id].append((one.state, one.result))
-        for execution_id, outcome in outcomes.items():
-            finding.examined += 1
-            if own[execution_id] != [outcome]:
-                finding.violated(name, f"{execution_id} is {own[execution_id]}, not {outcome}")
+        own = grouped(scan, lambda one: one.execution_id)
+        for execution_id, outcome in finding.examine(outcomes.items()):
+            if (found := [(one.state, one.result) for one in own[execution_id]]) != [outcome]:
+                finding.violated(name, f"{execution_id} is {found}, not {outcome}")
 
 
 def check_outcomes(
@@ -132,18 +128,15 @@ def check_outcomes(
     expected: Expected,
 ) -> None:
     """Check the items and the orders, and that every dead letter was notified once."""
-    states = defaultdict(list)
-    for one in scan:
-        states[_arguments(one).get("item")].append(one.state)
+    executions = grouped(scan, lambda one: _arguments(one).get("item"))
     for item, (rule, state) in expected.items.items():
         finding, wanted = expected.finding(rule), [state] if state else []
         finding.examined += 1
-        if states[item] != wanted:
-            finding.violated(item, f"its executions are {states[item]}, not {wanted}")
+        if (states := [one.state for one in executions[item]]) != wanted:
+            finding.violated(item, f"its executions are {states}, not {wanted}")
 
     finding, results = expected.finding("durable"), {one.execution_id: one.result for one in scan}
-    for order, execution_id in expected.orders.items():
-        finding.examined += 1
+    for order, execution_id in finding.examine(expected.orders.items()):
         own = [event for event in events if event.order == order]
         for violation in faults.order_violations(order, str(results.get(execution_id)), own):
             finding.violated(execution_id, violation)

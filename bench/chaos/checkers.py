@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
-from collections import defaultdict
 
 from timeball.bench.verify.checkers import Finding, Rules
 from timeball.bench.verify.history import (
@@ -14,7 +14,7 @@ from timeball.bench.verify.history import (
     NodeLoggedError,
     StatusRead,
 )
-from timeball.bench.verify.run import Run
+from timeball.bench.verify.run import Run, grouped
 
 FINAL_STATES = frozenset(("succeeded", "cancelled", "skipped"))
 """Terminal states of a one-shot job's execution."""
@@ -26,8 +26,7 @@ RULES = Rules()
 def check_recovery(run: Run, finding: Finding) -> None:
     """After every fault, all nodes become ready again and a leader is serving."""
     recovered = {event.number for event in run.of(FaultRecovered)}
-    for injected in run.of(FaultInjected):
-        finding.examined += 1
+    for injected in finding.examine(run.of(FaultInjected)):
         if injected.number not in recovered:
             finding.violated(
                 f"fault {injected.number}",
@@ -39,8 +38,7 @@ def check_recovery(run: Run, finding: Finding) -> None:
 @RULES.rule("ended")
 def check_ended(run: Run, finding: Finding) -> None:
     """A node exits only when it is signalled, and with code 0 after SIGTERM."""
-    for ended in run.of(NodeEnded):
-        finding.examined += 1
+    for ended in finding.examine(run.of(NodeEnded)):
         if ended.asked is None:
             finding.violated(
                 ended.node, f"exited unexpectedly at {ended.at_us} us with code {ended.code}"
@@ -66,17 +64,10 @@ def check_reads(run: Run, finding: Finding) -> None:
     An acknowledged job that was found at an index is found at every later one, on any node.
     """
     acknowledged = {ack.job_id for ack in run.of(JobAcknowledged)}
-    by_job: dict[str, list[StatusRead]] = defaultdict(list)
-    for read in run.of(StatusRead):
-        by_job[read.job_id].append(read)
-    for job_id, reads in by_job.items():
+    for job_id, reads in grouped(finding.examine(run.of(StatusRead)), lambda r: r.job_id).items():
         reads.sort(key=lambda read: read.applied_index)
-        before: StatusRead | None = None
-        for read in reads:
-            finding.examined += 1
-            if before is not None:
-                _compare(finding, before, read)
-            before = read
+        for before, read in itertools.pairwise(reads):
+            _compare(finding, before, read)
         if job_id not in acknowledged:
             finding.violated(job_id, "a status was read for a job that was never acknowledged")
 

@@ -17,7 +17,6 @@ from timeball.bench.harness.console import (
     choose_seed,
     json_option,
     keep_option,
-    progress_printer,
     report_and_exit,
     run_or_exit,
 )
@@ -83,8 +82,7 @@ def chaos(
     kinds = [kind for kind in kinds if kind in KINDS]
     mix = Mix(rate, memory_mib, slow_readers, tls, has_faults=bool(kinds))
     seed = choose_seed(seed)
-    with progress_printer() as show:
-        rounds = run_or_exit(_rounds(minutes * 60, seed, mix, kinds, keep, show))
+    rounds = run_or_exit(partial(_rounds, minutes * 60, seed, mix, kinds, keep))
     report = summarise(seed, rounds)
     report_and_exit(report, report.violations, None if as_json else partial(render, report, rounds))
 
@@ -100,6 +98,6 @@ async def _rounds(
         length = left_s if mix.presses else min(left_s, ROUND_S)  # a leak needs time to show
         show(f"round {number}: {length:g} s of faults")
         directory = keep and keep / f"round-{number}"
-        rounds.append(await MixedRound(directory, show, rng, mix, faults, length).execute(number))
+        rounds.append(await MixedRound(directory, rng, mix, faults, length).execute(show, number))
         left_s -= length
     return rounds

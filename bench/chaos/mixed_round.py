@@ -19,7 +19,6 @@ from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.pressure import Pressure
 from timeball.bench.chaos.round import AGREE_S, IDLE_S, RECORDED_QUEUE, Part, Round
 from timeball.bench.durable.shop import read_events
-from timeball.bench.harness.console import Show
 from timeball.bench.harness.polling import Nodes
 from timeball.bench.harness.probes import memory_cap, scrape
 from timeball.bench.verify.checkers import Finding, check
@@ -60,14 +59,13 @@ class MixedRound(Round):
     def __init__(
         self,
         keep: Path | None,
-        show: Show,
         rng: random.Random,
         mix: Mix,
         faults: Iterator[Fault],
         seconds: float,
     ) -> None:
         """The next round continues `faults`."""
-        super().__init__(keep, show, limits=LIMITS, archive=ARCHIVE, auth=True, secure=mix.tls)
+        super().__init__(keep, limits=LIMITS, archive=ARCHIVE, auth=True, secure=mix.tls)
         self._rng = rng
         self._mix = mix
         self._faults = faults

@@ -176,7 +176,7 @@ class Pressure:
         acknowledged = {(one.request_id, one.position) for one in run.of(JobAcknowledged)}
         finding.examined = report.other_accepted = len(acknowledged)
         report.other_refused = sum(sent.values()) - len(acknowledged)
-        creates_us = [one.acked_us - one.sent_us for one in run.creations.values()]
+        creates_us = [one.at_us - one.sent_us for one in run.creations.values()]
         report.other_create_max_ms = max(creates_us, default=0) // 1000
         firsts = [deliveries[0] for deliveries in run.deliveries.values()]
         lags_ms = sorted(one.startable_us // 1000 - one.due_ms for one in firsts) or [0]

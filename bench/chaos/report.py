@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -16,6 +16,7 @@ from timeball.bench.chaos.pressure import MemoryReport
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.harness.console import figures_table
 from timeball.bench.verify.metrics import rank
+from timeball.bench.verify.run import grouped
 
 GOAL_MS = 1_500
 """How long the first fire after the loss of a leader may take, at p99."""
@@ -98,9 +99,7 @@ def _first_fires(found: Iterable[Gap]) -> list[float]:
 
 
 def _by_kind(found: Sequence[Gap]) -> dict[str, list[Gap]]:
-    by_kind: dict[str, list[Gap]] = defaultdict(list)
-    for gap in found:
-        by_kind[gap.kind].append(gap)
+    by_kind = grouped(found, lambda gap: gap.kind)
     return {kind: by_kind[kind] for kind in KINDS if kind in by_kind}
 
 

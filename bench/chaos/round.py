@@ -76,13 +76,11 @@ class Round(ABC):
     pressure: Pressure | None = None
     lease_ms = load.LEASE_MS
 
-    def __init__(self, keep: Path | None, show: Show, **options: Any) -> None:
+    def __init__(self, keep: Path | None, **options: Any) -> None:
         """See `write_config` for the options."""
         self._keep = keep
-        self._runner = Runner(keep or Path(tempfile.mkdtemp(prefix="timeball-chaos-")), show)
-        self._cluster = ProxiedCluster.in_directory(
-            self._runner.directory, cluster="chaos", **options
-        )
+        self._directory = keep or Path(tempfile.mkdtemp(prefix="timeball-chaos-"))
+        self._cluster = ProxiedCluster.in_directory(self._directory, cluster="chaos", **options)
         self._drained = Finding("drained")
         self._drain_s: float | None = None
 
@@ -105,9 +103,10 @@ class Round(ABC):
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the history and the final state, and return the findings by rule."""
 
-    async def execute(self, number: int = 1) -> RoundResult:
+    async def execute(self, show: Show, number: int = 1) -> RoundResult:
         """Run the round. No process outlives it; start-up errors propagate."""
-        runner, cluster, began = self._runner, self._cluster, time.monotonic()
+        runner = self._runner = Runner(self._directory, show)
+        cluster, began = self._cluster, time.monotonic()
         stuck: str | None = None
         final = FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3)
         async with runner:

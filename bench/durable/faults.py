@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -26,6 +25,7 @@ from timeball.bench.durable.shop import (
 from timeball.bench.harness.polling import POLL_S
 from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
+from timeball.bench.verify.run import grouped
 from timeball.client import Client, TaskFailed
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import in_time
@@ -57,9 +57,7 @@ class Report(msgspec.Struct):
 
 def judge(results: Mapping[int, str], events: Sequence[Event], faults: list[Fault]) -> Report:
     """Check each order's result and events, and that the faults hit runs in progress."""
-    by_order: dict[int, list[Event]] = defaultdict(list)
-    for event in events:
-        by_order[event.order].append(event)
+    by_order = grouped(events, lambda event: event.order)
     violations = [
         f"order {order}: {violation}"
         for order, result in results.items()

@@ -44,7 +44,7 @@ class ByteLoad:
         """Jobs that succeed with a long string."""
         queue = self._new_queue()
         await self._create(queue, None)
-        await self._succeed(queue, await self._claim_round(queue), "r" * self.size)
+        await self._succeed(queue, await self.session.claim_many(ITEMS, queue), "r" * self.size)
 
     async def errors(self) -> None:
         """Jobs that fail several times with a long message and backtrace, and wait for a retry."""
@@ -63,7 +63,7 @@ class ByteLoad:
         await self.session.request("POST", "/v1/workflows", {"steps": steps})
         for step in steps.values():
             self._acknowledge(step)
-        await self._succeed(queue, await self._claim_round(queue), "w" * self.size)
+        await self._succeed(queue, await self.session.claim_many(ITEMS, queue), "w" * self.size)
 
     async def drain(self) -> int:
         """Complete everything. Return how many acknowledged jobs and results are lost or wrong."""
@@ -107,12 +107,6 @@ class ByteLoad:
         held: list[Json] = (await self.session.request("POST", "/v1/claims", body))["executions"]
         return held
 
-    async def _claim_round(self, queue: str) -> list[Json]:
-        held: list[Json] = []
-        while len(held) < ITEMS:
-            held += await self.session.claim(queue=queue, max_executions=ITEMS)
-        return held
-
     async def _succeed(self, queue: str, held: Sequence[Json], result: str | None) -> None:
         accepted = await self.session.report("complete", held, result=result)
         for one in accepted:
@@ -124,7 +118,7 @@ class ByteLoad:
         queue = self._new_queue()
         await self._create(queue, None)
         for _ in range(_FAILURES):
-            held = await self._claim_round(queue)
+            held = await self.session.claim_many(ITEMS, queue)
             await self.session.report("fail", held, error_type="Error", retry_after_ms=0, **fields)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn
 
 import click
@@ -18,7 +19,6 @@ from timeball.bench.harness.console import (
     Show,
     figures_table,
     json_option,
-    progress_printer,
     report_and_exit,
     run_or_exit,
 )
@@ -48,9 +48,7 @@ def growth(dimensions: Sequence[str], count: int | None, as_json: bool) -> None:
     meanwhile.
     """
     raise_open_files_limit()
-    with progress_printer() as show:
-        measuring = _measure_all(dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS], count, show)
-        results = run_or_exit(measuring)
+    results = run_or_exit(partial(_measure_all, dimensions, count))
     rows = [
         msgspec.structs.asdict(one) | {"cpu_ratio": one.cpu_ratio, "memory_ratio": one.memory_ratio}
         for one in results
@@ -76,7 +74,7 @@ def _report(results: Sequence[Growth | Filled], rows: object, table: Table | Non
 
 async def _measure_all(dimensions: Sequence[str], count: int | None, show: Show) -> list[Growth]:
     results = []
-    for name in dimensions:
+    for name in dimensions or [*DIMENSIONS, *BYTE_DIMENSIONS]:
         if name in BYTE_DIMENSIONS:
             max_size = BYTE_DIMENSIONS[name].max_size
             large = min(count or max_size, max_size)
@@ -128,8 +126,7 @@ def capacity(dimensions: Sequence[str], memory_mib: int, as_json: bool) -> None:
             results.append(await fill(name, memory_mib))
         return results
 
-    with progress_printer() as show:
-        results = run_or_exit(fill_each(show))
+    results = run_or_exit(fill_each)
     columns = ("budget MiB", "refused at MiB", "peak MiB", "elections", "acknowledged", "lost")
     table = figures_table("Capacity", ("dimension", *columns), map(_filled_row, results))
     _report(results, results, None if as_json else table)

@@ -90,11 +90,11 @@ class Session:
             raise WorkloadFailed(f"a claim got nothing, although work was due: {fields}")
         return deliveries
 
-    async def claim_many(self, count: int) -> list[Json]:
+    async def claim_many(self, count: int, queue: str = QUEUE) -> list[Json]:
         """Claim exactly `count` executions, in large claims."""
         held: list[Json] = []
         while len(held) < count:
-            held += await self.claim(max_executions=min(count - len(held), MAX_BATCH))
+            held += await self.claim(queue=queue, max_executions=min(count - len(held), MAX_BATCH))
         return held
 
     async def complete(self, held: Sequence[Json]) -> None:

@@ -10,6 +10,7 @@ import tempfile
 import traceback
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -114,10 +115,11 @@ async def _until_signalled(running: Coroutine[Any, Any, T]) -> T:
     return await running
 
 
-def run_or_exit(running: Coroutine[Any, Any, T]) -> T:
-    """Run to the end. Report an interrupt, or an expected error, and exit."""
+def run_or_exit(run: Callable[[Show], Coroutine[Any, Any, T]]) -> T:
+    """Run to the end, with a progress printer. Exit on an interrupt or an expected error."""
     try:
-        return asyncio.run(_until_signalled(running))
+        with progress_printer() as show:
+            return asyncio.run(_until_signalled(run(show)))
     except (asyncio.CancelledError, KeyboardInterrupt):
         click.echo("Interrupted; all processes have been stopped.", err=True)
         sys.exit(EXIT_INTERRUPTED)
@@ -133,12 +135,9 @@ def run_or_exit(running: Coroutine[Any, Any, T]) -> T:
 def run_in_directory(
     name: str, run: Callable[[Path, Show], Coroutine[Any, Any, T]], keep: Path | None = None
 ) -> T:
-    """Like `run_or_exit`, passing `run` a progress printer and `keep` or a temporary directory."""
-    with (
-        tempfile.TemporaryDirectory(prefix=f"timeball-{name}-") as temporary,
-        progress_printer() as show,
-    ):
-        return run_or_exit(run(keep or Path(temporary), show))
+    """Like `run_or_exit`, also passing `run` either `keep` or a temporary directory."""
+    with tempfile.TemporaryDirectory(prefix=f"timeball-{name}-") as temporary:
+        return run_or_exit(partial(run, keep or Path(temporary)))
 
 
 def report_and_exit(

@@ -27,16 +27,6 @@ SYNCS = 50
 SYNC_BYTES = 8 * 1024
 
 
-class Speed(msgspec.Struct, frozen=True):
-    """How fast the machine was before the run."""
-
-    loop_ns: float
-    """One iteration of a trivial Python loop; the best of a few rounds."""
-    fdatasync_ms: dict[str, float]
-    """Syncing an 8 KiB append, in the directory that the nodes write to."""
-    load: float
-
-
 class Processors(msgspec.Struct, frozen=True):
     """Cumulative CPU time of the whole machine, in seconds."""
 
@@ -45,8 +35,12 @@ class Processors(msgspec.Struct, frozen=True):
     """CPU steal time: taken by other guests of the same host."""
 
 
-def measure_speed(directory: Path) -> Speed:
-    """Measure CPU and disk speed. Takes about a quarter of a second."""
+def measure_speed(directory: Path) -> dict[str, Any]:
+    """Measure CPU and disk speed. Takes about a quarter of a second.
+
+    `loop_ns` is one iteration of a trivial Python loop; the best of a few rounds. `fdatasync_ms` is
+    syncing an 8 KiB append, in the directory that the nodes write to.
+    """
     load = round(os.getloadavg()[0], 2)
     loop_ns = min(timeit.repeat(_loop, number=1, repeat=ROUNDS)) * 1e9 / LOOPS
     path = directory / "sync-speed"
@@ -58,8 +52,8 @@ def measure_speed(directory: Path) -> Speed:
 
         syncs = sorted(took_s * 1e3 for took_s in timeit.repeat(sync, number=1, repeat=SYNCS))
     path.unlink()
-    at = {"p50": syncs[SYNCS // 2], "max": syncs[-1]}
-    return Speed(round(loop_ns, 1), {name: round(value, 2) for name, value in at.items()}, load)
+    sync_ms = {"p50": round(syncs[SYNCS // 2], 2), "max": round(syncs[-1], 2)}
+    return {"loop_ns": round(loop_ns, 1), "fdatasync_ms": sync_ms, "load_before": load}
 
 
 def read_processors() -> Processors | None:
@@ -72,17 +66,11 @@ def read_processors() -> Processors | None:
     return Processors((user + nice + system + irq + softirq) / TICKS_S, stolen / TICKS_S)
 
 
-def describe(speed: Speed) -> dict[str, Any]:
+def describe(speed: dict[str, Any]) -> dict[str, Any]:
     """Versions and machine, for the report."""
     return {
         "versions": {**versions(), "hdrhistogram": version("hdrhistogram")},
-        "machine": {
-            **machine(),
-            "loop_ns": speed.loop_ns,
-            "fdatasync_ms": speed.fdatasync_ms,
-            "load_before": speed.load,
-            "load_after": round(os.getloadavg()[0], 2),
-        },
+        "machine": {**machine(), **speed, "load_after": round(os.getloadavg()[0], 2)},
     }
 
 

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.verify.history import (
-    AnyEvent,
     Event,
     FinalState,
     HistoryReader,
@@ -45,7 +44,7 @@ class Watch:
         self._directory = directory
         self._timeout_s = timeout_s
         self._readers: dict[Path, HistoryReader] = {}
-        self._events: list[AnyEvent] = []
+        self._events: list[Event] = []
 
     async def event(self, what: str, kind: type[E], matches: Callable[[E], bool]) -> E:
         """Wait for an event (earlier ones count); raises WaitTimedOut."""

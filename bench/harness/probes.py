@@ -41,22 +41,22 @@ def read_usage(pid: int) -> Usage | None:
     """Read usage from /proc; None if the process has exited. CPU time has 10 ms resolution."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text("utf-8")
-        status = Path(f"/proc/{pid}/status").read_text("utf-8")
     except OSError:
         return None
     fields = stat[stat.rindex(")") + 2 :].split()
     ticks = int(fields[11]) + int(fields[12])
-    rss_kb = next(
-        (int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS:")), 0
-    )
-    return Usage(ticks / TICKS_S, round(rss_kb / 1024, 1))
+    return Usage(ticks / TICKS_S, _memory_mib(pid, "VmRSS:"))
 
 
 def read_peak_mib(pid: int) -> float:
     """Return the highest resident memory that a process has had; 0 if it has exited."""
+    return _memory_mib(pid, "VmHWM:")
+
+
+def _memory_mib(pid: int, field: str) -> float:
     with contextlib.suppress(OSError, IndexError):
         status = Path(f"/proc/{pid}/status").read_text("utf-8")
-        return round(int(status.partition("VmHWM:")[2].split()[0]) / 1024, 1)
+        return round(int(status.partition(field)[2].split()[0]) / 1024, 1)
     return 0.0
 
 

@@ -13,11 +13,13 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from timeball.bench.verify.history import HISTORY_SUFFIX, Recorder, Signal
+
+F = TypeVar("F", bound=Callable[..., object])
 
 TERMINATE_S = 8.0
 """How long a process may take to end by itself before it is killed."""
@@ -64,11 +66,15 @@ class WorkerProcess:
         self._recorder = recorder
         self._process: asyncio.subprocess.Process | None = None
 
-    async def start(self, *arguments: str, piped: bool = False) -> asyncio.subprocess.Process:
-        """Start the interpreter. With `piped`, its standard input and output are pipes."""
+    async def start(
+        self, main: Callable[[F], None], work: F, *arguments: str, piped: bool = False
+    ) -> asyncio.subprocess.Process:
+        """Run `main(work)`. With `piped`, its standard input and output are pipes."""
+        modules = f"{main.__module__} as main, {work.__module__} as work"
+        program = f"import {modules}; main.{main.__name__}(work.{work.__name__})"
         with self.log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", *arguments),
+                *(sys.executable, "-P", "-c", program, *arguments),
                 stdin=asyncio.subprocess.PIPE if piped else asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE if piped else log,
                 stderr=log,
@@ -131,10 +137,7 @@ class WorkerPool:
         self.started: list[WorkerProcess] = []
         """The processes that have not been replaced."""
         self._recorder = recorder
-        self._program = (
-            f"import {__name__} as process, {work.__module__} as module;"
-            f"process.serve(module.{work.__name__})"
-        )
+        self._work = work
 
     async def add(self) -> WorkerProcess:
         """Start one more process."""
@@ -143,7 +146,7 @@ class WorkerPool:
         own = msgspec.structs.replace(self.setup, name=name, urls=urls[first:] + urls[:first])
         worker = self.by_name[name] = WorkerProcess(name, Path(own.directory), self._recorder)
         self.started.append(worker)
-        await worker.start("-c", self._program, msgspec.json.encode(own).decode())
+        await worker.start(serve, self._work, msgspec.json.encode(own).decode())
         return worker
 
     async def replace(self, worker: WorkerProcess) -> WorkerProcess:

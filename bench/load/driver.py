@@ -34,6 +34,9 @@ from timeball.bench.harness.probes import (
 from timeball.bench.harness.runner import Runner
 from timeball.bench.harness.worker_process import WorkerProcess
 from timeball.bench.load.accounting import Merged
+from timeball.bench.load.generators import control, library
+from timeball.bench.load.generators.submitter import submit
+from timeball.bench.load.generators.worker import work
 from timeball.bench.load.plan import Plan
 from timeball.bench.load.records import SubmitterRecord, WorkerRecord
 from timeball.client.api.base import wall_ms
@@ -52,6 +55,10 @@ RESTART_S = 600.0
 """Timeout for a restart, which may have to load a large state."""
 QUIET_MARGIN_S = 5.0
 """A run ends if it makes no progress for one lease duration plus this margin."""
+_GENERATORS: dict[str, dict[str, control.Generate]] = {
+    "raw": {"worker": work, "submitter": submit},
+    "library": {"worker": library.work, "submitter": library.submit},
+}
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -121,9 +128,7 @@ class Driver:
                 driver.urls, session = cluster.urls, cluster.session(REQUEST_S)
                 runner.enter_context(client_credentials(cluster))
             driver.session = await runner.enter_async_context(session)
-            if options.get(
-                "secure"
-            ):  # the generators get a replicated key, as an application would
+            if options.get("secure"):  # the generators get a replicated key, like an application
                 admin = await runner.client(driver.urls)
                 created = await admin.create_api_key("bench", ["submit", "work", "read"])
                 assert created.key is not None
@@ -175,9 +180,8 @@ class Generator(WorkerProcess):
         super().__init__(f"{role}-{number}", directory)
         self.role = role
         self._record = directory / f"{self.name}.record"
-        module = f"{__package__}.generators.{role if plan.client == 'raw' else f'library_{role}'}"
-        encoded = msgspec.json.encode(plan).decode()
-        self._arguments = ("-m", module, encoded, str(number), str(self._record))
+        self._generate = _GENERATORS[plan.client][role]
+        self._arguments = (msgspec.json.encode(plan).decode(), str(number), str(self._record))
         self._ready = asyncio.Event()
         self._is_done = False
         self.progress = 0
@@ -187,7 +191,7 @@ class Generator(WorkerProcess):
 
     async def prepare(self) -> None:
         """Start it and wait until it is ready; raises WorkloadFailed."""
-        process = await self.start(*self._arguments, piped=True)
+        process = await self.start(control.serve, self._generate, *self._arguments, piped=True)
         assert process.stdin is not None
         assert process.stdout is not None
         self._commands = process.stdin

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from itertools import chain, pairwise, product
 
-from timeball.bench.members.worker import PERIODS_MS
 from timeball.bench.verify.history import HandlerStarted
-from timeball.bench.verify.run import Run, instant_ms
+from timeball.bench.verify.run import Run, grouped, instant_ms
 from timeball.client.messages import FoundExecution
 
 LATE_LIMIT_MS = 2_000
+PERIODS_MS = {"quarter_second": 250, "second": 1_000}
 STEPS = {"split": (), "left": ("split",), "right": ("split",), "merge": ("left", "right")}
 """The steps of each workflow, with their parents."""
 
@@ -45,11 +45,11 @@ def history_faults(
     faults: Mapping[str, Sequence[object]] = {
         "jobs did not succeed exactly once": [job for job in run.creations if jobs[job] != 1],
         "workflow steps did not succeed exactly once": [
-            step for step in itertools.product(workflows, STEPS) if steps[step] != 1
+            step for step in product(workflows, STEPS) if steps[step] != 1
         ],
         "accepted completions are missing": [
             answer.execution_id
-            for answer in itertools.chain.from_iterable(run.answers.values())
+            for answer in chain.from_iterable(run.answers.values())
             if answer.kind == "complete"
             and answer.verdict == "accepted"
             and tokens.get(answer.execution_id) != answer.token
@@ -66,13 +66,10 @@ def history_faults(
 
 
 def _irregular_runs(succeeded: Sequence[FoundExecution]) -> list[str]:
-    nominals: dict[str, list[int]] = defaultdict(list)
-    for one in succeeded:
-        if one.task in PERIODS_MS:
-            nominals[one.task].append(instant_ms(one.nominal_at))
-    return [f"all of {task}" for task in PERIODS_MS if not nominals[task]] + [
+    runs = grouped(succeeded, lambda one: one.task)
+    return [f"all of {task}" for task in PERIODS_MS if not runs[task]] + [
         f"{task} after {earlier}"
-        for task, times in nominals.items()
-        for earlier, later in itertools.pairwise(sorted(times))
-        if later - earlier != PERIODS_MS[task]
+        for task, period_ms in PERIODS_MS.items()
+        for earlier, later in pairwise(sorted(instant_ms(one.nominal_at) for one in runs[task]))
+        if later - earlier != period_ms
     ]

@@ -17,12 +17,12 @@ from timeball.bench.harness.polling import IDLE_POLL_S, PAGE_SIZE, Nodes
 from timeball.bench.harness.probes import begin_snapshot
 from timeball.bench.harness.recording_client import APPLICATION_DEFAULTS, RecordingClient
 from timeball.bench.harness.runner import Runner, run_trial
-from timeball.bench.harness.worker_process import WorkerProcess
-from timeball.bench.members import checks, worker
+from timeball.bench.harness.worker_process import WorkerProcess, WorkerSetup
+from timeball.bench.members import checks
 from timeball.bench.verify.checkers import check
 from timeball.bench.verify.history import FinalState, history_files, read_history, wall_clock_us
 from timeball.bench.verify.run import Run, instant_ms
-from timeball.client import Client
+from timeball.client import Client, Cron, Every, ExecutionContext, Worker, task
 from timeball.client.cli.options import option
 from timeball.client.errors import TimeballError
 from timeball.client.messages import FoundExecution, NewJob, NewStep
@@ -39,6 +39,35 @@ _IN_MEMORY = 10_000
 """The default retention of memory. A small trial lowers it to the jobs of one pause."""
 _RULES = ("early", "double_accepted", "stale_accepted", "tokens", "undelivered", "replicas")
 _SHOWN = 5
+PERIODIC_QUEUE = "periodic"
+CONCURRENCY = 200
+
+
+@task(name="quarter_second", queue=PERIODIC_QUEUE, schedule=Every(250))
+async def quarter_second() -> None:
+    """Run at an interval."""
+
+
+@task(name="second", queue=PERIODIC_QUEUE, schedule=Cron("* * * * * *"))
+async def second() -> None:
+    """Run by a cron expression."""
+
+
+async def work(setup: WorkerSetup) -> None:
+    """Run plain jobs and the periodic tasks until SIGTERM."""
+
+    async def handle(run: ExecutionContext) -> object:
+        client.record_start(run)
+        return run.payload
+
+    with setup.recorder() as recorder:
+        async with (
+            RecordingClient(setup.urls, recorder, **APPLICATION_DEFAULTS) as client,
+            Worker(client, tasks=[quarter_second, second]),
+        ):
+            await Worker(
+                client, "default", handle, concurrency=CONCURRENCY, lease_ms=setup.lease_ms
+            ).run()
 
 
 class Change(msgspec.Struct):
@@ -100,7 +129,7 @@ class Trial:
         runner = self._runner
         await runner.enter_async_context(self._cluster)
         client = await runner.recording_client(self._urls, **APPLICATION_DEFAULTS)
-        process = await runner.workers(worker.work, self._urls, LEASE_MS).add()
+        process = await runner.workers(work, self._urls, LEASE_MS).add()
         periodic = await in_time("the periodic tasks", _periodic_jobs(client), LIMIT_S)
         await self._change_under_load(client)
         for job_id in periodic:
@@ -174,7 +203,7 @@ class Trial:
         for finding in check(run, *_RULES).values():
             report.violations += map(str, finding.violations[:_SHOWN])
         report.workflows = len(self._workflows)
-        report.periodic_runs = sum(one.task in worker.PERIODS_MS for one in history)
+        report.periodic_runs = sum(one.task in checks.PERIODS_MS for one in history)
         self._check_lateness(checks.lateness_ms(run))
 
     async def _check_node(self, name: str, run: Run) -> list[FoundExecution]:
@@ -219,7 +248,7 @@ async def _periodic_jobs(client: Client) -> list[str]:
     """Wait until the worker has declared its periodic tasks, which are the first jobs."""
     while True:
         jobs = [job.job_id async for job in client.jobs()]
-        if len(jobs) == len(worker.PERIODS_MS):
+        if len(jobs) == len(checks.PERIODS_MS):
             return jobs
         await asyncio.sleep(IDLE_POLL_S)
 

@@ -44,11 +44,11 @@ def check_accounted(run: Run, finding: Finding) -> None:
         view, creation, counts = record.view, record.creation, record.timetable
         finding.examined += len(record.expected)
         created_ms = instant_ms(view.created_at)
-        if not creation.sent_us // 1000 <= created_ms <= creation.acked_us // 1000:
+        if not creation.sent_us // 1000 <= created_ms <= creation.at_us // 1000:
             finding.violated(
                 view.job_id,
                 f"reports creation at {created_ms} ms, but was requested at {creation.sent_us} us "
-                f"and acknowledged at {creation.acked_us} us",
+                f"and acknowledged at {creation.at_us} us",
             )
         for nominal in sorted(set(record.ran) - set(record.expected)):
             finding.violated(
@@ -179,11 +179,8 @@ def lags_ms(run: Run) -> dict[str, list[float]]:
     injected = run.of(FaultInjected)
     starts = [event.at_us - BEFORE_MS * 1000 for event in injected]
     ends = {event.number: event.at_us for event in run.of(FaultRecovered)}
-    first: dict[str, Delivered] = {}
-    for delivery in run.of(Delivered):
-        first.setdefault(delivery.execution_id, delivery)
     found: dict[str, list[float]] = defaultdict(list)
-    for delivery in first.values():
+    for delivery, *_ in run.deliveries.values():
         nominal_us = delivery.nominal_ms * 1000
         place = bisect_right(starts, nominal_us) - 1
         kind = QUIET

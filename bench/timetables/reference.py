@@ -7,12 +7,12 @@ expression has to be parsed.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 
 import msgspec
 
-from timeball.bench.verify.run import Creation, Run, instant_ms
+from timeball.bench.verify.history import JobAcknowledged
+from timeball.bench.verify.run import Run, grouped, instant_ms
 from timeball.client.messages import Cron, Every, ExecutionView, JobView, Schedule, TimetableView
 
 PERIODS_MS = {"each-second": 1_000, "each-minute": 60_000}
@@ -55,7 +55,7 @@ def fire_times(label: str, after_ms: int, until_ms: int) -> range:
 class TimetableRecord(msgspec.Struct, frozen=True):
     """A recurring job as it was requested, and its final state in the cluster."""
 
-    creation: Creation
+    creation: JobAcknowledged
     view: JobView
     timetable: TimetableView
     ran: dict[int, list[ExecutionView]]
@@ -75,13 +75,11 @@ def timetable_records(run: Run) -> Iterator[TimetableRecord]:
         view = run.jobs.get(creation.job_id)
         if view is None or view.timetable is None or not isinstance(schedule, Every | Cron):
             continue
-        ran: dict[int, list[ExecutionView]] = defaultdict(list)
-        for execution in run.executions_by_job.get(view.job_id, []):
-            if execution.state not in NOT_RUN:
-                ran[instant_ms(execution.nominal_at)].append(execution)
+        runs = [e for e in run.executions_by_job.get(view.job_id, []) if e.state not in NOT_RUN]
+        ran = grouped(runs, lambda one: instant_ms(one.nominal_at))
         until_ms = schedule.until
         assert isinstance(until_ms, int)
-        sent_ms, acked_ms = creation.sent_us // 1000, creation.acked_us // 1000
+        sent_ms, acked_ms = creation.sent_us // 1000, creation.at_us // 1000
         after_ms = next(
             (ms - 1 for ms in fire_times(creation.label, sent_ms, acked_ms) if ms in ran), acked_ms
         )

@@ -15,11 +15,9 @@ from timeball.bench.chaos.plan import Fault
 from timeball.bench.chaos.round import Part, Round
 from timeball.bench.harness import workload
 from timeball.bench.harness.console import (
-    Show,
     choose_seed,
     json_option,
     keep_option,
-    progress_printer,
     report_and_exit,
     run_or_exit,
 )
@@ -45,13 +43,12 @@ class TimetablesRound(Round):
     def __init__(
         self,
         keep: Path | None,
-        show: Show,
         seconds: float,
         counts: dict[str, int],
         plan: Callable[[int, int], Iterable[tuple[int, Fault]]],
     ) -> None:
         """`counts` has the timetables of each label; `plan` gives the faults between two times."""
-        super().__init__(keep, show, limits=LIMITS)
+        super().__init__(keep, limits=LIMITS)
         self._length_ms = round(seconds * 1000)
         self._counts = counts
         self._plan = plan
@@ -128,8 +125,7 @@ def timetables(
     seed = choose_seed(seed)
     counts = {"each-second": each_second, "each-minute": each_minute}
     plan = partial(plan_faults, seed, spacing_s=int(spacing), pause_s=pause)
-    with progress_printer() as show:
-        trial = TimetablesRound(keep, show, minutes * 60, counts, plan)
-        done = run_or_exit(trial.execute())
+    trial = TimetablesRound(keep, minutes * 60, counts, plan)
+    done = run_or_exit(trial.execute)
     report = summarise(seed, done, trial.run)
     report_and_exit(report, report.violations, None if as_json else partial(render, report, done))

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
 import msgspec
 
@@ -23,8 +24,10 @@ from timeball.bench.verify.history import (
     ReplayAcknowledged,
 )
 from timeball.bench.verify.nominal_times import nominal_times
-from timeball.bench.verify.run import Creation, Run, instant_ms
+from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import After, At, Cron, Every
+
+T = TypeVar("T")
 
 SETTLED_MS = 2_000
 """Work due this long before the final state was read must have been delivered by then."""
@@ -47,6 +50,12 @@ class Finding(msgspec.Struct):
     rule: str
     examined: int = 0
     violations: list[Violation] = []
+
+    def examine(self, items: Iterable[T]) -> Iterator[T]:
+        """Count each item as it is taken."""
+        for item in items:
+            self.examined += 1
+            yield item
 
     def violated(self, subject: str, detail: str) -> None:
         """Record a violation."""
@@ -78,12 +87,9 @@ check = RULES.check
 @RULES.rule("lost")
 def check_lost(run: Run, finding: Finding) -> None:
     """Nothing acknowledged is lost: jobs, accepted completions, cancels and replays."""
-    for creation in run.creations.values():
-        finding.examined += 1
+    for creation in finding.examine(run.creations.values()):
         if creation.job_id not in run.jobs:
-            finding.violated(
-                creation.job_id, f"acknowledged at {creation.acked_us} us, now unknown"
-            )
+            finding.violated(creation.job_id, f"acknowledged at {creation.at_us} us, now unknown")
         elif not run.executions_by_job.get(creation.job_id) and not _may_have_none(run, creation):
             finding.violated(creation.job_id, "acknowledged, but has no execution")
     _completions_lost(run, finding)
@@ -91,7 +97,7 @@ def check_lost(run: Run, finding: Finding) -> None:
     _replays_lost(run, finding)
 
 
-def _may_have_none(run: Run, creation: Creation) -> bool:
+def _may_have_none(run: Run, creation: JobAcknowledged) -> bool:
     return creation.job_id in run.cancels and isinstance(creation.schedule, Every | Cron)
 
 
@@ -121,8 +127,7 @@ def _completions_lost(run: Run, finding: Finding) -> None:
 
 def _cancels_lost(run: Run, finding: Finding) -> None:
     delivered = {delivery.token for delivery in run.of(Delivered)}
-    for job_id, cancel in run.cancels.items():
-        finding.examined += 1
+    for job_id, cancel in finding.examine(run.cancels.items()):
         view = run.jobs.get(job_id)
         if view is not None and view.state != "cancelled":
             finding.violated(job_id, f"cancel acknowledged ({cancel.status}), now {view.state}")
@@ -143,15 +148,8 @@ def _replays_lost(run: Run, finding: Finding) -> None:
             continue
         finding.examined += 1
         view = run.executions.get(replay.execution_id)
-        later = (
-            []
-            if view is None
-            else [
-                attempt
-                for attempt in view.attempts
-                if instant_ms(attempt.claimed_at) >= replay.sent_us // 1000
-            ]
-        )
+        attempts = [] if view is None else view.attempts
+        later = any(instant_ms(one.claimed_at) >= replay.sent_us // 1000 for one in attempts)
         expired = view is not None and view.reason == "expired"
         if view is None or (view.state in ("dead", "skipped") and not later and not expired):
             finding.violated(replay.execution_id, "replay acknowledged, but never attempted again")
@@ -161,8 +159,7 @@ def _replays_lost(run: Run, finding: Finding) -> None:
 def check_early(run: Run, finding: Finding) -> None:
     """Nothing may start, or starts, before its due time or the time that was requested."""
     started_us = {start.token: start.at_us for start in run.of(HandlerStarted)}
-    for delivery in run.of(Delivered):
-        finding.examined += 1
+    for delivery in finding.examine(run.of(Delivered)):
         floor_ms = max(delivery.due_ms, delivery.nominal_ms)
         creation = run.creations.get(delivery.job_id)
         if creation is not None:
@@ -183,7 +180,7 @@ def check_early(run: Run, finding: Finding) -> None:
                 )
 
 
-def _earliest_ms(creation: Creation) -> int:
+def _earliest_ms(creation: JobAcknowledged) -> int:
     """The earliest time at which the creator may see any execution of the job."""
     sent_ms = creation.sent_us // 1000
     match creation.schedule:
@@ -252,7 +249,7 @@ def check_missed_occurrences(run: Run, finding: Finding) -> None:
     """
     for creation, expected in _expected_nominals(run):
         found = {instant_ms(v.nominal_at) for v in run.executions_by_job.get(creation.job_id, [])}
-        acked_ms = creation.acked_us // 1000
+        acked_ms = creation.at_us // 1000
         missing = [nominal for nominal in expected if nominal > acked_ms and nominal not in found]
         finding.examined += len(expected)
         if missing and not _folded(run, creation, len(missing)):
@@ -261,7 +258,7 @@ def check_missed_occurrences(run: Run, finding: Finding) -> None:
                 finding.violated(f"{creation.job_id}-{nominal}", f"no execution; missing: {sample}")
 
 
-def _folded(run: Run, creation: Creation, missing: int) -> bool:
+def _folded(run: Run, creation: JobAcknowledged, missing: int) -> bool:
     view = run.jobs.get(creation.job_id)
     schedule = creation.schedule
     if view is None or not isinstance(schedule, Every | Cron) or schedule.catch_up == "all":
@@ -270,18 +267,13 @@ def _folded(run: Run, creation: Creation, missing: int) -> bool:
     return timetable is not None and missing <= timetable.coalesced + timetable.missed
 
 
-def _expected_nominals(run: Run) -> list[tuple[Creation, list[int]]]:
+def _expected_nominals(run: Run) -> Iterator[tuple[JobAcknowledged, list[int]]]:
     """Each recurring job with its nominal times up to its cancel or the settled end."""
-    expected = []
     for creation in run.creations.values():
-        if not isinstance(creation.schedule, Every | Cron):
-            continue
-        end_ms = run.final.asked_us // 1000 - SETTLED_MS
-        cancel = run.cancels.get(creation.job_id)
-        if cancel is not None:
-            end_ms = min(end_ms, cancel.sent_us // 1000 - SETTLED_MS)
-        expected.append((creation, list(nominal_times(creation, end_ms))))
-    return expected
+        if isinstance(creation.schedule, Every | Cron):
+            cancel = run.cancels.get(creation.job_id)
+            end_us = min(run.final.asked_us, cancel.sent_us) if cancel else run.final.asked_us
+            yield creation, list(nominal_times(creation, end_us // 1000 - SETTLED_MS))
 
 
 @RULES.rule("duplicate_occurrences")
@@ -289,8 +281,7 @@ def check_duplicate_occurrences(run: Run, finding: Finding) -> None:
     """One execution for each (job, nominal time), and none at a time the schedule doesn't name."""
     by_identity: dict[tuple[str, int], set[str]] = defaultdict(set)
     listed: set[str] = set()
-    for view in run.final.executions:
-        finding.examined += 1
+    for view in finding.examine(run.final.executions):
         if view.execution_id in listed:
             finding.violated(view.execution_id, "listed twice")
         listed.add(view.execution_id)
@@ -306,7 +297,9 @@ def check_duplicate_occurrences(run: Run, finding: Finding) -> None:
         _unscheduled_occurrences(finding, creation, nominals[creation.job_id])
 
 
-def _unscheduled_occurrences(finding: Finding, creation: Creation, nominals: list[int]) -> None:
+def _unscheduled_occurrences(
+    finding: Finding, creation: JobAcknowledged, nominals: list[int]
+) -> None:
     if not nominals:
         return
     if isinstance(creation.schedule, Every | Cron):
@@ -326,8 +319,7 @@ def check_duplicate_jobs(run: Run, finding: Finding) -> None:
     """One job for each request and each idempotency key, however often the create was repeated."""
     by_key: dict[str, set[str]] = defaultdict(set)
     by_request: dict[tuple[str, int], set[str]] = defaultdict(set)
-    for ack in run.of(JobAcknowledged):
-        finding.examined += 1
+    for ack in finding.examine(run.of(JobAcknowledged)):
         by_request[ack.request_id, ack.position].add(ack.job_id)
         if ack.idempotency_key is not None:
             by_key[ack.idempotency_key].add(ack.job_id)
@@ -350,8 +342,7 @@ def check_duplicate_jobs(run: Run, finding: Finding) -> None:
 def check_tokens(run: Run, finding: Finding) -> None:
     """Fencing tokens are unique, rise from attempt to attempt, and rise in real time."""
     owners: dict[int, tuple[str, int]] = {}
-    for delivery in run.of(Delivered):
-        finding.examined += 1
+    for delivery in finding.examine(run.of(Delivered)):
         owner = (delivery.execution_id, delivery.attempt)
         if owners.setdefault(delivery.token, owner) != owner:
             finding.violated(
@@ -385,8 +376,7 @@ def _tokens_fell(run: Run, finding: Finding) -> None:
 def check_undelivered(run: Run, finding: Finding) -> None:
     """Every due execution is eventually delivered, and none remains unfinished."""
     settled_ms = run.final.asked_us // 1000 - SETTLED_MS
-    for view in run.final.executions:
-        finding.examined += 1
+    for view in finding.examine(run.final.executions):
         if view.state in ("scheduled", "retry"):
             if instant_ms(view.due_at) <= settled_ms:
                 finding.violated(view.execution_id, f"due at {view.due_at} and still {view.state}")

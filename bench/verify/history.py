@@ -14,6 +14,8 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Literal, Self
 
@@ -202,27 +204,6 @@ class StatusRead(Event, frozen=True, kw_only=True, tag="status_read"):
     """The state of its execution; None: the node knows no such job."""
 
 
-AnyEvent = (
-    CreateSent
-    | JobAcknowledged
-    | CancelAcknowledged
-    | ReplayAcknowledged
-    | WorkerReady
-    | Delivered
-    | HandlerStarted
-    | ReportSent
-    | ReportAnswered
-    | ProcessSignalled
-    | LeaderObserved
-    | FaultInjected
-    | FaultHealed
-    | FaultRecovered
-    | NodeEnded
-    | NodeLoggedError
-    | StatusRead
-)
-
-
 class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's final state, read over HTTP once nothing was due any more."""
 
@@ -246,7 +227,7 @@ class Recorder:
         self._encoder = msgspec.json.Encoder()
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
 
-    def record(self, event: AnyEvent) -> None:
+    def record(self, event: Event) -> None:
         """Write one event before returning; raises OSError when the file can't take it."""
         at_us, source = event.at_us or self.clock_us(), event.source or self.source
         line = self._encoder.encode(replace(event, at_us=at_us, source=source)) + b"\n"
@@ -270,7 +251,7 @@ class Recorder:
         self.close()
 
 
-_decoder: msgspec.json.Decoder[AnyEvent] = msgspec.json.Decoder(AnyEvent)
+_decoder: msgspec.json.Decoder[Event] = msgspec.json.Decoder(reduce(or_, Event.__subclasses__()))
 
 
 class HistoryReader:
@@ -280,7 +261,7 @@ class HistoryReader:
         self._path = path
         self._offset = 0
 
-    def read(self) -> list[AnyEvent]:
+    def read(self) -> list[Event]:
         """Return the events appended since the last call; a line still unfinished waits."""
         if not self._path.exists():
             return []
@@ -292,7 +273,7 @@ class HistoryReader:
         return [_decoder.decode(line) for line in text[:whole].splitlines()]
 
 
-def read_history(paths: Iterable[Path]) -> list[AnyEvent]:
+def read_history(paths: Iterable[Path]) -> list[Event]:
     """Merge history files by time; events of one file keep their order.
 
     The last line of a file may be torn by SIGKILL: it recorded something that its process

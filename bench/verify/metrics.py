@@ -151,29 +151,17 @@ def fault_windows(run: Run) -> list[Window]:
     windows = []
     signals = run.of(ProcessSignalled)
     for signal in signals:
-        end_us: int | None = None
         if signal.signal == "stop":
-            end_us = next(
-                (
-                    later.at_us
-                    for later in signals
-                    if later.process == signal.process
-                    and later.signal == "continue"
-                    and later.at_us > signal.at_us
-                ),
-                run.final.asked_us,
-            )
+            continued = (one for one in signals if one.signal == "continue")
+            times_us = (one.at_us for one in continued if one.process == signal.process)
+            end_us = next((at_us for at_us in times_us if at_us > signal.at_us), run.final.asked_us)
         elif signal.signal == "kill":
             gap = failover_gap(run, signal) if signal.led else None
             end_us = gap[1] if gap else signal.at_us
-        if end_us is not None:
-            windows.append(
-                Window(
-                    f"{signal.signal} {signal.process}",
-                    signal.at_us // 1000 - IN_FLIGHT_MS,
-                    end_us // 1000 + SETTLING_MS,
-                )
-            )
+        else:
+            continue
+        start_ms, end_ms = signal.at_us // 1000 - IN_FLIGHT_MS, end_us // 1000 + SETTLING_MS
+        windows.append(Window(f"{signal.signal} {signal.process}", start_ms, end_ms))
     return windows
 
 

@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from timeball.bench.verify.run import Creation, instant_ms
+from timeball.bench.verify.history import JobAcknowledged
+from timeball.bench.verify.run import instant_ms
 from timeball.client.messages import Cron, Every
 
 
@@ -19,7 +20,7 @@ class NotEnumerable(Exception):
     """The schedule is beyond what this enumeration understands."""
 
 
-def nominal_times(creation: Creation, until_ms: int) -> Iterator[int]:
+def nominal_times(creation: JobAcknowledged, until_ms: int) -> Iterator[int]:
     """Yield the nominal times (epoch ms) of a recurring job from its creation to `until_ms`.
 
     They start after the create was *sent*. The caller decides whether times before its response
@@ -43,7 +44,9 @@ def _instant(value: str | int) -> int:
     return value if isinstance(value, int) else instant_ms(value)
 
 
-def _interval(schedule: Every, creation: Creation, after_ms: int, until_ms: int) -> Iterator[int]:
+def _interval(
+    schedule: Every, creation: JobAcknowledged, after_ms: int, until_ms: int
+) -> Iterator[int]:
     if schedule.anchor is not None:
         anchor_ms = _instant(schedule.anchor)
     elif creation.next_fires:  # anchored at the creation: only the cluster knows the millisecond

@@ -6,15 +6,14 @@ Checkers and metrics read only this. They know the protocol, but not the cluster
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import cached_property
 from typing import TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
 from timeball.bench.verify.history import (
-    AnyEvent,
     CancelAcknowledged,
     CreateSent,
     Delivered,
@@ -23,9 +22,11 @@ from timeball.bench.verify.history import (
     JobAcknowledged,
     ReportAnswered,
 )
-from timeball.client.messages import ExecutionView, JobView, Schedule
+from timeball.client.messages import ExecutionView, JobView
 
 E = TypeVar("E", bound=Event)
+T = TypeVar("T")
+K = TypeVar("K")
 
 
 def instant_ms(text: str) -> int:
@@ -36,21 +37,18 @@ def instant_ms(text: str) -> int:
     return round(instant.timestamp() * 1000)
 
 
-class Creation(msgspec.Struct, frozen=True):
-    """A job's creation as its client saw it: between `sent_us` and `acked_us`."""
-
-    job_id: str
-    label: str
-    schedule: Schedule | None
-    sent_us: int
-    acked_us: int
-    next_fires: list[str]
+def grouped(items: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
+    """Return the items by key, in their order."""
+    groups = defaultdict(list)
+    for item in items:
+        groups[key(item)].append(item)
+    return groups
 
 
 class Run:
     """The history and the final state, with the indexes that checkers share."""
 
-    def __init__(self, events: Sequence[AnyEvent], final: FinalState) -> None:
+    def __init__(self, events: Sequence[Event], final: FinalState) -> None:
         self.events = events
         self.final = final
 
@@ -59,27 +57,18 @@ class Run:
         return [event for event in self.events if isinstance(event, kind)]
 
     @cached_property
-    def creations(self) -> dict[str, Creation]:
+    def creations(self) -> dict[str, JobAcknowledged]:
         """Every acknowledged job, by id, with its first response.
 
         A request may have been sent several times, and any of them may have created the job, so the
         first send time counts.
         """
-        first_sent: dict[str, int] = {}
-        for sent in self.of(CreateSent):
-            first_sent.setdefault(sent.request_id, sent.at_us)
-        creations: dict[str, Creation] = {}
+        first_sent = {sent.request_id: sent.at_us for sent in reversed(self.of(CreateSent))}
+        creations: dict[str, JobAcknowledged] = {}
         for ack in self.of(JobAcknowledged):
-            known = creations.get(ack.job_id)
-            sent_us = min(ack.sent_us, first_sent.get(ack.request_id, ack.sent_us))
-            creations[ack.job_id] = Creation(
-                job_id=ack.job_id,
-                label=known.label if known else ack.label,
-                schedule=known.schedule if known else ack.schedule,
-                sent_us=min(known.sent_us, sent_us) if known else sent_us,
-                acked_us=known.acked_us if known else ack.at_us,
-                next_fires=known.next_fires if known else ack.next_fires,
-            )
+            first = creations.get(ack.job_id, ack)
+            sent_us = min(first.sent_us, ack.sent_us, first_sent.get(ack.request_id, ack.sent_us))
+            creations[ack.job_id] = replace(first, sent_us=sent_us)
         return creations
 
     @cached_property
@@ -94,18 +83,12 @@ class Run:
     @cached_property
     def deliveries(self) -> dict[str, list[Delivered]]:
         """Deliveries of each execution, in the order in which they were received."""
-        deliveries: dict[str, list[Delivered]] = defaultdict(list)
-        for delivery in self.of(Delivered):
-            deliveries[delivery.execution_id].append(delivery)
-        return dict(deliveries)
+        return dict(grouped(self.of(Delivered), lambda one: one.execution_id))
 
     @cached_property
     def answers(self) -> dict[str, list[ReportAnswered]]:
         """Responses to the reports on each execution, in order of arrival."""
-        answers: dict[str, list[ReportAnswered]] = defaultdict(list)
-        for answer in self.of(ReportAnswered):
-            answers[answer.execution_id].append(answer)
-        return dict(answers)
+        return dict(grouped(self.of(ReportAnswered), lambda one: one.execution_id))
 
     @cached_property
     def jobs(self) -> dict[str, JobView]:
@@ -120,7 +103,4 @@ class Run:
     @cached_property
     def executions_by_job(self) -> dict[str, list[ExecutionView]]:
         """The final views of each job's executions, as listed."""
-        by_job: dict[str, list[ExecutionView]] = defaultdict(list)
-        for execution in self.final.executions:
-            by_job[execution.job_id].append(execution)
-        return dict(by_job)
+        return dict(grouped(self.final.executions, lambda one: one.job_id))

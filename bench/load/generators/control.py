@@ -77,26 +77,24 @@ class Control:
         sys.stdout.flush()
 
 
-def run_generator(generate: Generate) -> None:
-    """Run a raw generator process, given its plan, its number and its record's file."""
-    # A garbage collection pause in the generator would be measured as cluster lag. It creates no
-    # reference cycles, and the process is short-lived.
-    gc.disable()
-    uvloop.run(_main(generate))
+def serve(generate: Generate) -> None:
+    """Run as a generator process, given its plan, its number and its record's file."""
+    plan = msgspec.json.decode(sys.argv[1], type=Plan)
+    if plan.client == "library":  # like a user's program: asyncio's loop, garbage collection on
+        asyncio.run(_main(generate, plan))
+    else:
+        # A garbage collection pause in the generator would be measured as cluster lag. It creates
+        # no reference cycles, and the process is short-lived.
+        gc.disable()
+        uvloop.run(_main(generate, plan))
 
 
-def run_application(generate: Generate) -> None:
-    """Run a library generator like a user's program: asyncio's loop, garbage collection on."""
-    asyncio.run(_main(generate))
-
-
-async def _main(generate: Generate) -> None:
-    plan, number = msgspec.json.decode(sys.argv[1], type=Plan), int(sys.argv[2])
+async def _main(generate: Generate, plan: Plan) -> None:
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
     control = Control(reader, Path(sys.argv[3]))
-    await until_broken(generate(plan, number, control))
+    await until_broken(generate(plan, int(sys.argv[2]), control))
 
 
 async def until_broken(generating: Coroutine[Any, Any, None]) -> None:

@@ -1,4 +1,4 @@
-"""The raw submitter process: ``python -m timeball.bench.load.generators.submitter ARGUMENTS``.
+"""The raw submitter process.
 
 It fills in pre-encoded jobs and sends them on its own connections, to cost as little as possible.
 """
@@ -12,7 +12,7 @@ from typing import Literal
 
 import msgspec
 
-from timeball.bench.load.generators.control import Control, run_generator
+from timeball.bench.load.generators.control import Control
 from timeball.bench.load.generators.http_client import (
     BUSY,
     MINIMAL,
@@ -167,7 +167,3 @@ async def submit(plan: Plan, number: int, control: Control) -> None:
         record = await Submitter(plan, number, start_ms, lines, loop.call_later).run(control)
     count_retries(record, lines)
     control.done(record)
-
-
-if __name__ == "__main__":
-    run_generator(submit)

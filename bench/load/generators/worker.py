@@ -1,4 +1,4 @@
-"""The raw worker process: ``python -m timeball.bench.load.generators.worker ARGUMENTS``.
+"""The raw worker process.
 
 It keeps several claims waiting. A delivery is timestamped once its response is decoded, which is
 when a handler could start. Completions are sent in batches, several at a time.
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from timeball.bench.load.generators.control import Control, run_generator
+from timeball.bench.load.generators.control import Control
 from timeball.bench.load.generators.http_client import (
     BUSY,
     MINIMAL,
@@ -194,7 +194,3 @@ async def work(plan: Plan, number: int, control: Control) -> None:
                 await worker.finish()
     count_retries(worker.log, lines)
     control.done(worker.log)
-
-
-if __name__ == "__main__":
-    run_generator(work)

@@ -37,7 +37,7 @@ def test_error_without_a_message_is_reported_with_its_place(
         raise TimeoutError
 
     with pytest.raises(SystemExit):
-        run_or_exit(request())
+        run_or_exit(lambda _show: request())
     assert re.match(r"FAILED: TimeoutError in \w+, at .*\.py:\d+", capsys.readouterr().err)
 
 

@@ -49,7 +49,7 @@ from support.sim.machines import Machines, MembersWitness
 from support.sim.net import Network
 from support.sim.node import EPOCH_MS, Place, SimNode, settings_for
 from support.sim.plans import Plan
-from timeball.bench.verify.history import AnyEvent, FinalState
+from timeball.bench.verify.history import Event, FinalState
 from timeball.client import messages
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.errors import Halted, SnapshotInProgress
@@ -105,7 +105,7 @@ class Simulation:
         self.done = False
         self._rng = random.Random(f"{plan.seed}/run")
         self._trace: list[str] = []
-        self.events: list[AnyEvent] = []
+        self.events: list[Event] = []
         """What clients and workers recorded."""
         self.final: FinalState | None = None
         """The cluster's final state."""
@@ -520,7 +520,7 @@ class Simulation:
         lines = " ".join(str(detail) for detail in details)
         self._trace.append(f"{self.loop.time():.6f} {what} {lines}")
 
-    def _record(self, event: AnyEvent) -> None:
+    def _record(self, event: Event) -> None:
         self.events.append(event)
         self.log("saw", msgspec.json.encode(event).decode())
 

@@ -187,7 +187,7 @@ def test_wheel_heap_and_list_fire_the_same_timers_in_the_same_order() -> None:
 
 def test_machine_speed_probe_returns_a_result_and_leaves_no_files(tmp_path: Path) -> None:
     speed = measure_speed(tmp_path)
-    assert speed.loop_ns > 0
-    assert 0 < speed.fdatasync_ms["p50"] <= speed.fdatasync_ms["max"]
+    assert speed["loop_ns"] > 0
+    assert 0 < speed["fdatasync_ms"]["p50"] <= speed["fdatasync_ms"]["max"]
     assert not list(tmp_path.iterdir())
     assert read_processors().busy_s > 0

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from timeball.bench.cli import bench
 from timeball.bench.load.accounting import Merged
-from timeball.bench.load.generators import library_worker
+from timeball.bench.load.generators import library
 from timeball.bench.load.plan import Plan, write_payload
 from timeball.bench.load.records import ACKNOWLEDGED
 from timeball.client import Client, Report, Success
@@ -29,14 +29,14 @@ async def test_library_worker_accounting_detects_early_lost_and_double_accepted_
     for token, (number, due_ms, _) in enumerate(calls):
         delivery = SimpleNamespace(job_id=str(number), token=token, attempt=1, due_ms=due_ms)
         context = SimpleNamespace(delivery=delivery)
-        monkeypatch.setattr(library_worker, "current_execution", lambda context=context: context)
-        await library_worker.stamp(write_payload(number))
+        monkeypatch.setattr(library, "current_execution", lambda context=context: context)
+        await library.stamp(write_payload(number))
 
     async def complete(_, items):
         return [Report(item.execution_id, calls[item.token][2], 200) for item in items]
 
     monkeypatch.setattr(Client, "complete", complete)
-    async with library_worker.LoggingClient(["http://127.0.0.1:1"]) as client:
+    async with library.LoggingClient(["http://127.0.0.1:1"]) as client:
         await client.complete([Success("id", token) for token in range(len(calls))])
 
     plan = Plan(

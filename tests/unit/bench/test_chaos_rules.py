@@ -11,9 +11,9 @@ from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans
 from timeball.bench.chaos.checkers import RULES
 from timeball.bench.chaos.gaps import Gap, gaps
 from timeball.bench.verify.history import (
-    AnyEvent,
     CreateSent,
     Delivered,
+    Event,
     FaultHealed,
     FaultInjected,
     FaultRecovered,
@@ -34,7 +34,7 @@ class Story:
     """A run, built one event after another; `at` is in milliseconds since T0."""
 
     def __init__(self) -> None:
-        self.events: list[AnyEvent] = []
+        self.events: list[Event] = []
 
     def add(self, event: Any, at: float, /, **fields: Any) -> None:
         self.events.append(event(at_us=T0 * 1000 + round(at * 1000), source="s", **fields))

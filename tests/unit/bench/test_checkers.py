@@ -10,10 +10,10 @@ import pytest
 
 from timeball.bench.verify.checkers import RULES, check
 from timeball.bench.verify.history import (
-    AnyEvent,
     CancelAcknowledged,
     CreateSent,
     Delivered,
+    Event,
     FinalState,
     HandlerStarted,
     JobAcknowledged,
@@ -50,7 +50,7 @@ class Story:
     """Builds a run event by event. Times are epoch milliseconds."""
 
     def __init__(self) -> None:
-        self.events: list[AnyEvent] = []
+        self.events: list[Event] = []
         self.jobs: dict[str, JobView] = {}
         self.executions: list[ExecutionView] = []
         self.nodes = [node(name, 90, "d1") for name in ("n1", "n2", "n3")]
@@ -520,7 +520,7 @@ class TestOccurrences:
         assert broken(story) == {"duplicate_occurrences"}
 
 
-def concerns(event: AnyEvent, execution_id: str) -> bool:
+def concerns(event: Event, execution_id: str) -> bool:
     return getattr(event, "execution_id", None) == execution_id
 
 

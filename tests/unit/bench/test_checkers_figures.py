@@ -14,8 +14,8 @@ from timeball.bench.demo.report import GUARANTEES, render
 from timeball.bench.demo.run import Outcome
 from timeball.bench.verify.checkers import RULES, Finding, Violation, check
 from timeball.bench.verify.history import (
-    AnyEvent,
     Delivered,
+    Event,
     FinalState,
     JobAcknowledged,
     LeaderObserved,
@@ -71,7 +71,7 @@ def answered(
     )
 
 
-def run_of(*events: AnyEvent) -> Run:
+def run_of(*events: Event) -> Run:
     final = FinalState(
         asked_us=(T0 + 60_000) * 1000, jobs=[], executions=[], nodes=[], expected_nodes=3
     )

@@ -15,7 +15,7 @@ from timeball.bench.verify.history import (
     read_history,
 )
 from timeball.bench.verify.nominal_times import NotEnumerable, nominal_times
-from timeball.bench.verify.run import Creation, instant_ms
+from timeball.bench.verify.run import instant_ms
 from timeball.client.messages import At, Cron, DatesExcluded, Every, Schedule
 
 T0 = 1_764_480_000_000
@@ -75,13 +75,14 @@ def test_history_event_is_written_before_record_returns(tmp_path: Path) -> None:
 
 def creation(
     schedule: Schedule | None, sent_ms: int = T0, fires: list[str] | None = None
-) -> Creation:
-    return Creation(
+) -> JobAcknowledged:
+    return JobAcknowledged(
         job_id="1",
-        label="",
+        request_id="r",
+        status="created",
         schedule=schedule,
         sent_us=sent_ms * 1000,
-        acked_us=sent_ms * 1000 + 1,
+        at_us=sent_ms * 1000 + 1,
         next_fires=fires or [],
     )
 

@@ -13,7 +13,7 @@ from timeball.bench.chaos.plan import KINDS, Fault
 from timeball.bench.timetables.fault_plan import BEFORE_MS, plan_faults
 from timeball.bench.timetables.reference import PERIODS_MS, ZONES, fire_times, timetables
 from timeball.bench.verify.history import (
-    AnyEvent,
+    Event,
     FaultHealed,
     FaultInjected,
     FaultRecovered,
@@ -162,12 +162,12 @@ class Notes:
     source = "client"
 
     def __init__(self) -> None:
-        self.events: list[AnyEvent] = []
+        self.events: list[Event] = []
 
     def clock_us(self) -> int:
         return T0 * 1000
 
-    def record(self, event: AnyEvent) -> None:
+    def record(self, event: Event) -> None:
         self.events.append(event)
 
     record_signal = Recorder.record_signal

@@ -11,8 +11,8 @@ import pytest
 from timeball.bench.timetables.checkers import RULES, judge, lags_ms
 from timeball.bench.timetables.reference import timetables
 from timeball.bench.verify.history import (
-    AnyEvent,
     Delivered,
+    Event,
     FaultInjected,
     FaultRecovered,
     FinalState,
@@ -46,7 +46,7 @@ class Story:
     """A good run, in which two timetables fire each second and one each minute."""
 
     def __init__(self) -> None:
-        self.events: list[AnyEvent] = []
+        self.events: list[Event] = []
         self.jobs: dict[str, JobView] = {}
         self.executions: dict[tuple[str, int], list[ExecutionView]] = {}
         self.token = 0

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from support.sim.checks.timetable_events import QUEUE
 from timeball.bench.verify.checkers import check
-from timeball.bench.verify.history import AnyEvent, FinalState, ReportAnswered
+from timeball.bench.verify.history import Event, FinalState, ReportAnswered
 from timeball.bench.verify.run import Run
 
 
@@ -94,7 +94,7 @@ class CheckerClock:
         return self._highest_us
 
 
-def judge(events: list[AnyEvent], final: FinalState, *, sheds_attempts: bool) -> list[str]:
+def judge(events: list[Event], final: FinalState, *, sheds_attempts: bool) -> list[str]:
     """Compare what clients observed with the cluster's final state.
 
     With `sheds_attempts`, an execution that waited for a retry may have lost its earlier attempts.

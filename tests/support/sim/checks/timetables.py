@@ -18,7 +18,7 @@ from support.sim.checks.timetable_events import (
     Responded,
 )
 from support.sim.schedules import beats
-from timeball.bench.verify.history import AnyEvent, Delivered, FinalState
+from timeball.bench.verify.history import Delivered, Event, FinalState
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import ExecutionView, JobExplained, Timetable
 from timeball.cluster.state.schema.limits import MAX_LOOKAHEAD_MS
@@ -35,7 +35,7 @@ class Timetables:
     """The evidence, indexed."""
 
     def __init__(
-        self, events: list[AnyEvent], final: FinalState, *, skewed: bool, forgets: bool
+        self, events: list[Event], final: FinalState, *, skewed: bool, forgets: bool
     ) -> None:
         self.run = Run(events, final)
         self.skewed = skewed
@@ -119,7 +119,7 @@ def _is_doubtful(response: Responded | None) -> bool:
 
 
 def judge_timetables(
-    events: list[AnyEvent], final: FinalState, *, skewed: bool, forgets: bool = False
+    events: list[Event], final: FinalState, *, skewed: bool, forgets: bool = False
 ) -> list[str]:
     """Return all violations, each as `rule: subject: detail`."""
     seen = Timetables(events, final, skewed=skewed, forgets=forgets)

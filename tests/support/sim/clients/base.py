@@ -31,10 +31,10 @@ from support.sim.http import Answer, Lost, Refused, Web, render_request
 from support.sim.limits import DEFAULTS, Limits
 from support.sim.loop import Process, SimLoop
 from timeball.bench.verify.history import (
-    AnyEvent,
     CancelAcknowledged,
     CreateSent,
     Delivered,
+    Event,
     JobAcknowledged,
     ReplayAcknowledged,
     ReportAnswered,
@@ -82,7 +82,7 @@ class Environment(msgspec.Struct, eq=False):
     true_ms: Callable[[], int]
     earliest_lead_ms: int
     """How far behind the true time the slowest clock of the run may be (0 or less)."""
-    record: Callable[[AnyEvent], None]
+    record: Callable[[Event], None]
     log: Callable[..., None]
     broken: Callable[[str], None]
     """Called with a response that no node may give."""

@@ -1,0 +1,141 @@
+"""Worker and submitter processes as users write them, with the public `Worker`, `Client`, `@task`.
+
+An execution is stamped in the first line of the task, so its lag includes all that the library
+does. Accepted completions are counted from the cluster's responses, not from the worker's counters.
+
+Unlike the raw submitter, the client retries an overloaded cluster; a job counts as refused when
+the client gives up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from timeball.bench.load.generators.control import Control
+from timeball.bench.load.generators.submissions import Submissions
+from timeball.bench.load.plan import Plan, read_payload, write_payload
+from timeball.bench.load.records import ACKNOWLEDGED, REFUSED, UNKNOWN, WorkerRecord
+from timeball.client import (
+    At,
+    Claimed,
+    Client,
+    Delivery,
+    JobCreated,
+    NewJob,
+    OutcomeUnknown,
+    Overloaded,
+    Report,
+    Success,
+    Unavailable,
+    Worker,
+    configure,
+    current_client,
+    current_execution,
+    task,
+)
+
+_started: list[tuple[int, str, Delivery]] = []
+"""Start time, argument and delivery of the calls that are not in the log yet."""
+
+
+@task
+async def stamp(payload: str) -> None:
+    """Note when this call started."""
+    _started.append((time.time_ns(), payload, current_execution().delivery))
+
+
+class LoggingClient(Client):
+    """The public client, which also logs the cluster's verdict on each completion."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        self.log = WorkerRecord()
+        self._numbers_by_token: dict[int, int] = {}
+
+    async def claim(self, **options: Any) -> Claimed:
+        """Count the request."""
+        self.log.claims += 1
+        return await super().claim(**options)
+
+    async def complete(self, items: Sequence[Success], **options: Any) -> list[Report]:
+        """Log which completions the cluster accepted."""
+        self.log.reports += 1
+        reports = await super().complete(items, **options)
+        self.log_started()
+        numbers = [self._numbers_by_token.pop(item.token) for item in items]
+        others = {at: one.verdict for at, one in enumerate(reports) if one.verdict != "accepted"}
+        self.log.reported(numbers, others)
+        return reports
+
+    def log_started(self) -> None:
+        """Move the started calls into the log, which is cheaper in batches."""
+        for started_ns, _, _ in _started:
+            self.log.arrived(started_ns, 1)
+        numbers = [read_payload(payload) for _, payload, _ in _started]
+        deliveries = [delivery for _, _, delivery in _started]
+        self.log.delivered(numbers, deliveries)
+        self._numbers_by_token.update(zip((one.token for one in deliveries), numbers, strict=True))
+        _started.clear()
+
+
+async def work(plan: Plan, _number: int, control: Control) -> None:
+    """Run a worker from the driver's "go" to its "stop"."""
+    options: dict[str, Any] = {"concurrency": plan.concurrency} if plan.concurrency else {}
+    client = LoggingClient(plan.urls)
+    async with client:
+        worker = Worker(client, tasks=[stamp.with_options(queue=plan.queue)], **options)
+        await control.ready()
+        async with worker:
+            await control.stopped(lambda: client.log.settled)
+    client.log_started()
+    control.done(client.log)
+
+
+CALLS = 1_000
+"""Single calls in flight. An application has as many as it has tasks that submit."""
+
+
+class LibrarySubmitter(Submissions):
+    """Sends each batch, or each single `aenqueue`, in a task of its own."""
+
+    def __init__(self, plan: Plan, number: int, start_ms: int, group: asyncio.TaskGroup) -> None:
+        is_single = plan.jobs_per_post == 1
+        super().__init__(plan, number, start_ms, CALLS if is_single else plan.submitter_connections)
+        self._group = group
+
+    def _submit(self, _batch: int, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        self._group.create_task(self._send(numbers, dues_ms, sent_ns))
+
+    async def _send(self, numbers: range, dues_ms: list[int], sent_ns: int) -> None:
+        try:
+            results = await self._create(numbers, dues_ms)
+        except (Overloaded, Unavailable):
+            outcomes = [REFUSED] * len(numbers)
+        except OutcomeUnknown:
+            outcomes = [UNKNOWN] * len(numbers)
+        else:
+            outcomes = [REFUSED if one.status == "refused" else ACKNOWLEDGED for one in results]
+        self._answered(numbers, bytes(outcomes), sent_ns)
+
+    async def _create(self, numbers: range, dues_ms: list[int]) -> list[JobCreated]:
+        queue = self._plan.queue
+        if self._plan.jobs_per_post == 1:
+            scheduled = stamp.with_options(queue=queue, schedule=At(dues_ms[0]))
+            return [await scheduled.aenqueue(write_payload(numbers[0]))]
+        # Each job has its own due time, whereas `submit_many` gives all jobs the same schedule.
+        jobs = [
+            NewJob(queue=queue, payload=stamp.envelope(write_payload(number)), schedule=At(due_ms))
+            for number, due_ms in zip(numbers, dues_ms, strict=True)
+        ]
+        return await current_client().create_many(jobs)
+
+
+async def submit(plan: Plan, number: int, control: Control) -> None:
+    """Submit from the driver's "go" until every request has a response."""
+    configure(plan.urls)
+    async with asyncio.TaskGroup() as group:
+        start_ms = await control.ready()
+        control.done(await LibrarySubmitter(plan, number, start_ms, group).run(control))
