@@ -130,7 +130,7 @@ def require_utf8(parameters: Mapping[str, object]) -> None:
                 raise click.BadParameter("the value is not valid UTF-8", param_hint=hint) from error
 
 
-consistency_options = combined(
+with_reading_client = combined(
     option(
         "--consistency",
         "applied: read the node's local state, which may lag. strong: include every "
@@ -144,8 +144,9 @@ consistency_options = combined(
         click.IntRange(0, MAX_INDEX),
         default=0,
     ),
+    with_client,
 )
-"""Adds --consistency and --min-index, named like the client's keyword arguments."""
+"""Also adds --consistency and --min-index, named like the client's keyword arguments."""
 
 
 def limit_option(

@@ -11,7 +11,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.context import CliContext, with_client, with_reading_client
 from timeball.client.cli.options import option, repeatable
 from timeball.client.cli.options.types import DURATION
 from timeball.client.messages import NAME_RULE, QUEUE_NAME, ApiKeyRole, ApiKeyView
@@ -75,8 +75,7 @@ def create(
 
 
 @apikey.command("list")
-@consistency_options
-@with_client
+@with_reading_client
 def list_keys(cli: CliContext, /, **read_options: Any) -> None:
     """List API keys, including revoked and expired ones. Secrets are never shown."""
     keys = cli.collect(Client.api_keys, sys.maxsize, **read_options)

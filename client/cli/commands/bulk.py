@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, require_utf8, with_client
+from timeball.client.cli.context import CliContext, require_utf8, with_client, with_reading_client
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import (
     combined,
@@ -183,8 +183,7 @@ def bulk() -> None:
 
 
 @bulk.command(name="list")
-@consistency_options
-@with_client
+@with_reading_client
 def list_actions(cli: CliContext, /, **read_options: Any) -> None:
     """List the running and the latest bulk actions, newest first."""
     cli.run(lambda client: client.bulk_actions(**read_options), _table)
@@ -206,8 +205,7 @@ def _table(one: BulkAction) -> output.Row:
 
 @bulk.command()
 @click.argument("bulk_id")
-@consistency_options
-@with_client
+@with_reading_client
 def get(cli: CliContext, /, bulk_id: str, **read_options: Any) -> None:
     """Show a bulk action and its progress."""
     cli.run(lambda client: client.bulk_action(bulk_id, **read_options), _details)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import health, output
 from timeball.client.cli.commands import members
-from timeball.client.cli.context import CliContext, consistency_options, with_client
+from timeball.client.cli.context import CliContext, with_client, with_reading_client
 from timeball.client.cli.options import flag, option
 from timeball.client.logs import printable
 from timeball.client.messages import ArchiveView, ClusterView, NodeView, QueueDetails, QueueView
@@ -30,8 +30,7 @@ _BAR_STEPS = 1_000
 
 @click.group(invoke_without_command=True)
 @_digest_option
-@consistency_options
-@with_client
+@with_reading_client
 def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the status of the cluster's nodes and queues, as seen by the responding node.
 
@@ -53,8 +52,7 @@ def cluster(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 @cluster.command()
 @_digest_option
-@consistency_options
-@with_client
+@with_reading_client
 def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
     """Show the nodes, their votes and progress, and the queues; the same as `timeball cluster`."""
     _show_status(cli, digest, read_options)

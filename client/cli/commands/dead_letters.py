@@ -9,7 +9,7 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import last_error
 from timeball.client.cli.options import combined, flag, option, option_group, yes_option
 from timeball.client.cli.options.types import FORMS, PAST_TIME
@@ -62,8 +62,7 @@ def dead() -> None:
 @dead.command(name="list")
 @_filter_options
 @limit_option()
-@consistency_options
-@with_client
+@with_reading_client
 def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_options: Any) -> None:
     """List dead letters, newest first."""
     views = cli.collect(Client.dead, limit, **filters, **read_options)
@@ -88,8 +87,7 @@ def _dead_table(view: ExecutionView) -> output.Row:
 @dead.command()
 @_filter_options
 @limit_option(50, "groups. The largest come first", MAX_BATCH)
-@consistency_options
-@with_client
+@with_reading_client
 def groups(cli: CliContext, /, filters: dict[str, Any], **options: Any) -> None:
     """Count dead letters by queue, task and error type."""
     cli.run(lambda client: client.dead_groups(**filters, **options), _groups_table)

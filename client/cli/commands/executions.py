@@ -9,16 +9,18 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.arguments import describe_payload, payload_of, show_sensitive_option
 from timeball.client.cli.commands import checkpoints
 from timeball.client.cli.commands.history import export, search
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_reading_client
 from timeball.client.cli.execution_views import (
     attempt_number,
     attempts_begun,
+    describe_payload,
     describe_waits,
     error_text,
+    payload_of,
     running_progress,
+    show_sensitive_option,
 )
 from timeball.client.cli.options import option
 from timeball.client.cli.options.types import TIMESTAMP
@@ -41,8 +43,7 @@ execution.add_command(checkpoints.end_sleep)
 @execution.command()
 @click.argument("execution_id")
 @show_sensitive_option
-@consistency_options
-@with_client
+@with_reading_client
 def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_options: Any) -> None:
     """Show an execution with its arguments, attempts, checkpoints and unread messages."""
 
@@ -63,8 +64,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
 @execution.command()
 @click.argument("execution_id")
 @option("--attempt", "Only this attempt, with its resumptions.", click.IntRange(1))
-@consistency_options
-@with_client
+@with_reading_client
 def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_options: Any) -> None:
     """Show what an execution's attempts printed or logged. Control characters are escaped."""
     view = cli.call(lambda client: client.execution(execution_id, **read_options))
@@ -100,8 +100,7 @@ def _format_output(attempt: AttemptView) -> str:
 )
 @option("--due-before", "Only executions due before this time (ISO 8601 or epoch ms).", TIMESTAMP)
 @limit_option()
-@consistency_options
-@with_client
+@with_reading_client
 def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List the executions in memory, newest first. `search` also finds older ones."""
     views = cli.collect(Client.executions, limit, **filters)

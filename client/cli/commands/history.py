@@ -15,9 +15,8 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import export as formats
 from timeball.client.cli import output
-from timeball.client.cli.arguments import masked
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
-from timeball.client.cli.execution_views import attempts_begun, describe_waits, last_error
+from timeball.client.cli.context import CliContext, limit_option, with_reading_client
+from timeball.client.cli.execution_views import attempts_begun, describe_waits, last_error, masked
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import combined, duration_option, execution_filters, option
 from timeball.client.cli.options.types import FORMS, PAST_TIME, format_duration, require_order
@@ -65,8 +64,7 @@ _MINOR_FIGURES = ("skipped", "cancelled", "lag p50", "duration p50", "failed att
     "--max-time", "Stop after this long, and say how to continue.", to="max_ms", default="30s"
 )
 @option("--cursor", "Continue the search that printed this cursor.")
-@consistency_options
-@with_client
+@with_reading_client
 def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **filters: Any) -> None:
     """Search executions: unfinished ones first, then the most recently finished.
 
@@ -124,8 +122,7 @@ def _found_table(one: FoundExecution) -> output.Row:
     default="jsonl",
 )
 @_search_options
-@consistency_options
-@with_client
+@with_reading_client
 def export(cli: CliContext, /, form: str, **filters: Any) -> None:
     """Write all matching executions to standard output. QUERY is as for `search`."""
     if cli.as_json and form != "jsonl":
@@ -175,8 +172,7 @@ def export(cli: CliContext, /, form: str, **filters: Any) -> None:
 )
 @duration_option("--step", "Show one row per interval of this length, such as 1h.")
 @limit_option()
-@consistency_options
-@with_client
+@with_reading_client
 def stats(
     cli: CliContext, /, step_ms: int | None, group_by: StatisticsGroup | None, **options: Any
 ) -> None:

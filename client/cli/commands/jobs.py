@@ -10,7 +10,6 @@ import click
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.commands import bulk
 from timeball.client.cli.commands.timetables import (
     backfill,
@@ -21,7 +20,8 @@ from timeball.client.cli.commands.timetables import (
     resume,
     trigger,
 )
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
+from timeball.client.cli.execution_views import masked, show_sensitive_option
 from timeball.client.cli.lookups import job_selector, select_job, with_job_id
 from timeball.client.cli.options import (
     duration_option,
@@ -203,8 +203,7 @@ def update(
 
 @job.command()
 @show_sensitive_option
-@consistency_options
-@with_client
+@with_reading_client
 @with_job_id
 def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: Any) -> None:
     """Show a job."""
@@ -250,8 +249,7 @@ def rerun(
 )
 @option("--created-before", "Only jobs created before this time (ISO 8601 or epoch ms).", TIMESTAMP)
 @limit_option()
-@consistency_options
-@with_client
+@with_reading_client
 def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
     views = [masked(view) for view in cli.collect(Client.jobs, limit, **filters)]

@@ -10,7 +10,7 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, exit_on_error, with_client
+from timeball.client.cli.context import CliContext, exit_on_error, with_client, with_reading_client
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
 from timeball.client.cli.options.connection import connection_options
@@ -120,8 +120,7 @@ def _job(
 
 
 @notify.command("list")
-@consistency_options
-@with_client
+@with_reading_client
 def list_rules(cli: CliContext, /, **read_options: Any) -> None:
     """List the rules, with their state and what became of their last notification."""
     cli.run(lambda client: client.notification_rules(**read_options), _table)

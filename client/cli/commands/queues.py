@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands import bulk
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.health import queue_state
 from timeball.client.cli.options import only_given, option
 from timeball.client.cli.options.types import DURATION, SIZE, Parsed, format_duration
@@ -60,8 +60,7 @@ _CONCURRENCY = _or_none(click.IntRange(1, 1_000_000), "number")
 
 @queue.command("list")
 @limit_option(100, "rows")
-@consistency_options
-@with_client
+@with_reading_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
     queues = cli.collect(Client.queues, limit, **read_options)
@@ -70,8 +69,7 @@ def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
 
 @queue.command()
 @click.argument("name")
-@consistency_options
-@with_client
+@with_reading_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show a queue's settings and execution counts."""
     cli.run(lambda client: client.queue(name, **read_options), _format_details)

@@ -13,9 +13,9 @@ import msgspec
 from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.arguments import masked, show_sensitive_option
 from timeball.client.cli.commands.notify import worker_command
 from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.execution_views import masked, show_sensitive_option
 from timeball.client.cli.options import flag, option
 from timeball.client.cli.options.documents import read_text
 from timeball.client.cli.schedule_files import crontab_jobs

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.arguments import masked
 from timeball.client.cli.commands.schedule_files import apply, export, import_crontab
 from timeball.client.cli.commands.timetables import fires_table
 from timeball.client.cli.context import CliContext, exit_on_error, limit_option, with_client
+from timeball.client.cli.execution_views import masked
 from timeball.client.cli.options import flag, option, repeatable
 from timeball.client.cli.options.schedule import describe, details, schedule_options
 from timeball.client.cli.options.types import TIMESTAMP

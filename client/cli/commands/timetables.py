@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.execution_views import describe_waits
 from timeball.client.cli.lookups import with_job_id
 from timeball.client.cli.options import option
@@ -82,8 +82,7 @@ def backfill(cli: CliContext, job_id: str, start: Time, until: Time) -> None:
 @limit_option(20, "history rows. The newest come first", MAX_BATCH)
 @option("--fires", "Number of upcoming fire times to show.", click.IntRange(0, 100), default=5)
 @option("--before", f"Only outcomes before this time: {FORMS}.", PAST_TIME)
-@consistency_options
-@with_client
+@with_reading_client
 @with_job_id
 def explain(cli: CliContext, job_id: str, /, **options: Any) -> None:
     """Show the outcome of a recurring job's past scheduled times, and its next fire times."""

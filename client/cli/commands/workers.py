@@ -9,7 +9,7 @@ import click
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.commands.executions import executions_table
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.options import option
 from timeball.client.messages import WorkerDetails, WorkerView
 
@@ -32,8 +32,7 @@ def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
 @workers.command()
 @click.argument("name")
 @limit_option(1_000, "rows")
-@consistency_options
-@with_client
+@with_reading_client
 def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> None:
     """List the executions that worker NAME holds."""
     views = cli.collect(Client.worker_executions, limit, name=name, **read_options)
@@ -42,8 +41,7 @@ def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> N
 
 @workers.command()
 @click.argument("name")
-@consistency_options
-@with_client
+@with_reading_client
 def show(cli: CliContext, /, name: str, **read_options: Any) -> None:
     """Show the current instruction (quiet or terminate) for worker NAME."""
     cli.run(lambda client: client.worker(name, **read_options), _format_details)

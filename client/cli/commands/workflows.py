@@ -13,7 +13,7 @@ import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, consistency_options, limit_option, with_client
+from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.options import duration_option, flag, option
 from timeball.client.cli.options.documents import read_json
 from timeball.client.logs import printable
@@ -70,8 +70,7 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
 @option("--queue", "Only workflows with a step in this queue.")
 @option("--job", "Only workflows that the job with this id has started.")
 @limit_option()
-@consistency_options
-@with_client
+@with_reading_client
 def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List workflows, newest first."""
     found = cli.collect(Client.workflows, limit, **filters)
@@ -84,8 +83,7 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
 @option("--step", "Only the step with this name.")
 @option("--limit", "Maximum number of steps.", click.IntRange(0), to="max_steps", default=100)
 @flag("--timeline", "Draw when each step ran, in the order of starts.")
-@consistency_options
-@with_client
+@with_reading_client
 def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) -> None:
     """Show a workflow and its steps: the dead ones, and then the others, parents first."""
     view = cli.call(lambda client: client.workflow(workflow_id, failed_first=True, **options))
