@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
 from timeball.cluster.raft.errors import ChangeRefused, NotLeader
 from timeball.cluster.raft.interface import PeerStatus, StateMachine, Stats
@@ -52,9 +52,7 @@ class SingleNodeConsensus:
         """Every appended entry is committed."""
         return self.last_index
 
-    @property
-    def known_commit_index(self) -> int:
-        return self.last_index
+    known_commit_index = commit_index
 
     def peers(self) -> list[PeerStatus]:
         return []
@@ -62,28 +60,13 @@ class SingleNodeConsensus:
     def announce(self, report: bytes) -> None:
         """Do nothing, as there are no peers."""
 
-    def add_member(self, name: str, raft: tuple[str, int], http: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
-
-    def remove_member(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
-
-    def move_member(
-        self,
-        name: str,  # noqa: ARG002
-        raft: tuple[str, int] | None,  # noqa: ARG002
-        http: str | None,  # noqa: ARG002
-    ) -> asyncio.Future[Members]:
-        return self._refuse_change()
-
-    def transfer_leadership(self, name: str) -> asyncio.Future[Members]:  # noqa: ARG002
-        return self._refuse_change()
-
-    def _refuse_change(self) -> asyncio.Future[Members]:
+    def _refuse_change(self, *_: Any, **__: Any) -> asyncio.Future[Members]:
         refused: asyncio.Future[Members] = asyncio.get_running_loop().create_future()
         reason = "an in-memory cluster has exactly one node; create a real one with `timeball init`"
         refused.set_exception(ChangeRefused(reason))
         return refused
+
+    add_member = remove_member = move_member = transfer_leadership = _refuse_change
 
     def add_observer(self, observer: Observer) -> None:
         self._observers.append(observer)

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,6 +39,11 @@ from timeball.cluster.raft.transport.tls import PeerTls
 _logger = logging.getLogger(__name__)
 
 
+def _of_engine(path: str) -> Any:
+    """Return a read-only property that reads an attribute of the running engine."""
+    return property(attrgetter(f"_running.{path}"))
+
+
 class Consensus:
     """One member of a Raft cluster; see `interface.Member` for its methods.
 
@@ -59,6 +66,17 @@ class Consensus:
         clocks: Enables the comparison of wall clocks between members, and dates removals.
         tls: Enables mutual TLS between members.
     """
+
+    role: Role = _of_engine("role")
+    term: int = _of_engine("term")
+    leader: str | None = _of_engine("leader")
+    applied_index: int = _of_engine("applied_index")
+    apply_s: float = _of_engine("apply_s")
+    commit_index: int = _of_engine("commit_index")
+    last_index: int = _of_engine("last_index")
+    room: DiskState = _of_engine("space.room")
+    free_bytes: int = _of_engine("space.free_bytes")
+    waiting_reads: int = _of_engine("read_waiters.waiting")
 
     def __init__(
         self,
@@ -310,11 +328,6 @@ class Consensus:
         """Wait until this node's state is fresh enough for a read; see `interface.Replica`."""
         return self._running.read_waiters.wait(index, strong)
 
-    @property
-    def waiting_reads(self) -> int:
-        """The number of reads waiting for a read index or for entries to be applied."""
-        return self._running.read_waiters.waiting
-
     def take_snapshot(self) -> int:
         """Start a snapshot of the applied state, and return the log index that it covers.
 
@@ -327,57 +340,19 @@ class Consensus:
         return self._running.snapshotter.ask()
 
     @property
-    def role(self) -> Role:
-        return self._running.role
-
-    @property
-    def term(self) -> int:
-        return self._running.term
-
-    @property
-    def leader(self) -> str | None:
-        return self._running.leader
-
-    @property
     def leading_term(self) -> int | None:
         leadership = self._running.leadership
         return self._running.term if leadership is not None and leadership.announced else None
-
-    @property
-    def applied_index(self) -> int:
-        return self._running.applied_index
-
-    @property
-    def apply_s(self) -> float:
-        return self._running.apply_s
-
-    @property
-    def commit_index(self) -> int:
-        return self._running.commit_index
 
     @property
     def known_commit_index(self) -> int:
         return max(self._running.known_commit_index, self._running.commit_index)
 
     @property
-    def last_index(self) -> int:
-        return self._running.last_index
-
-    @property
     def halted(self) -> str | None:
         """The reason why the node has halted, or None."""
         reason = self._running.halted
         return None if reason == STOPPED else reason
-
-    @property
-    def room(self) -> DiskState:
-        """The state of this node's disk space (see `disk_space`)."""
-        return self._running.space.room
-
-    @property
-    def free_bytes(self) -> int:
-        """The free space on this node's disk at the last check."""
-        return self._running.space.free_bytes
 
     @property
     def quorum_seen(self) -> bool:

@@ -237,10 +237,12 @@ class Replica(Protocol):
         """Why this node cannot vote or no leader can be elected; None if all is well."""
 
     @property
-    def room(self) -> DiskState: ...
+    def room(self) -> DiskState:
+        """The state of this node's disk space."""
 
     @property
-    def free_bytes(self) -> int: ...
+    def free_bytes(self) -> int:
+        """The free space on this node's disk at the last check."""
 
     def read(self, index: int, *, strong: bool) -> asyncio.Future[None]:
         """Return a future that completes when `index` is applied on this node.
@@ -273,7 +275,8 @@ class Member(Replica, Protocol):
     observe_fsync: list[Callable[[float], None]]
 
     @property
-    def waiting_reads(self) -> int: ...
+    def waiting_reads(self) -> int:
+        """The number of reads waiting for a read index or for entries to be applied."""
 
     async def start(self) -> None: ...
 

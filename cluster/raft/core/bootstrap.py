@@ -31,7 +31,7 @@ import logging
 from collections.abc import Callable
 from typing import Protocol
 
-from timeball.cluster.raft.core.context import Leading, Networked
+from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.interface import MemberStatus
 from timeball.cluster.raft.storage.metadata import BLANK, JOINING, ORIGIN, VOTER
@@ -56,9 +56,6 @@ class Host(Networked, Protocol):
     answers_clock_probes: bool
     on_aside: Callable[[str, bytes], None] | None
     history_caught_up: Callable[[], bool]
-
-    @property
-    def leadership(self) -> Leading | None: ...
 
 
 class Membership:

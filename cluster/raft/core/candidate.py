@@ -13,7 +13,6 @@ from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.clock_monitor import ClockMonitor
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.core.election import Ballot, ElectionTimer, log_is_current
-from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.transport.messages import (
     Append,
     Message,
@@ -32,7 +31,6 @@ class Host(Networked, Protocol):
     timer: ElectionTimer
     membership: Membership
     clocks: ClockMonitor
-    space: DiskSpace
 
     @property
     def vote(self) -> str | None: ...
@@ -40,16 +38,11 @@ class Host(Networked, Protocol):
     @property
     def last_term(self) -> int: ...
 
-    @property
-    def leadership(self) -> object | None: ...
-
     def save_term(self, term: int, vote: str | None) -> None: ...
 
     def become_candidate(self) -> None: ...
 
     def become_leader(self) -> None: ...
-
-    def step_down(self, term: int) -> None: ...
 
     def forget_leader(self) -> None: ...
 

@@ -159,7 +159,7 @@ class Changes:
     def _advance(self) -> None:
         """Work on the oldest request, and on the next as each ends."""
         if self._requests and self._poll is None:
-            self._poll = self._engine.call_later(_POLL_S, self._on_poll)
+            self._poll = self._engine.loop.call_later(_POLL_S, self._on_poll)
         while self._requests:
             outcome: Members | ConsensusError | None
             try:

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from timeball.cluster.raft.core.context import Leading, Networked
+from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.guarded_clock import MAX_SKEW_MS, SETTLE_S, TOLERANCE_MS, GuardedClock
 from timeball.cluster.raft.members import MEMBERS_PREFIX
 from timeball.cluster.raft.transport.messages import ClockProbe, ClockReply, Introduction, Message
@@ -98,9 +98,6 @@ class _Round(NamedTuple):
 
 class Host(Networked, Protocol):
     """What the clock monitor needs from the engine."""
-
-    @property
-    def leadership(self) -> Leading | None: ...
 
     def introduce(self, peer: str) -> None: ...
 

@@ -13,60 +13,15 @@ from typing import Protocol
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.progress import FollowerProgress
+from timeball.cluster.raft.interface import StateMachine, Stats
 from timeball.cluster.raft.members import Members
+from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.memory_log import MemoryLog
 from timeball.cluster.raft.storage.storage import Storage
 from timeball.cluster.raft.transport.messages import Message
 
 STOPPED = "the node has stopped"
 """The value of `halted` after an orderly stop, which is no failure."""
-
-
-class Local(Protocol):
-    """A node without its peers: settings, time, storage, and the guard around state changes."""
-
-    name: str
-    settings: RaftSettings
-    clock: Callable[[], float]
-    storage: Storage
-    halted: str | None
-
-    @property
-    def log(self) -> MemoryLog: ...
-
-    @property
-    def last_index(self) -> int: ...
-
-    @property
-    def applied_index(self) -> int: ...
-
-    def guard(self) -> AbstractContextManager[None, bool]: ...
-
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle: ...
-
-
-class Networked(Local, Protocol):
-    """A node among its peers."""
-
-    members: Members
-
-    @property
-    def others(self) -> list[str]: ...
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def leader(self) -> str | None: ...
-
-    @property
-    def commit_index(self) -> int: ...
-
-    def connected(self, peer: str) -> bool: ...
-
-    def send(self, peer: str, message: Message) -> None: ...
 
 
 class Leading(Protocol):
@@ -79,3 +34,59 @@ class Leading(Protocol):
     def retained_index(self) -> int | None: ...
 
     def hand_over(self) -> bool: ...
+
+
+class Local(Protocol):
+    """A node without its peers: settings, time, storage, role, and the guard around changes."""
+
+    name: str
+    settings: RaftSettings
+    clock: Callable[[], float]
+    loop: asyncio.AbstractEventLoop
+    storage: Storage
+    space: DiskSpace
+    machine: StateMachine
+    stats: Stats
+    halted: str | None
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leadership(self) -> Leading | None: ...
+
+    @property
+    def log(self) -> MemoryLog: ...
+
+    @property
+    def last_index(self) -> int: ...
+
+    @property
+    def applied_index(self) -> int: ...
+
+    def guard(self) -> AbstractContextManager[None, bool]: ...
+
+    def cancel_if_halted(self) -> None: ...
+
+    def step_down(self, term: int) -> None: ...
+
+
+class Networked(Local, Protocol):
+    """A node among its peers."""
+
+    members: Members
+
+    @property
+    def others(self) -> list[str]: ...
+
+    @property
+    def leader(self) -> str | None: ...
+
+    @property
+    def commit_index(self) -> int: ...
+
+    def commit(self, index: int) -> None: ...
+
+    def connected(self, peer: str) -> bool: ...
+
+    def send(self, peer: str, message: Message) -> None: ...

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
-from timeball.cluster.raft.core.context import Leading, Local
+from timeball.cluster.raft.core.context import Local
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import DiskFull
@@ -24,14 +24,6 @@ class Host(Local, Protocol):
 
     journal_sync: JournalSync
     snapshotter: Snapshotter
-
-    @property
-    def term(self) -> int: ...
-
-    @property
-    def leadership(self) -> Leading | None: ...
-
-    def step_down(self, term: int) -> None: ...
 
     def tick(self) -> None: ...
 
@@ -74,7 +66,7 @@ class DiskMonitor:
         self.space.write_failed()
         if before != "full":
             _logger.error("node %s: %s", self._engine.name, error)
-            self._engine.call_later(self._engine.settings.tick_s, self._tick_if_leading)
+            self._engine.loop.call_later(self._engine.settings.tick_s, self._tick_if_leading)
         self._log_change(before)
 
     def _tick_if_leading(self) -> None:

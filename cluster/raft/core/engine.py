@@ -10,9 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any
 
 from timeball.cluster.raft.config import RaftSettings
 from timeball.cluster.raft.core.bootstrap import Membership
@@ -67,7 +66,7 @@ class _FailStopGuard:
         if not isinstance(error, Exception):
             return False
         if isinstance(error, DiskFull):
-            self._engine.on_disk_full(error)
+            self._engine.disk_monitor.on_disk_full(error)
             return True
         self._engine.halt(f"{type(error).__name__}: {error}")
         return isinstance(error, OSError | Halted)
@@ -125,7 +124,7 @@ class Engine(PySyncObjAdapter):
         """See `Consensus`, for these six."""
         self.answers_clock_probes = clocks is not None
         self._network = network
-        self._loop = loop
+        self.loop = loop
         self._observers = observers
         self._connected: set[str] = set()
         self._guard = _FailStopGuard(self)
@@ -410,7 +409,7 @@ class Engine(PySyncObjAdapter):
         """Return when applying must stop. All callers in a loop iteration share the deadline."""
         if self._apply_until is None:
             self._apply_until = self.clock() + self.settings.max_apply_s
-            self._loop.call_soon(self._reset_apply_deadline)
+            self.loop.call_soon(self._reset_apply_deadline)
         return self._apply_until
 
     def _reset_apply_deadline(self) -> None:
@@ -420,7 +419,7 @@ class Engine(PySyncObjAdapter):
         """Schedule the remaining committed entries for the next loop iteration."""
         if self.applied_index < self.commit_index and not self._apply_scheduled:
             self._apply_scheduled = True
-            self._loop.call_soon(self._apply_next_batch)
+            self.loop.call_soon(self._apply_next_batch)
 
     def _apply_next_batch(self) -> None:
         self._apply_scheduled = False
@@ -482,9 +481,10 @@ class Engine(PySyncObjAdapter):
         self.snapshotter.abandon()
         await self.snapshotter.ended()
 
-    def on_disk_full(self, error: DiskFull) -> None:
-        """Handle a write that failed on a full disk and changed nothing."""
-        self.disk_monitor.on_disk_full(error)
+    def cancel_if_halted(self) -> None:
+        """Cancel the calling task if the node has halted: it must not touch any file."""
+        if self.halted is not None:
+            raise asyncio.CancelledError
 
     def halt(self, reason: str, log_level: int = logging.CRITICAL) -> None:
         """Stop permanently: nothing more is sent, applied, accepted or written."""
@@ -502,15 +502,3 @@ class Engine(PySyncObjAdapter):
         self._notify(lambda observer: observer.on_halt(reason))
         self.changes.end()
         self.read_waiters.end()
-
-    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self._loop.create_task(work)
-
-    def create_future(self) -> asyncio.Future[None]:
-        return self._loop.create_future()
-
-    def call_soon(self, callback: Callable[[], None]) -> None:
-        self._loop.call_soon(callback)
-
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        return self._loop.call_later(delay_s, callback)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
-from typing import Any, Protocol
+from collections.abc import Iterable
+from typing import Protocol
 
 from timeball.cluster.raft.core.bootstrap import Membership
 from timeball.cluster.raft.core.context import Networked
@@ -19,8 +19,6 @@ from timeball.cluster.raft.core.read_waiters import ReadWaiters
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, DiskFull, Halted
-from timeball.cluster.raft.interface import StateMachine
-from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.filesystem import raising_disk_full
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.storage.snapshots import Snapshot, SnapshotPosition
@@ -37,28 +35,19 @@ _logger = logging.getLogger(__name__)
 class Host(Networked, Protocol):
     """What a follower needs from the engine."""
 
-    machine: StateMachine
     known_commit_index: int
     timer: ElectionTimer
     membership: Membership
     roster: Roster
-    space: DiskSpace
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
-
-    @property
-    def leadership(self) -> object | None: ...
 
     def follow(self, leader: str) -> None: ...
 
     def write(self, entry: Entry) -> None: ...
 
-    def commit(self, index: int) -> None: ...
-
     def install(self, snapshot: Snapshot) -> None: ...
-
-    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
 class _Acknowledgement:
@@ -210,7 +199,7 @@ class Follower:
             self._answer(peer, message, engine.storage.snapshots.incoming_size)
             return
         if self._installation is None and not engine.snapshotter.publishing:
-            self._installation = engine.create_task(self._install(peer, message))
+            self._installation = engine.loop.create_task(self._install(peer, message))
         # The leader polls with empty chunks until it gets a reply.
 
     def _holds(self, message: SnapshotChunk) -> bool:
@@ -247,7 +236,7 @@ class Follower:
             try:
                 with raising_disk_full():
                     await storage.run_in_thread(storage.snapshots.incoming_sync)
-                self._raise_if_halted()
+                self._engine.cancel_if_halted()
                 snapshot = storage.snapshots.incoming_snapshot()
                 if snapshot.position != SnapshotPosition(message.index, message.last_term):
                     raise Corrupted(snapshot.path, f"it is for {snapshot.position}")
@@ -263,7 +252,7 @@ class Follower:
             except NotImplementedError as error:
                 raise Halted(f"the leader's snapshot cannot be loaded: {error}") from error
             except DiskFull:
-                self._raise_if_halted()
+                self._engine.cancel_if_halted()
                 self._end_installation()
                 raise
             except (Corrupted, ValueError) as error:
@@ -281,12 +270,7 @@ class Follower:
 
     async def _yield_to_loop(self) -> None:
         await asyncio.sleep(0)
-        self._raise_if_halted()
-
-    def _raise_if_halted(self) -> None:
-        """Cancel the calling task if the node has halted: it must not touch any file."""
-        if self._engine.halted is not None:
-            raise asyncio.CancelledError
+        self._engine.cancel_if_halted()
 
     def abandon(self) -> None:
         """Cancel the snapshot installation in progress, if any."""

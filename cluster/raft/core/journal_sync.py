@@ -20,16 +20,12 @@ from functools import partial
 from typing import Protocol
 
 from timeball.cluster.raft.core.context import Local
-from timeball.cluster.raft.interface import Stats
-from timeball.cluster.raft.storage.disk_space import DiskSpace
 from timeball.cluster.raft.storage.io_thread import Work
 
 
 class Host(Local, Protocol):
     """What syncing needs from the engine."""
 
-    stats: Stats
-    space: DiskSpace
     fsync_observers: list[Callable[[float], None]]
 
     def acknowledge_durable(self) -> None: ...
@@ -86,7 +82,7 @@ class JournalSync:
     def _schedule(self) -> None:
         if not self.busy:
             self._scheduled = True
-            self._engine.call_soon(self._turn)
+            self._engine.loop.call_soon(self._turn)
 
     def _turn(self) -> None:
         self._scheduled = False
@@ -179,7 +175,9 @@ class LeaderSyncPolicy:
             self._stop_waiting()
         elif self._fallback_timer is None:
             engine = self._engine
-            self._fallback_timer = engine.call_later(engine.settings.sync_patience_s, self.catch_up)
+            self._fallback_timer = engine.loop.call_later(
+                engine.settings.sync_patience_s, self.catch_up
+            )
 
     def catch_up(self) -> None:
         """Request a sync of all appended entries."""

@@ -22,7 +22,6 @@ from timeball.cluster.raft.core.read_waiters import ReadWaiters
 from timeball.cluster.raft.core.roster import Roster
 from timeball.cluster.raft.core.snapshotter import Snapshotter
 from timeball.cluster.raft.errors import Corrupted, Halted
-from timeball.cluster.raft.interface import Stats
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.memory_log import Entry
 from timeball.cluster.raft.transport.messages import (
@@ -42,20 +41,12 @@ _logger = logging.getLogger(__name__)
 class Host(Networked, Protocol):
     """What a leader needs from the engine."""
 
-    stats: Stats
     handing_over: bool
     clocks: ClockMonitor
     roster: Roster
     journal_sync: JournalSync
     snapshotter: Snapshotter
     read_waiters: ReadWaiters
-
-    @property
-    def leadership(self) -> object | None: ...
-
-    def commit(self, index: int) -> None: ...
-
-    def step_down(self, term: int) -> None: ...
 
 
 class Leadership:
@@ -78,7 +69,7 @@ class Leadership:
 
     def begin(self) -> None:
         """Write the barrier: an empty entry whose commit also commits all earlier entries."""
-        self._write(b"")
+        self.append(b"")
 
     def close(self) -> None:
         for progress in self._progress.values():
@@ -86,9 +77,6 @@ class Leadership:
         if self._notice is not None:
             self._notice.cancel()
         self._sync_policy.catch_up()
-
-    def append(self, data: bytes) -> int:
-        return self._write(data)
 
     def change_members(self, members: Members) -> None:
         """Append a change. It applies before it is sent, so a removed node never receives it."""
@@ -113,7 +101,8 @@ class Leadership:
         for peer in before.keys() - self._progress.keys():
             before[peer].close()
 
-    def _write(self, data: bytes) -> int:
+    def append(self, data: bytes) -> int:
+        """Append an entry, send it to the followers, and return its index."""
         engine = self._engine
         index = engine.last_index + 1
         engine.storage.append(Entry(data, index, engine.term))
@@ -365,7 +354,7 @@ class Leadership:
         if not progress.recognise(reply.incarnation, reply.votes, engine.last_index + 1):
             return False
         if not progress.votes and progress.join_index is None and not engine.handing_over:
-            progress.join_index = self._write(b"")
+            progress.join_index = self.append(b"")
         return True
 
     def _added_index(self, peer: str) -> int:
@@ -409,7 +398,7 @@ class Leadership:
         """Schedule a commit notice, in case no new entry carries the commit index first."""
         if self._notice is None and self._progress:
             delay = self._engine.settings.commit_notice_s
-            self._notice = self._engine.call_later(delay, lambda: self._send_notices(index))
+            self._notice = self._engine.loop.call_later(delay, lambda: self._send_notices(index))
 
     def _cancel_needless_notice(self) -> None:
         """Cancel the notice if an entry has already carried the commit index to every follower."""

@@ -20,16 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from timeball.cluster.raft.interface import Stats
-
-
-class Host(Protocol):
-    """What the rounds need from the engine."""
-
-    stats: Stats
-
-    @property
-    def commit_index(self) -> int: ...
+from timeball.cluster.raft.core.context import Networked
 
 
 class Confirming(Protocol):
@@ -46,7 +37,7 @@ class ReadIndex:
     """The confirmation rounds of one leader term."""
 
     def __init__(
-        self, engine: Host, leadership: Confirming, respond: Callable[[str, int, int], None]
+        self, engine: Networked, leadership: Confirming, respond: Callable[[str, int, int], None]
     ) -> None:
         """`respond` takes a member, the number of its request, and the read index."""
         self._respond = respond

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import msgspec
 
-from timeball.cluster.raft.core.context import Networked
+from timeball.cluster.raft.core.context import Leading, Networked
 from timeball.cluster.raft.core.read_index import ReadIndex
 from timeball.cluster.raft.errors import NotCaughtUp, NotConfirmed, TooManyReads
 from timeball.cluster.raft.transport.messages import Message, ReadReply, ReadRequest
@@ -35,7 +35,7 @@ class _Read(msgspec.Struct, eq=False):
     timer: asyncio.TimerHandle | None = None
 
 
-class _Leading(Protocol):
+class _Leading(Leading, Protocol):
     read_index: ReadIndex
 
 
@@ -44,8 +44,6 @@ class Host(Networked, Protocol):
 
     @property
     def leadership(self) -> _Leading | None: ...
-
-    def create_future(self) -> Waiter: ...
 
 
 class ReadWaiters:
@@ -79,7 +77,7 @@ class ReadWaiters:
     def wait(self, index: int, strong: bool) -> Waiter:
         """Return a future that completes when `index` is applied; see `Replica.read`."""
         engine = self._engine
-        waiter: Waiter = engine.create_future()
+        waiter: Waiter = engine.loop.create_future()
         read = _Read(waiter, index, confirmed=not strong)
         if engine.halted is not None:
             waiter.set_exception(_refusal(read, engine.applied_index))
@@ -95,7 +93,7 @@ class ReadWaiters:
         engine = self._engine
         self._reads[read.waiter] = read
         read.waiter.add_done_callback(self._leave)
-        read.timer = engine.call_later(
+        read.timer = engine.loop.call_later(
             engine.settings.read_deadline_s, lambda: self._refuse([read])
         )
         if read.confirmed:
@@ -119,7 +117,7 @@ class ReadWaiters:
         """Schedule one request for all reads of this loop iteration, unless one is in flight."""
         if self._gathered and not self._asked and not self._scheduled:
             self._scheduled = True
-            self._engine.call_soon(self._ask)
+            self._engine.loop.call_soon(self._ask)
 
     def _ask(self) -> None:
         self._scheduled = False

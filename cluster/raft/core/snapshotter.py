@@ -14,10 +14,10 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
-from timeball.cluster.raft.core.context import STOPPED, Leading, Local
+from timeball.cluster.raft.core.context import STOPPED, Local
 from timeball.cluster.raft.core.journal_sync import JournalSync
 from timeball.cluster.raft.errors import Corrupted, DiskFull, SnapshotInProgress
-from timeball.cluster.raft.interface import Dump, StateMachine, Stats
+from timeball.cluster.raft.interface import Dump
 from timeball.cluster.raft.members import Members
 from timeball.cluster.raft.storage.snapshots import SnapshotFileWriter, SnapshotPosition
 
@@ -32,17 +32,10 @@ MAX_SLICE_CHUNKS = 4
 class Host(Local, Protocol):
     """What the snapshotter needs from the engine."""
 
-    machine: StateMachine
-    stats: Stats
     journal_sync: JournalSync
     before_snapshot: Callable[[], Awaitable[None]] | None
 
-    @property
-    def leadership(self) -> Leading | None: ...
-
     def halt(self, reason: str) -> None: ...
-
-    def create_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
 
 
 class Snapshotter:
@@ -128,7 +121,7 @@ class Snapshotter:
             await asyncio.wait([self._task])
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
-        self._task = self._engine.create_task(work)
+        self._task = self._engine.loop.create_task(work)
         self._task.add_done_callback(self._clean_up)
 
     def _clean_up(self, _task: asyncio.Task[None]) -> None:
@@ -187,11 +180,11 @@ class Snapshotter:
             await self._fill(writing, dump)
             if engine.before_snapshot is not None:
                 await engine.before_snapshot()
-                self._raise_if_halted()
+                self._engine.cancel_if_halted()
             self._sync_journal_to(position.index)
             self.publishing = True
             await engine.storage.run_in_thread(lambda: snapshots.publish(writing))
-            self._raise_if_halted()
+            self._engine.cancel_if_halted()
             return writing.size
         except BaseException:
             if engine.halted in (None, STOPPED):
@@ -209,7 +202,7 @@ class Snapshotter:
         if engine.storage.journal.durable_index < index:
             with engine.guard():
                 engine.journal_sync.sync_now()
-            self._raise_if_halted()
+            self._engine.cancel_if_halted()
         if engine.storage.journal.durable_index < index:
             raise DiskFull("no disk space to sync the journal up to the snapshot")
 
@@ -243,12 +236,7 @@ class Snapshotter:
     async def _pause(self, pause_s: float = 0.0) -> None:
         """Yield to the event loop for at least `pause_s`."""
         await asyncio.sleep(max(MIN_PAUSE_S, pause_s))
-        self._raise_if_halted()
-
-    def _raise_if_halted(self) -> None:
-        """Cancel the calling task if the node has halted: it must not touch any file."""
-        if self._engine.halted is not None:
-            raise asyncio.CancelledError
+        self._engine.cancel_if_halted()
 
     async def _verify_newest(self) -> None:
         snapshots = self._engine.storage.snapshots

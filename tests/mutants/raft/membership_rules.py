@@ -188,7 +188,7 @@ RULES = (
         "no-entry-to-catch-up-to",
         "A joining disk must hold an entry that was written after it arrived.",
         f"{LEADING}::Leadership._recognise",
-        'progress.join_index = self._write(b"")',
+        'progress.join_index = self.append(b"")',
         "progress.join_index = engine.last_index",
         ["test_joining_node_is_admitted_once_it_holds_an_entry_committed_after_it_arrived"],
     ),
