@@ -360,9 +360,7 @@ def _rewind(execution: Execution, now_ms: int) -> None:
     execution.job.created_ms = min(execution.job.created_ms, now_ms)
     execution.due_ms = min(execution.due_ms, now_ms)
     for attempt in execution.attempts:
-        attempt.claimed_ms = min(attempt.claimed_ms, now_ms)
-        attempt.started_ms = min(attempt.started_ms, now_ms)
-        attempt.finished_ms = min(attempt.finished_ms, now_ms)
+        attempt.rewind(now_ms)
     if execution.table is not None:
         execution.table.rewind(now_ms)
 

@@ -347,9 +347,9 @@ class StateMachine(StateReader):
         for _ in loading.finish():
             pass
 
-    def loading(self) -> loader.Loading:
+    def loading(self) -> loader.SnapshotLoader:
         """Start loading a snapshot incrementally. The current state stays in use meanwhile."""
-        return loader.Loading(self._replace_store, self.supported_level)
+        return loader.SnapshotLoader(self._replace_store, self.supported_level)
 
     def _replace_store(self, store: Store) -> Store:
         """Switch to another store and return the previous one."""

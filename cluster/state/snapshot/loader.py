@@ -38,10 +38,7 @@ from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
-from timeball.cluster.state.schema.validation import (
-    is_valid_api_key,
-    is_valid_queue,
-)
+from timeball.cluster.state.schema.validation import is_valid_api_key, is_valid_queue
 from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import (
     DECODERS,
@@ -72,8 +69,10 @@ class LevelTooHigh(NotImplementedError):
 class SnapshotLoader(JobLoader):
     """Builds a store from the chunks of a snapshot, in stream order."""
 
-    def __init__(self, supported_level: int) -> None:
+    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
+        """`replace_store` receives the finished store, and returns the previous one."""
         super().__init__()
+        self._replace_store = replace_store
         self._supported_level = supported_level
         self._kind = -1
         self._counts: dict[int, int] = {}
@@ -178,8 +177,11 @@ class SnapshotLoader(JobLoader):
             self._past(record.since_ms)
             store.claims.add(_granted(record))
 
-    def store(self) -> Store:
-        """Return the finished store. Raises `ValueError` if it is incomplete or inconsistent."""
+    def finish(self) -> Iterator[None]:
+        """Switch to the loaded state. Raises `ValueError`, changing nothing, if it is incomplete.
+
+        Iterate over the result to free the previous state in small steps.
+        """
         store = self._store
         if self._kind != sections.END:
             refuse("the end marker is missing")
@@ -195,7 +197,7 @@ class SnapshotLoader(JobLoader):
         self._workflows.finish()
         store.leased = dict(sorted(store.leased.items()))
         store.count_other_bytes()
-        return store
+        return dismantle(self._replace_store(store))
 
     def _header(self, header: Header) -> None:
         if header.magic != MAGIC:
@@ -390,22 +392,3 @@ def dismantle(store: Store) -> Iterator[None]:
         while len(cache):
             cache.trim(0, 0, -1, _DISMANTLED_AT_ONCE)
             yield
-
-
-class Loading:
-    """A snapshot that is being loaded, one chunk at a time."""
-
-    def __init__(self, replace_store: Callable[[Store], Store], supported_level: int) -> None:
-        self._replace_store = replace_store
-        self._loader = SnapshotLoader(supported_level)
-
-    def add(self, chunk: bytes) -> None:
-        """Add the next chunk. Raises `ValueError` or `LevelTooHigh`, like `StateMachine.load`."""
-        self._loader.add(chunk)
-
-    def finish(self) -> Iterator[None]:
-        """Switch to the loaded state. Raises `ValueError`, changing nothing, if it is incomplete.
-
-        Iterate over the result to free the previous state in small steps.
-        """
-        return dismantle(self._replace_store(self._loader.store()))
