@@ -88,10 +88,8 @@ class Dispatcher:
                 self._workflows.check()
             if applied.workers:
                 self._scheduler.claims.dismiss(applied.workers)
-            if applied.events.transitions:
-                self._instruments.observe_transitions(applied.events.transitions)
-                if applied.events.task_transitions:
-                    self._instruments.observe_tasks(applied.events.task_transitions)
+            if transitions := applied.events.transitions:
+                self._instruments.observe_transitions(transitions, applied.events.task_transitions)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Lease due executions, waiting up to `wait_ms` for the first. The result may be empty.
@@ -204,8 +202,8 @@ class Dispatcher:
         """Return the number of waiting claims, for one queue or for all."""
         if self._scheduler is None:
             return 0
-        claims = self._scheduler.claims
-        return claims.count if queue is None else claims.depth(queue)
+        waiters = self._scheduler.claims.waiters
+        return waiters.count if queue is None else waiters.depth(queue)
 
     @property
     def live_leases(self) -> int:

@@ -20,6 +20,8 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import TaskTransitions, Transitions
 
 Source = Callable[[int, int], Iterable[tuple[Any, int, Proposer]]]
+LeaseEvent = Literal["refused", "unused", "taken_over", "expired"]
+"""The state did not grant it, its response was lost, a new leader restarted it, or it ran out."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
@@ -68,23 +70,11 @@ class Instruments:
     def observe_claim(self, queue: str, lag_ms: int, count: int) -> None:
         """Claims on `queue` received `count` executions `lag_ms` after their due time."""
 
-    def observe_transitions(self, transitions: Transitions) -> None:
+    def observe_transitions(self, by_queue: Transitions, by_task: TaskTransitions) -> None:
         """The leader applied an entry that ended attempts or executions."""
 
-    def observe_tasks(self, transitions: TaskTransitions) -> None:
-        """Like `observe_transitions`, for the jobs that have a task."""
-
-    def leases_refused(self, count: int) -> None:
-        """The state machine did not grant executions that were bound to a claim."""
-
-    def unused_released(self, count: int) -> None:
-        """Leases were released because their response could not be delivered."""
-
-    def leases_taken_over(self, count: int) -> None:
-        """A new leader restarted leases granted by an earlier one, at full duration."""
-
-    def leases_expired(self, count: int) -> None:
-        """Leases reached their deadline, and their expiry is being proposed."""
+    def count_leases(self, what: LeaseEvent, count: int) -> None:
+        """Something unusual happened to `count` leases."""
 
     def timetable_parked(self, job: int) -> None:
         """Planning a timetable failed, so it is being parked."""

@@ -181,7 +181,7 @@ class Scheduler(SchedulerHooks):
                 room -= bound[1]
                 yield bound
             # While log time is ahead of the clock, real due times are unknown.
-            if wall_ms >= log_time_ms and self.claims.count:
+            if wall_ms >= log_time_ms and self.claims.waiters.count:
                 until_ms = now_ms + self.claims.ahead.lookahead_ms()
                 span_ms = self.claims.ahead.span_ms()
                 self._looked_ahead_to_ms = until_ms - span_ms
@@ -416,7 +416,7 @@ class Scheduler(SchedulerHooks):
             elif record.state is _SCHEDULED:
                 scheduled.append(record)
         if taken_over:
-            self._instruments.leases_taken_over(taken_over)
+            self._instruments.count_leases("taken_over", taken_over)
         self._place(scheduled, now_ms)
 
     def _arm(self, now_ms: int, monotonic_ms: int, *, soon: bool = False) -> None:
@@ -429,13 +429,13 @@ class Scheduler(SchedulerHooks):
         at_ms = monotonic_ms + self._settings.max_sleep_ms
         for due_ms in (
             self._next_due_ms(now_ms),
-            self.claims.next_due_ms(),
+            self.claims.ahead.held.next_due_ms(),
             self.limits.next_due_ms(),
             self.expirer.next_ms(),
         ):
             if due_ms is not None:
                 at_ms = min(at_ms, monotonic_ms + due_ms - now_ms)
-        for expiry_ms in (self.leases.next_expiry_ms(), self.claims.next_deadline_ms()):
+        for expiry_ms in (self.leases.next_expiry_ms(), self.claims.waiters.next_deadline_ms()):
             if expiry_ms is not None:
                 at_ms = min(at_ms, expiry_ms)
         self.wake_by(at_ms)
@@ -452,7 +452,7 @@ class Scheduler(SchedulerHooks):
             look_ms += lookahead_ms // 2  # the next report probably comes by then: share its entry
         if look_ms > now_ms:
             return look_ms
-        if self.claims.count:
+        if self.claims.waiters.count:
             self._commit.wake()
         return due_ms
 

@@ -19,7 +19,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from timeball.cluster.derived import HEALTH, METRICS, DerivedViews
-from timeball.cluster.dispatch.interfaces import Instruments
+from timeball.cluster.dispatch.interfaces import Instruments, LeaseEvent
 from timeball.cluster.monitoring.activity import QueueActivity, TaskActivity
 from timeball.cluster.monitoring.families import BatchHistogram, Families, counter
 from timeball.cluster.monitoring.queue_metrics import QueueMetrics
@@ -75,6 +75,17 @@ _TOTALS = {
     "withdrawn": "Planned occurrences withdrawn before their due time by a pause or an update",
     "caught_up": "Catch-up runs created for missed times",
     "configured": "Changes to queue settings",
+}
+_LEASE_COUNTERS = {
+    "refused": (
+        "claims_refused",
+        "Leases rejected at commit because the execution was no longer available",
+    ),
+    "unused": ("unused_released", "Leases released because the claiming worker had disconnected"),
+    "taken_over": (
+        "leases_taken_over",
+        "Leases inherited from a previous leader and renewed for their full duration",
+    ),
 }
 
 
@@ -182,17 +193,7 @@ class DispatchInstruments(Instruments):
         registry.register(self._fire_lag)
         registry.register(self._wheel_lag)
         counted = partial(Counter, namespace="timeball", registry=registry)
-        self._refused = counted(
-            "claims_refused",
-            "Leases rejected at commit because the execution was no longer available",
-        )
-        self._unused = counted(
-            "unused_released", "Leases released because the claiming worker had disconnected"
-        )
-        self._taken_over = counted(
-            "leases_taken_over",
-            "Leases inherited from a previous leader and renewed for their full duration",
-        )
+        self._leases = {what: counted(*described) for what, described in _LEASE_COUNTERS.items()}
         self._parked = counted(
             "timetables_parked", "Times a recurring job was parked after a scheduling error"
         )
@@ -214,31 +215,18 @@ class DispatchInstruments(Instruments):
         except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
             self._views.failed(METRICS, error)
 
-    def observe_transitions(self, transitions: Transitions) -> None:
+    def observe_transitions(self, by_queue: Transitions, by_task: TaskTransitions) -> None:
         """Record the outcomes and durations of one log entry."""
         try:
-            self._activity.observe_transitions(transitions)
+            self._activity.observe_transitions(by_queue)
+            self.tasks.observe(by_task)
         except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
             self._views.failed(METRICS, error)
 
-    def observe_tasks(self, transitions: TaskTransitions) -> None:
-        """Record the outcomes and durations of one log entry by task."""
-        try:
-            self.tasks.observe(transitions)
-        except Exception as error:  # noqa: BLE001 — a metric must not interrupt dispatch
-            self._views.failed(METRICS, error)
-
-    def leases_refused(self, count: int) -> None:
-        """Count leases that the log rejected because the execution had changed."""
-        self._refused.inc(count)
-
-    def unused_released(self, count: int) -> None:
-        """Count leases released because their claim had disconnected."""
-        self._unused.inc(count)
-
-    def leases_taken_over(self, count: int) -> None:
-        """Count leases inherited from the previous leader."""
-        self._taken_over.inc(count)
+    def count_leases(self, what: LeaseEvent, count: int) -> None:
+        """Count leases. The state's totals have those that expired."""
+        if what in self._leases:
+            self._leases[what].inc(count)
 
     def timetable_parked(self, job: int) -> None:  # noqa: ARG002
         """Count a parked recurring job. The planner has logged the cause."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 PERIOD_S = 0.01
@@ -35,14 +36,25 @@ class Loop(Protocol):
     def call_later(self, delay: float, callback: Callable[[], object], /) -> Any: ...
 
 
-class LoopLagMonitor:
+class _Monitor:
+    """Runs on one timer of a loop, from `start` to `stop`."""
+
+    _timer: Any = None
+
+    def stop(self) -> None:
+        """Stop monitoring. Past measurements remain readable."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class LoopLagMonitor(_Monitor):
     """Reports how late a periodic timer fires, and keeps the maximum of each recent second."""
 
     def __init__(self) -> None:
         self._loop: Loop | None = None
         self._due_s = 0.0
         self._calm_from_s = 0.0
-        self._timer: Any = None
         self._worst: deque[tuple[int, float]] = deque()
         """(second, longest stall in it), oldest first; seconds without a stall are left out."""
         self.observe_ms: list[Callable[[float], None]] = []
@@ -52,12 +64,6 @@ class LoopLagMonitor:
         """Start monitoring a running loop."""
         self._loop = loop
         self._wait(loop)
-
-    def stop(self) -> None:
-        """Stop monitoring. Past measurements remain readable."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def longest_s(self) -> float:
         """The longest stall that ended in the last `WINDOW_S` seconds, in seconds."""
@@ -69,11 +75,9 @@ class LoopLagMonitor:
         now_s = loop.time()
         period_s = PERIOD_S if now_s < self._calm_from_s else CALM_PERIOD_S
         self._due_s = now_s + period_s
-        self._timer = loop.call_later(period_s, self._on_timer)
+        self._timer = loop.call_later(period_s, partial(self._on_timer, loop))
 
-    def _on_timer(self) -> None:
-        loop = self._loop
-        assert loop is not None
+    def _on_timer(self, loop: Loop) -> None:
         now_s = loop.time()
         late_s, second = now_s - self._due_s, int(now_s)
         if late_s >= STALL_S:
@@ -92,7 +96,7 @@ class LoopLagMonitor:
             self._worst.popleft()
 
 
-class ClockStepMonitor:
+class ClockStepMonitor(_Monitor):
     """Calls `stepped(step_ms)` for each step of the wall clock (negative: backwards).
 
     It compares that clock with the monotonic one once a second.
@@ -101,31 +105,20 @@ class ClockStepMonitor:
     def __init__(self, wall_clock_ms: Callable[[], int], stepped: Callable[[int], None]) -> None:
         self._wall_clock_ms = wall_clock_ms
         self._stepped = stepped
-        self._loop: Loop | None = None
         self._ahead_ms = 0
         """The wall clock minus the monotonic clock."""
-        self._timer: Any = None
 
     def start(self, loop: Loop) -> None:
         """Start monitoring, using a running loop's clock."""
-        self._loop = loop
         self._ahead_ms = self._measure(loop)
-        self._timer = loop.call_later(CLOCK_PERIOD_S, self._check)
+        self._timer = loop.call_later(CLOCK_PERIOD_S, partial(self._check, loop))
 
-    def stop(self) -> None:
-        """Stop monitoring."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _check(self) -> None:
-        loop = self._loop
-        assert loop is not None
+    def _check(self, loop: Loop) -> None:
         ahead_ms = self._measure(loop)
         step_ms, self._ahead_ms = ahead_ms - self._ahead_ms, ahead_ms
         if abs(step_ms) >= STEP_MS:
             self._stepped(step_ms)
-        self._timer = loop.call_later(CLOCK_PERIOD_S, self._check)
+        self._timer = loop.call_later(CLOCK_PERIOD_S, partial(self._check, loop))
 
     def _measure(self, loop: Loop) -> int:
         return self._wall_clock_ms() - int(loop.time() * 1000)

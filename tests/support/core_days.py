@@ -96,7 +96,7 @@ class Day:
             repr(
                 (
                     *(what, world.commit.entries, [self.answer(task) for task in done]),
-                    *(seen.lags, seen.parked, seen.expired, seen.taken_over, seen.released),
+                    *(seen.lags, seen.parked, seen.expired, seen.taken_over, seen.unused),
                     *(seen.failed, seen.refused, dispatcher.waiting_claims()),
                     *(dispatcher.live_leases, world.timers.next_at_ms()),
                     [

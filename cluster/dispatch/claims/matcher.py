@@ -116,8 +116,8 @@ class ClaimMatcher:
         self._settings = context.settings
         self._instruments = context.instruments
         self._scheduler = scheduler
-        self._waiters = WaiterQueue(context.timers.monotonic_ms(), scheduler.wake_by)
-        self.ahead = LeaseAhead(self._waiters, ready, limits, leases, context, scheduler)
+        self.waiters = WaiterQueue(context.timers.monotonic_ms(), scheduler.wake_by)
+        self.ahead = LeaseAhead(self.waiters, ready, limits, leases, context, scheduler)
         self._by_request: dict[str, Waiter] = {}
         """Unanswered claims by request id, so that a retry joins the original."""
         self._matched: OrderedDict[str, None] = OrderedDict()
@@ -126,20 +126,11 @@ class ClaimMatcher:
         """Lags of this loop iteration's grants by queue, reported together in the next."""
         self._closed = False
 
-    @property
-    def count(self) -> int:
-        """The number of waiting claims in all queues."""
-        return self._waiters.count
-
-    def depth(self, queue: str) -> int:
-        """Return the number of claims waiting on a queue."""
-        return self._waiters.depth(queue)
-
     def wants(self, execution: Execution) -> bool:
         """Whether another worker has a waiting claim that could take this leased execution."""
         job = execution.job
         options, holder = job.options, execution.latest.worker
-        return self._waiters.wants(job.queue, options.requires, holder, options.task)
+        return self.waiters.wants(job.queue, options.requires, holder, options.task)
 
     def claim(self, request: ClaimRequest) -> Promise[list[Lease]]:
         """Wait for executions; see `Dispatcher.claim`."""
@@ -150,12 +141,12 @@ class ClaimMatcher:
                 return _empty_result()
             if not request.wait_ms and not self._has_work(request):
                 return _empty_result()
-            if (listening := self._waiters.listening) >= self._settings.max_waiting_claims:
+            if (listening := self.waiters.listening) >= self._settings.max_waiting_claims:
                 raise TooManyClaims(
                     f"{listening} claims are waiting, which is the cluster's limit; retry"
                     " later, or poll with fewer claims and a higher max_executions"
                 )
-            offers = self._waiters.offers(request.queue)
+            offers = self.waiters.offers(request.queue)
             if request.offer not in offers and len(offers) >= self._settings.max_offers:
                 raise TooManyClaims(
                     f"claims on queue {request.queue!r} offer {len(offers)} different sets of"
@@ -177,12 +168,12 @@ class ClaimMatcher:
 
     def _listen(self, waiter: Waiter, deadline_ms: int) -> Listener:
         listener = _Caller(self, waiter, deadline_ms)
-        self._waiters.listen(waiter, listener)
+        self.waiters.listen(waiter, listener)
         return listener
 
     def leave(self, waiter: Waiter, listener: Listener) -> None:
         """Remove one listener. The claim continues while it has others."""
-        if self._waiters.unlisten(waiter, listener):
+        if self.waiters.unlisten(waiter, listener):
             self._finish(waiter)
 
     def release_undelivered(self, leases: Sequence[Lease]) -> None:
@@ -193,7 +184,7 @@ class ClaimMatcher:
 
     def on_work_ready(self, queue: str) -> None:
         """Wake group commit if a waiting claim can take a queue's new ready work."""
-        if self._waiters.first(queue, self._ready.sets_of(queue)) is not None:
+        if self.waiters.first(queue, self._ready.sets_of(queue)) is not None:
             self._match(queue)
         else:
             self._yield_to_ready(queue)
@@ -211,8 +202,8 @@ class ClaimMatcher:
         """
         for name in workers:
             if name in self._state.instructions:
-                for waiter in self._waiters.of_worker(name):
-                    self._waiters.leave(waiter)
+                for waiter in self.waiters.of_worker(name):
+                    self.waiters.leave(waiter)
                     self._respond(waiter, [])
 
     def _is_instructed(self, request: ClaimRequest) -> bool:
@@ -239,7 +230,7 @@ class ClaimMatcher:
             queue = next(iter(self._matched))
             limiter = self._limits.limiter(queue)
             sets = self._ready.sets_of(queue)
-            waiter = self._waiters.first(queue, sets)
+            waiter = self.waiters.first(queue, sets)
             allowed = self._settings.max_executions_per_claim
             if limiter is not None and waiter is not None:
                 allowed = min(allowed, self._limits.room(limiter, now_ms))
@@ -257,7 +248,7 @@ class ClaimMatcher:
             if limiter is not None:
                 count = min(count, allowed)
             if turns is None and 0 < request.share < count:
-                firsts = self._waiters.one_per_worker(queue, count, sets)
+                firsts = self.waiters.one_per_worker(queue, count, sets)
                 workers = len(firsts)
                 sharing[queue] = firsts[:0:-1]
             most = min(request.max_executions, request.share_of(count, workers), allowed)
@@ -307,7 +298,7 @@ class ClaimMatcher:
         self, waiter: Waiter, taken: list[Execution], limiter: QueueLimiter | None
     ) -> tuple[Claim, int, Proposer]:
         """The operation that leases these executions to this claim."""
-        self._waiters.leave(waiter)
+        self.waiters.leave(waiter)
         request = waiter.request
         operation = Claim(
             request.worker,
@@ -347,7 +338,7 @@ class ClaimMatcher:
                 refused.append(execution)
         self._requeue(refused)
         if refused:
-            self._instruments.leases_refused(len(refused))
+            self._instruments.count_leases("refused", len(refused))
         recovered = leases or self._recover_grant(waiter.request.request_id)
         if recovered is None:
             self._try_again(waiter)
@@ -379,10 +370,6 @@ class ClaimMatcher:
         for lag_ms, count in count_by_lag(lags_ms):
             self._instruments.observe_wheel(lag_ms, count)
             self._instruments.observe_claim(queue, lag_ms, count)
-
-    def next_due_ms(self) -> int | None:
-        """When to call `deliver_due` next."""
-        return self.ahead.held.next_due_ms()
 
     def _deliver(self, waiter: Waiter, leases: list[Lease]) -> None:
         """Respond with the leases once all their executions are due, unless they may go ahead."""
@@ -420,20 +407,16 @@ class ClaimMatcher:
         for waiter, leases in self.ahead.held.overdue(now_ms):
             self.release_undelivered(leases)
             self._respond(waiter, [])
-        timed_out = self._waiters.timed_out(now_ms, limit)
+        timed_out = self.waiters.timed_out(now_ms, limit)
         for waiter, listener in timed_out:
             self._time_out(waiter, listener)
         return len(timed_out) >= limit
 
-    def next_deadline_ms(self) -> int | None:
-        """When to call `expire` next."""
-        return self._waiters.next_deadline_ms()
-
     def close(self) -> None:
         """End the term. Waiting and held claims fail; bound claims still get their result."""
         self._closed = True
-        for waiter in list(self._waiters):
-            self._waiters.leave(waiter)
+        for waiter in list(self.waiters):
+            self.waiters.leave(waiter)
             self._fail(waiter, NotServing("this node is no longer the leader"))
         self._matched.clear()
         for waiter in self.ahead.held.take_all():
@@ -450,7 +433,7 @@ class ClaimMatcher:
         """Put a claim that has no work in line."""
         queue = waiter.request.queue
         self.ahead.sole.forget(waiter)
-        self._waiters.join(waiter, first=first)
+        self.waiters.join(waiter, first=first)
         if self._ready.has(queue, waiter.request.offered, waiter.request.tasks):
             self._match(queue)
         elif self.ahead.may_bind_sole(queue):

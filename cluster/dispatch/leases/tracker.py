@@ -247,7 +247,7 @@ class LeaseTracker:
         lease = self.hold(execution, self._timers.monotonic_ms(), self._state.log_time_ms)
         lease.answers -= 1
         if lease.answers <= 0 and not lease.ending:
-            self._instruments.unused_released(1)
+            self._instruments.count_leases("unused", 1)
             self.release(execution)
 
     def release(self, execution: Execution) -> None:
@@ -279,7 +279,7 @@ class LeaseTracker:
                     expired += 1
                     self._expiries.put(lease)
         if expired:
-            self._instruments.leases_expired(expired)
+            self._instruments.count_leases("expired", expired)
         return looked >= limit
 
     def next_expiry_ms(self) -> int | None:

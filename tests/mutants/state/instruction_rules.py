@@ -30,8 +30,8 @@ RULES = (
         "instruction-ends-all-claims",
         "Only the claims of the instructed worker return.",
         f"{CLAIMS}::ClaimMatcher.dismiss",
-        "self._waiters.of_worker(name)",
-        "list(self._waiters)",
+        "self.waiters.of_worker(name)",
+        "list(self.waiters)",
         ["test_waiting_claim_returns_empty_at_once_when_its_worker_is_quieted"],
     ),
     Mutant(

@@ -149,8 +149,8 @@ RULES = (
         "only-the-first-claim-is-matched",
         "Work that the first waiting claim cannot take goes to the first claim that can.",
         f"{CLAIMS}::ClaimMatcher.bind",
-        "self._waiters.first(queue, sets)",
-        "next((w for w in list(self._waiters)[:1] if w is self._waiters.first(queue, sets)), None)",
+        "self.waiters.first(queue, sets)",
+        "next((w for w in list(self.waiters)[:1] if w is self.waiters.first(queue, sets)), None)",
         ["test_job_goes_to_the_first_waiting_claim_that_offers_its_tags"],
     ),
     Mutant(

@@ -176,12 +176,12 @@ class Recorder(Instruments):
         self.claim_lags: list[tuple[int, int]] = []
         self.expired = 0
         self.taken_over = 0
-        self.released = 0
+        self.unused = 0
         self.failed: list[str] = []
         self.refused = 0
 
-    def leases_refused(self, count):
-        self.refused += count
+    def count_leases(self, what, count):
+        setattr(self, what, getattr(self, what) + count)
 
     def observe_wheel(self, lag_ms, count):
         self.lags.append((lag_ms, count))
@@ -191,15 +191,6 @@ class Recorder(Instruments):
 
     def timetable_parked(self, job):
         self.parked.append(job)
-
-    def leases_expired(self, count):
-        self.expired += count
-
-    def leases_taken_over(self, count):
-        self.taken_over += count
-
-    def unused_released(self, count):
-        self.released += count
 
     def proposal_failed(self, kind, items):
         self.failed.append(kind)

@@ -71,9 +71,9 @@ async def test_disconnected_waiting_claims_leave_no_state_behind(world):
     )
     assert world.dispatcher.waiting_claims() == 0
     scheduler = world.dispatcher._scheduler
-    assert not scheduler.claims._waiters._queues
+    assert not scheduler.claims.waiters._queues
     assert not scheduler.claims._by_request
-    assert scheduler.claims._waiters.listening == 0
+    assert scheduler.claims.waiters.listening == 0
     hold = await world.job()
     await world.pass_ms(100)
     assert is_released(world, hold)
@@ -92,7 +92,7 @@ async def test_disconnect_while_a_claim_is_being_committed_releases_the_lease(wo
     await world.settle()
     assert is_released(world, hold)
     assert [attempt.outcome for attempt in world.execution(hold).attempts] == [Outcome.RELEASED]
-    assert world.seen.released == 1
+    assert world.seen.unused == 1
 
 
 async def test_waiting_claim_returns_in_the_loop_iteration_after_its_entry_is_applied(world):

@@ -61,7 +61,7 @@ async def test_waiter_index_finds_another_worker_that_could_take_a_leased_execut
     for number in range(20):
         world.start_claim(worker=f"w{number}", offered=("gpu", f"host-{number}"))
     await world.settle()
-    line = world.dispatcher._scheduler.claims._waiters
+    line = world.dispatcher._scheduler.claims.waiters
     assert line.wants("q", (), "w0")
     assert line.wants("q", ("gpu", "host-7"), "w0")
     assert not line.wants("q", ("gpu", "host-7"), "w7")

@@ -437,7 +437,7 @@ class RandomWorkload:
         assert self.changed or world.seen.refused == self.refused
         self.changed, self.refused = False, world.seen.refused
         for name in self.QUEUES:
-            create_in_order = world.dispatcher._scheduler.claims._waiters
+            create_in_order = world.dispatcher._scheduler.claims.waiters
             offers = [one.request.offered for one in create_in_order if one.request.queue == name]
             if not offers:
                 continue

@@ -187,7 +187,7 @@ async def test_racing_expiry_report_and_cancel_leave_at_most_one_timer_per_execu
         assert len(scheduler._wheel) + world.dispatcher.ready_depth("q") <= len(holds) - len(held)
     await world.pass_ms(3_000)
     starts.update(hold_of(grant) for grant in (task.result() if task.done() else ()))
-    granted = world.state.counters.claimed - world.seen.released
+    granted = world.state.counters.claimed - world.seen.unused
     assert starts.total() == granted, "a start that the log does not know"
     await world.write(CancelJobs([job for job, _ in holds]))
     await world.pass_ms(5_000)
