@@ -6,6 +6,7 @@ import os
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +19,7 @@ class _Connection(Borrowed):
 
     async def describe(self) -> tuple[str, Database]:
         path = os.fsdecode(_execute(self._connection, "PRAGMA database_list")[0][2])
-        if not path:
-            raise ValueError("no worker can read an in-memory database: keep the outbox in a file")
-        return "sqlite", database(path)
+        return "sqlite", _database_at(path)
 
     async def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
         return _execute(self._connection, sql, parameters)
@@ -37,6 +36,10 @@ def database(path: str | os.PathLike[str]) -> Database:
         raise ValueError("no worker can read an in-memory database: keep the outbox in a file")
     absolute = Path(path).absolute()
     return Database(str(absolute), lambda: adopt(sqlite3.connect(absolute)))
+
+
+_database_at = lru_cache(database)
+"""For the absolute paths that SQLite reports. Parsing one would be a tenth of an enqueue."""
 
 
 def adopt(connection: sqlite3.Connection) -> Link:
