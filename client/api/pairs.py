@@ -17,6 +17,9 @@ from timeball.client.api.sync_client import SyncClient
 from timeball.client.transport.scopes import PerProcess, current_loop
 
 _WAITS = ("wait", "wait_for_workflow")
+_SETTINGS = (
+    "connection_settings", "direct_urls", "timeout_ms", "attempt_timeout_ms", "read_your_writes",
+)  # fmt: skip
 
 
 class Pair:
@@ -24,7 +27,7 @@ class Pair:
 
     def __init__(self, sync_client: SyncClient, client: Client | None = None) -> None:
         self.sync_client = sync_client
-        self._client = client or _threaded(sync_client, sync_client.stepped)
+        self._client = client or _ThreadedClient(sync_client, sync_client.stepped)
 
     @property
     def client(self) -> Client:
@@ -55,7 +58,7 @@ class LoopPair(Pair):
     def client(self) -> Client:
         if self._client.direct_urls or self._loop is None or current_loop() in (self._loop, None):
             return self._client
-        return _threaded(self.sync_client, self._client)
+        return _ThreadedClient(self.sync_client, self._client)
 
     @property
     def is_running(self) -> bool:
@@ -111,19 +114,21 @@ class _InThreads(Forwarder):
                 await asyncio.to_thread(items.close)
 
 
-def _threaded(sync_client: SyncClient, like: Client) -> Client:
-    """Return a client with the settings of `like`, whose calls `sync_client` makes in threads."""
-    client = Client(
-        like.connection_settings,
-        timeout_ms=like.timeout_ms,
-        attempt_timeout_ms=like.attempt_timeout_ms,
-        read_your_writes=like.read_your_writes,
-        rng=like.rng,
-        transport=_InThreads(sync_client),
-        surroundings=like.surroundings,
-    )
-    client.direct_urls = like.direct_urls
-    return client
+class _ThreadedClient(Client):
+    """A client whose calls `sync_client` makes in threads.
+
+    It reads its settings on request from the client that sends the calls, which may be in another
+    process. `like` has what cannot leave a process.
+    """
+
+    def __init__(self, sync_client: SyncClient, like: Client) -> None:
+        transport = _InThreads(sync_client)
+        super().__init__(rng=like.rng, transport=transport, surroundings=like.surroundings)
+        for name in _SETTINGS:
+            delattr(self, name)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._origin, name) if name in _SETTINGS else self.__getattribute__(name)
 
 
 def shared_pair(settings: ConnectionSettings, **options: Any) -> Pair:

@@ -30,6 +30,9 @@ class TrustStore:
         self._stamp = _stamp(ca_file) if ca_file else None
         self._context = _load(ca_file) if ca_file else None
 
+    def __reduce__(self) -> tuple[type[TrustStore], tuple[Path | None]]:
+        return TrustStore, (self.ca_file,)  # a context cannot be pickled
+
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. A changed `ca_file` is loaded again."""
         if self.ca_file is not None:

@@ -5,9 +5,14 @@ from __future__ import annotations
 import os
 import time
 
-from timeball.client import ExecutionContext
+from timeball.client import ExecutionContext, current_client
 
 
 def pid(_context: ExecutionContext) -> int:
     time.sleep(0.05)
     return os.getpid()
+
+
+def current_settings(_) -> list[object]:
+    client = current_client()
+    return [client.timeout_ms, client.read_your_writes, client.connection_settings.urls]

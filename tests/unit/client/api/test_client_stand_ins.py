@@ -3,6 +3,7 @@
 import asyncio
 from unittest import mock
 
+from support.virtual_handlers import current_settings
 from timeball.client import (
     Client,
     SyncClient,
@@ -12,6 +13,7 @@ from timeball.client import (
     current_sync_client,
     use_client,
 )
+from timeball.client.testing import VirtualCluster
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1764480000000"}
 AT_41 = {"Timeball-Applied-Index": "41"}
@@ -59,6 +61,16 @@ def test_handler_in_a_thread_uses_a_patched_sync_client_and_its_workers_override
 
     with mock.patch.object(SyncClient, "job", return_value="patched"):
         kit.run(scenario())
+
+
+async def test_current_client_in_a_handlers_process_has_the_workers_settings():
+    async with VirtualCluster(patience_s=50) as cluster:
+        client = cluster.client(timeout_ms=1_234, read_your_writes=False)
+        job = await client.create()
+        async with Worker(client, "default", current_settings, run_in="process"):
+            await cluster.run_due()
+        execution = await client.execution(job.execution_id)
+    assert execution.result == [1_234, False, list(client.connection_settings.urls)]
 
 
 def test_closing_the_configured_clients_does_nothing(kit):
