@@ -1,7 +1,8 @@
 """The public Python API: clients, the worker, tasks, message types and exceptions.
 
 Only messages and exceptions are imported with the package. Every other name is imported when it is
-first used, so a program that only submits jobs never loads the worker.
+first used, so a program that only submits jobs never loads the worker. `import X as X` exports a
+name for type checkers, and `__all__` is derived.
 """
 
 from importlib import import_module
@@ -9,314 +10,158 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from timeball.client import aliases
-from timeball.client.errors import (
-    Conflict,
-    DuplicateJob,
-    EventsGone,
-    IncompleteHistoryWarning,
-    InternalError,
-    InvalidRequest,
-    KeyReused,
-    LeaseLost,
-    NotCaughtUp,
-    NotFound,
-    OutcomeUnknown,
-    Overloaded,
-    PermissionDenied,
-    PreconditionFailed,
-    QueueDraining,
-    StorageFull,
-    TimeballError,
-    TooLarge,
-    Unauthenticated,
-    Unavailable,
-)
-from timeball.client.messages import (
-    After,
-    ApiKeyCreated,
-    ApiKeyRole,
-    ApiKeyView,
-    At,
-    AtRule,
-    BulkAction,
-    BulkPreview,
-    CheckpointView,
-    Claimed,
-    ClusterView,
-    Consistency,
-    Cron,
-    CronRule,
-    DatesExcluded,
-    DeadGroups,
-    DeadReason,
-    Debounce,
-    Delivery,
-    Event,
-    EventType,
-    Every,
-    EveryRule,
-    ExecutionView,
-    Failure,
-    FateView,
-    FireView,
-    FoundExecution,
-    Heartbeat,
-    Hold,
-    Idempotency,
-    JobBackfilled,
-    JobCancelled,
-    JobChanged,
-    JobCreated,
-    JobExplained,
-    JobTriggered,
-    JobView,
-    LeftAlone,
-    MessageSent,
-    MessageView,
-    NewJob,
-    NewStep,
-    Notification,
-    NotificationCondition,
-    NotificationDelivery,
-    NotificationExample,
-    NotificationJob,
-    NotificationRuleView,
-    ParentResult,
-    Purged,
-    QueueDetails,
-    QueueSettings,
-    RateLimit,
-    Replayed,
-    Report,
-    Retry,
-    Schedule,
-    SchedulePreviewed,
-    SnapshotBegun,
-    Statistics,
-    StepContext,
-    StepView,
-    Success,
-    TimeRepaired,
-    Timetable,
-    TimetableView,
-    Union,
-    Wait,
-    WindowExcluded,
-    WorkflowChanged,
-    WorkflowCreated,
-    WorkflowSummary,
-    WorkflowView,
-)
+from timeball.client.errors import Conflict as Conflict
+from timeball.client.errors import DuplicateJob as DuplicateJob
+from timeball.client.errors import EventsGone as EventsGone
+from timeball.client.errors import IncompleteHistoryWarning as IncompleteHistoryWarning
+from timeball.client.errors import InternalError as InternalError
+from timeball.client.errors import InvalidRequest as InvalidRequest
+from timeball.client.errors import KeyReused as KeyReused
+from timeball.client.errors import LeaseLost as LeaseLost
+from timeball.client.errors import NotCaughtUp as NotCaughtUp
+from timeball.client.errors import NotFound as NotFound
+from timeball.client.errors import OutcomeUnknown as OutcomeUnknown
+from timeball.client.errors import Overloaded as Overloaded
+from timeball.client.errors import PermissionDenied as PermissionDenied
+from timeball.client.errors import PreconditionFailed as PreconditionFailed
+from timeball.client.errors import QueueDraining as QueueDraining
+from timeball.client.errors import StorageFull as StorageFull
+from timeball.client.errors import TimeballError as TimeballError
+from timeball.client.errors import TooLarge as TooLarge
+from timeball.client.errors import Unauthenticated as Unauthenticated
+from timeball.client.errors import Unavailable as Unavailable
+from timeball.client.messages import After as After
+from timeball.client.messages import ApiKeyCreated as ApiKeyCreated
+from timeball.client.messages import ApiKeyRole as ApiKeyRole
+from timeball.client.messages import ApiKeyView as ApiKeyView
+from timeball.client.messages import At as At
+from timeball.client.messages import AtRule as AtRule
+from timeball.client.messages import BulkAction as BulkAction
+from timeball.client.messages import BulkPreview as BulkPreview
+from timeball.client.messages import CheckpointView as CheckpointView
+from timeball.client.messages import Claimed as Claimed
+from timeball.client.messages import ClusterView as ClusterView
+from timeball.client.messages import Consistency as Consistency
+from timeball.client.messages import Cron as Cron
+from timeball.client.messages import CronRule as CronRule
+from timeball.client.messages import DatesExcluded as DatesExcluded
+from timeball.client.messages import DeadGroups as DeadGroups
+from timeball.client.messages import DeadReason as DeadReason
+from timeball.client.messages import Debounce as Debounce
+from timeball.client.messages import Delivery as Delivery
+from timeball.client.messages import Event as Event
+from timeball.client.messages import EventType as EventType
+from timeball.client.messages import Every as Every
+from timeball.client.messages import EveryRule as EveryRule
+from timeball.client.messages import ExecutionView as ExecutionView
+from timeball.client.messages import Failure as Failure
+from timeball.client.messages import FateView as FateView
+from timeball.client.messages import FireView as FireView
+from timeball.client.messages import FoundExecution as FoundExecution
+from timeball.client.messages import Heartbeat as Heartbeat
+from timeball.client.messages import Hold as Hold
+from timeball.client.messages import Idempotency as Idempotency
+from timeball.client.messages import JobBackfilled as JobBackfilled
+from timeball.client.messages import JobCancelled as JobCancelled
+from timeball.client.messages import JobChanged as JobChanged
+from timeball.client.messages import JobCreated as JobCreated
+from timeball.client.messages import JobExplained as JobExplained
+from timeball.client.messages import JobTriggered as JobTriggered
+from timeball.client.messages import JobView as JobView
+from timeball.client.messages import LeftAlone as LeftAlone
+from timeball.client.messages import MessageSent as MessageSent
+from timeball.client.messages import MessageView as MessageView
+from timeball.client.messages import NewJob as NewJob
+from timeball.client.messages import NewStep as NewStep
+from timeball.client.messages import Notification as Notification
+from timeball.client.messages import NotificationCondition as NotificationCondition
+from timeball.client.messages import NotificationDelivery as NotificationDelivery
+from timeball.client.messages import NotificationExample as NotificationExample
+from timeball.client.messages import NotificationJob as NotificationJob
+from timeball.client.messages import NotificationRuleView as NotificationRuleView
+from timeball.client.messages import ParentResult as ParentResult
+from timeball.client.messages import Purged as Purged
+from timeball.client.messages import QueueDetails as QueueDetails
+from timeball.client.messages import QueueSettings as QueueSettings
+from timeball.client.messages import RateLimit as RateLimit
+from timeball.client.messages import Replayed as Replayed
+from timeball.client.messages import Report as Report
+from timeball.client.messages import Retry as Retry
+from timeball.client.messages import Schedule as Schedule
+from timeball.client.messages import SchedulePreviewed as SchedulePreviewed
+from timeball.client.messages import SnapshotBegun as SnapshotBegun
+from timeball.client.messages import Statistics as Statistics
+from timeball.client.messages import StepContext as StepContext
+from timeball.client.messages import StepView as StepView
+from timeball.client.messages import Success as Success
+from timeball.client.messages import TimeRepaired as TimeRepaired
+from timeball.client.messages import Timetable as Timetable
+from timeball.client.messages import TimetableView as TimetableView
+from timeball.client.messages import Union as Union
+from timeball.client.messages import Wait as Wait
+from timeball.client.messages import WindowExcluded as WindowExcluded
+from timeball.client.messages import WorkflowChanged as WorkflowChanged
+from timeball.client.messages import WorkflowCreated as WorkflowCreated
+from timeball.client.messages import WorkflowSummary as WorkflowSummary
+from timeball.client.messages import WorkflowView as WorkflowView
 
 if TYPE_CHECKING:
-    from timeball.client.api.client import Client
-    from timeball.client.api.connection import DEFAULT_URLS, InsecureKeyWarning
-    from timeball.client.api.current import (
-        configure,
-        current_client,
-        current_sync_client,
-        use_client,
-    )
-    from timeball.client.api.sync_client import SyncClient
-    from timeball.client.durable.errors import (
-        CheckpointError,
-        CheckpointMismatch,
-        ChildFailed,
-        ReceiveTimeout,
-    )
-    from timeball.client.handlers import Handler, RunIn
-    from timeball.client.handlers.context import (
-        ExecutionCancelled,
-        ExecutionContext,
-        NonRetryable,
-        RetryLater,
-        Signal,
-        current_execution,
-    )
-    from timeball.client.handlers.durable_methods import BlockingCalls, Snooze, Suspended
-    from timeball.client.handlers.limits.soft_timeouts import SoftTimeout
-    from timeball.client.handlers.process_pool import ProcessDied
-    from timeball.client.handlers.run_hooks import TaskRun
-    from timeball.client.handlers.timeouts import AttemptTimedOut
-    from timeball.client.hooks.enqueue import OutgoingJob
-    from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
-    from timeball.client.outbox.errors import NotCommitted, RowRefused
-    from timeball.client.outbox.outbox import Outbox, OutboxStatus
-    from timeball.client.outbox.table import StoredRow
-    from timeball.client.tasks import (
-        App,
-        Envelope,
-        InvalidArguments,
-        SyncTaskJob,
-        Task,
-        TaskFailed,
-        TaskJob,
-        UnknownTask,
-        task,
-    )
-    from timeball.client.times import ScheduleWarning
-    from timeball.client.transport.failover import Backoff
-    from timeball.client.worker import Worker, WorkerStartError, on_shutdown, on_startup, run_worker
-    from timeball.client.workflows import (
-        Step,
-        SyncWorkflowRun,
-        Workflow,
-        WorkflowFailed,
-        WorkflowRun,
-    )
-
-__all__ = [
-    "DEFAULT_URLS",
-    "After",
-    "ApiKeyCreated",
-    "ApiKeyRole",
-    "ApiKeyView",
-    "App",
-    "At",
-    "AtRule",
-    "AttemptTimedOut",
-    "Backoff",
-    "BlockingCalls",
-    "BulkAction",
-    "BulkPreview",
-    "CheckpointError",
-    "CheckpointMismatch",
-    "CheckpointView",
-    "ChildFailed",
-    "Claimed",
-    "Client",
-    "ClusterView",
-    "Conflict",
-    "Consistency",
-    "CreateMiddleware",
-    "Cron",
-    "CronRule",
-    "DatesExcluded",
-    "DeadGroups",
-    "DeadReason",
-    "Debounce",
-    "Delivery",
-    "DuplicateJob",
-    "Envelope",
-    "Event",
-    "EventType",
-    "EventsGone",
-    "Every",
-    "EveryRule",
-    "ExecutionCancelled",
-    "ExecutionContext",
-    "ExecutionView",
-    "Failure",
-    "FateView",
-    "FireView",
-    "FoundExecution",
-    "Handler",
-    "HandlerMiddleware",
-    "Heartbeat",
-    "Hold",
-    "Idempotency",
-    "IncompleteHistoryWarning",
-    "InsecureKeyWarning",
-    "InternalError",
-    "InvalidArguments",
-    "InvalidRequest",
-    "JobBackfilled",
-    "JobCancelled",
-    "JobChanged",
-    "JobCreated",
-    "JobExplained",
-    "JobTriggered",
-    "JobView",
-    "KeyReused",
-    "LeaseLost",
-    "LeftAlone",
-    "MessageSent",
-    "MessageView",
-    "NewJob",
-    "NewStep",
-    "NonRetryable",
-    "NotCaughtUp",
-    "NotCommitted",
-    "NotFound",
-    "Notification",
-    "NotificationCondition",
-    "NotificationDelivery",
-    "NotificationExample",
-    "NotificationJob",
-    "NotificationRuleView",
-    "Outbox",
-    "OutboxStatus",
-    "OutcomeUnknown",
-    "OutgoingJob",
-    "Overloaded",
-    "ParentResult",
-    "PermissionDenied",
-    "PreconditionFailed",
-    "ProcessDied",
-    "Purged",
-    "QueueDetails",
-    "QueueDraining",
-    "QueueSettings",
-    "RateLimit",
-    "ReceiveTimeout",
-    "Replayed",
-    "Report",
-    "Retry",
-    "RetryLater",
-    "RowRefused",
-    "RunIn",
-    "Schedule",
-    "SchedulePreviewed",
-    "ScheduleWarning",
-    "Signal",
-    "SnapshotBegun",
-    "Snooze",
-    "SoftTimeout",
-    "Statistics",
-    "Step",
-    "StepContext",
-    "StepView",
-    "StorageFull",
-    "StoredRow",
-    "Success",
-    "Suspended",
-    "SyncClient",
-    "SyncTaskJob",
-    "SyncWorkflowRun",
-    "Task",
-    "TaskFailed",
-    "TaskJob",
-    "TaskRun",
-    "TimeRepaired",
-    "TimeballError",
-    "Timetable",
-    "TimetableView",
-    "TooLarge",
-    "Unauthenticated",
-    "Unavailable",
-    "Union",
-    "UnknownTask",
-    "Wait",
-    "WindowExcluded",
-    "Worker",
-    "WorkerStartError",
-    "Workflow",
-    "WorkflowChanged",
-    "WorkflowCreated",
-    "WorkflowFailed",
-    "WorkflowRun",
-    "WorkflowSummary",
-    "WorkflowView",
-    "configure",
-    "current_client",
-    "current_execution",
-    "current_sync_client",
-    "on_shutdown",
-    "on_startup",
-    "run_worker",
-    "task",
-    "use_client",
-]
+    from timeball.client.api.client import Client as Client
+    from timeball.client.api.connection import DEFAULT_URLS as DEFAULT_URLS
+    from timeball.client.api.connection import InsecureKeyWarning as InsecureKeyWarning
+    from timeball.client.api.current import configure as configure
+    from timeball.client.api.current import current_client as current_client
+    from timeball.client.api.current import current_sync_client as current_sync_client
+    from timeball.client.api.current import use_client as use_client
+    from timeball.client.api.sync_client import SyncClient as SyncClient
+    from timeball.client.durable.errors import CheckpointError as CheckpointError
+    from timeball.client.durable.errors import CheckpointMismatch as CheckpointMismatch
+    from timeball.client.durable.errors import ChildFailed as ChildFailed
+    from timeball.client.durable.errors import ReceiveTimeout as ReceiveTimeout
+    from timeball.client.handlers import Handler as Handler
+    from timeball.client.handlers import RunIn as RunIn
+    from timeball.client.handlers.context import ExecutionCancelled as ExecutionCancelled
+    from timeball.client.handlers.context import ExecutionContext as ExecutionContext
+    from timeball.client.handlers.context import NonRetryable as NonRetryable
+    from timeball.client.handlers.context import RetryLater as RetryLater
+    from timeball.client.handlers.context import Signal as Signal
+    from timeball.client.handlers.context import current_execution as current_execution
+    from timeball.client.handlers.durable_methods import BlockingCalls as BlockingCalls
+    from timeball.client.handlers.durable_methods import Snooze as Snooze
+    from timeball.client.handlers.durable_methods import Suspended as Suspended
+    from timeball.client.handlers.limits.soft_timeouts import SoftTimeout as SoftTimeout
+    from timeball.client.handlers.process_pool import ProcessDied as ProcessDied
+    from timeball.client.handlers.run_hooks import TaskRun as TaskRun
+    from timeball.client.handlers.timeouts import AttemptTimedOut as AttemptTimedOut
+    from timeball.client.hooks.enqueue import OutgoingJob as OutgoingJob
+    from timeball.client.middleware import CreateMiddleware as CreateMiddleware
+    from timeball.client.middleware import HandlerMiddleware as HandlerMiddleware
+    from timeball.client.outbox.errors import NotCommitted as NotCommitted
+    from timeball.client.outbox.errors import RowRefused as RowRefused
+    from timeball.client.outbox.outbox import Outbox as Outbox
+    from timeball.client.outbox.outbox import OutboxStatus as OutboxStatus
+    from timeball.client.outbox.table import StoredRow as StoredRow
+    from timeball.client.tasks import App as App
+    from timeball.client.tasks import Envelope as Envelope
+    from timeball.client.tasks import InvalidArguments as InvalidArguments
+    from timeball.client.tasks import SyncTaskJob as SyncTaskJob
+    from timeball.client.tasks import Task as Task
+    from timeball.client.tasks import TaskFailed as TaskFailed
+    from timeball.client.tasks import TaskJob as TaskJob
+    from timeball.client.tasks import UnknownTask as UnknownTask
+    from timeball.client.tasks import task as task
+    from timeball.client.times import ScheduleWarning as ScheduleWarning
+    from timeball.client.transport.failover import Backoff as Backoff
+    from timeball.client.worker import Worker as Worker
+    from timeball.client.worker import WorkerStartError as WorkerStartError
+    from timeball.client.worker import on_shutdown as on_shutdown
+    from timeball.client.worker import on_startup as on_startup
+    from timeball.client.worker import run_worker as run_worker
+    from timeball.client.workflows import Step as Step
+    from timeball.client.workflows import SyncWorkflowRun as SyncWorkflowRun
+    from timeball.client.workflows import Workflow as Workflow
+    from timeball.client.workflows import WorkflowFailed as WorkflowFailed
+    from timeball.client.workflows import WorkflowRun as WorkflowRun
 
 _LAZY = {
     "api.client": "Client",
@@ -348,6 +193,8 @@ _LAZY = {
 aliases.import_all(f"{__name__}.messages")
 
 if not TYPE_CHECKING:  # or type checkers would accept any name
+    _imported = [name for name in dir() if name[0].isupper() and name != "TYPE_CHECKING"]
+    __all__ = sorted(_imported + " ".join(_LAZY.values()).split())
 
     def __getattr__(name: str) -> object:
         for module, names in _LAZY.items():
