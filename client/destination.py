@@ -71,25 +71,23 @@ def refuse_other_use(name: str, client: object = None) -> None:
         )
 
 
-def reading_sync_client(execution_id: str, app: Any) -> SyncClient:
-    """Return the client for `get_result`, whose id may name a row."""
-    databases = _searched(execution_id, app)
-    return Writer(None, databases).sync_client() if databases else current_sync_client()
+def reading_client(given: str, app: Any, blocking: bool) -> Any:
+    """Return the `SyncClient`, or else the `Client`, that reads by an id which may name a row."""
+    if not str(given).startswith(ID_PREFIX):
+        return current_sync_client() if blocking else current_client()
+    if not (databases := _outboxes(app)):
+        raise ValueError(f"{given} names an outbox row, but the task's App has no outbox")
+    writer = Writer(None, databases)
+    return writer.sync_client() if blocking else writer.client()
 
 
-def reading_client(execution_id: str, app: Any) -> Client:
-    """Return the client for `aget_result`."""
-    databases = _searched(execution_id, app)
-    return Writer(None, databases).client() if databases else current_client()
-
-
-def finding_client(given: str, app: Any, blocking: bool) -> Client | SyncClient:
+def finding_client(given: str, app: Any, blocking: bool) -> Any:
     """Return the client for a stored id, which may come from a URL. Raises `NotFound`."""
     if not isinstance(given, str):
         raise TypeError(f"expected a handle's id as a string, got {given!r:.80}")
     if not _HANDLE_ID.fullmatch(given) or (given.startswith(ID_PREFIX) and not _outboxes(app)):
         raise NotFound("no handle has such an id")
-    return reading_sync_client(given, app) if blocking else reading_client(given, app)
+    return reading_client(given, app, blocking)
 
 
 def wait_limit(wait_ms: Duration | None, wait: timedelta | None = None) -> Duration:
@@ -104,11 +102,3 @@ def _outboxes(app: Any) -> Sequence[Database]:
 
 def _databases(app: Any) -> Sequence[Database]:
     return [] if app is None else [outbox.database for outbox in app.outboxes]
-
-
-def _searched(execution_id: str, app: Any) -> Sequence[Database]:
-    if not str(execution_id).startswith(ID_PREFIX):
-        return []
-    if not (databases := _outboxes(app)):
-        raise ValueError(f"{execution_id} names an outbox row, but the task's App has no outbox")
-    return databases

@@ -87,9 +87,8 @@ def _decode(owner: Any, value: Any) -> Any:
 
 
 def _client(given: str, app: Any, is_async: bool) -> Any:
-    client_for = destination.reading_client if is_async else destination.reading_sync_client
     try:
-        return client_for(given, app)
+        return destination.reading_client(given, app, blocking=not is_async)
     except ValueError:  # it names a row of an outbox that the owner does not know
         return None
 

@@ -22,7 +22,6 @@ import multiprocessing.context
 import multiprocessing.util  # registers its exit hook before ours, so that ours runs first
 import os
 import pickle
-import signal
 import subprocess
 import sys
 import sysconfig
@@ -294,6 +293,5 @@ class _Process:
         self._process.join(1)
         code = self._process.exitcode
         if code is not None and code < 0:
-            name = {number.value: number.name for number in signal.Signals}.get(-code)
-            return f"the handler's process was killed by {name or f'signal {-code}'}"
+            return f"the handler's process was killed by {process_tree.signal_name(-code)}"
         return f"the handler's process ended with exit code {code}"

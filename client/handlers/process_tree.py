@@ -46,6 +46,11 @@ def _prctl(option: int, argument: int) -> None:
     ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (argument, 0, 0, 0)))
 
 
+def signal_name(number: int) -> str:
+    """Return "SIGKILL" and the like."""
+    return {each.value: each.name for each in signal.Signals}.get(number, f"signal {number}")
+
+
 def has_children() -> bool:
     """Whether this process has children that it has not waited for; False if it cannot know."""
     if not hasattr(os, "WNOHANG"):

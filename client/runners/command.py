@@ -17,7 +17,6 @@ import asyncio
 import logging
 import os
 import shutil
-import signal
 import sysconfig
 from collections.abc import Collection, Mapping
 from contextlib import closing
@@ -27,6 +26,7 @@ from timeball.client.api.connection import API_KEY_FILE_VARIABLE, API_KEY_VARIAB
 from timeball.client.durable.script_calls import ScriptCalls
 from timeball.client.durable.script_channel import CHANNEL_VARIABLE, address_of
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater
+from timeball.client.handlers.process_tree import signal_name
 from timeball.client.runners.attempt import (
     Timeouts,
     attempt_timeouts,
@@ -191,15 +191,10 @@ class CommandRunner(CommandExecutor):
 def describe(code: int) -> str:
     """Describe an exit: `code` is the exit code, or the negated number of a signal."""
     if code < 0:
-        return f"killed by {_name(-code)}"
+        return f"killed by {signal_name(-code)}"
     if 128 < code < 160:
-        return f"exit code {code} (the shell's code for {_name(code - 128)})"
+        return f"exit code {code} (the shell's code for {signal_name(code - 128)})"
     return f"exit code {code}"
-
-
-def _name(number: int) -> str:
-    known: dict[int, str] = {item.value: item.name for item in signal.Signals}
-    return known.get(number, f"signal {number}")
 
 
 def _with_stderr(how: str, child: ProcessGroup) -> str:

@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import logging
 import re
-import time
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Self
 
 from yarl import URL
 
+from timeball.client.api.base import loop_ms, wall_ms
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.runners.attempt import (
     MAX_OUTPUT_BYTES,
@@ -55,15 +55,6 @@ class RequestTimedOut(Exception):
 
 class RequestBroken(Exception):
     """The server could not be reached, or the connection broke."""
-
-
-def wall_ms() -> int:
-    """Read the wall clock, in epoch milliseconds."""
-    return time.time_ns() // 1_000_000
-
-
-def _now_ms() -> int:
-    return int(asyncio.get_running_loop().time() * 1_000)
 
 
 class WebhookRunner:
@@ -147,9 +138,9 @@ class WebhookRunner:
             "Accept-Encoding": "identity",
         }
         attempt_ms = attempt_timeouts(delivery.timeout_ms, None, 0).run_ms
-        by_ms = None if attempt_ms is None else _now_ms() + attempt_ms
+        by_ms = None if attempt_ms is None else loop_ms() + attempt_ms
         await self._wait_for_slot(by_ms)
-        run_ms = self._timeout_ms if by_ms is None else min(self._timeout_ms, by_ms - _now_ms())
+        run_ms = self._timeout_ms if by_ms is None else min(self._timeout_ms, by_ms - loop_ms())
         try:
             async with asyncio.timeout(run_ms / 1_000):
                 return await self._send(body, request_headers)
@@ -189,7 +180,7 @@ class WebhookRunner:
                 status,
                 after_ms,
             )
-            self._throttle.back_off(_now_ms(), after_ms)
+            self._throttle.back_off(loop_ms(), after_ms)
         elif 200 <= status < 300:
             self._throttle.succeeded()
             if (snooze := response.headers.get(SNOOZE_HEADER)) is not None:
@@ -200,8 +191,8 @@ class WebhookRunner:
 
     async def _wait_for_slot(self, by_ms: int | None) -> None:
         """Wait until the throttle allows a request. Raises `ServerBusy` if not before `by_ms`."""
-        while (wait_ms := self._throttle.wait_ms(_now_ms())) != 0:
-            left_ms = None if by_ms is None else by_ms - _now_ms()
+        while (wait_ms := self._throttle.wait_ms(loop_ms())) != 0:
+            left_ms = None if by_ms is None else by_ms - loop_ms()
             if left_ms is not None and left_ms <= (wait_ms or 0):
                 raise ServerBusy(
                     wait_ms or self._retry_after_ms,

@@ -8,15 +8,13 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, ParamSpec, TypeVar, Unpack, cast, overload
 
-from timeball.client.api.job_keywords import JobKeywords, job_fields
-from timeball.client.handlers.executors import RunIn, is_async
-from timeball.client.handlers.limits.task_limits import RetryOn
+from timeball.client.api.job_keywords import job_fields
+from timeball.client.handlers.executors import is_async
 from timeball.client.handlers.run_hooks import HookMethods
 from timeball.client.hooks.registry import Hooks
 from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME
@@ -26,33 +24,14 @@ from timeball.client.outbox.outbox import Outbox, as_outboxes
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
-from timeball.client.tasks.options import JobDurations, TaskOptions
+from timeball.client.tasks.options import RunSettings, TaskDefaults, TaskKeywords
 from timeball.client.tasks.queues import QueueMethods
-from timeball.client.times import Duration, caller_level
+from timeball.client.times import caller_level
 from timeball.client.values.annotations import signature_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
 _SCRIPTS = ("__main__", "__mp_main__")
-
-
-class RunSettings(TypedDict, total=False):
-    """The arguments of `@task` that say how the function runs, which `Task` takes one by one."""
-
-    run_in: RunIn | None
-    check_result: bool
-    retry_on: RetryOn | None
-    soft_timeout: timedelta | None
-    soft_timeout_ms: Duration | None
-    sensitive: Sequence[str] | None
-
-
-class TaskDefaults(RunSettings, JobDurations, JobKeywords, total=False):
-    """The arguments of `@task` for which an app can have defaults."""
-
-
-class TaskKeywords(RunSettings, TaskOptions, total=False):
-    """The arguments of `@app.task`, besides the task's names."""
 
 
 _CONNECTION = frozenset({"url", "urls", "api_key", "api_key_file", "ca_file"})

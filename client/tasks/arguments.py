@@ -27,7 +27,6 @@ from timeball.client.values.plain import (
     Altered,
     apply_hints,
     convert,
-    decode_other,
     find_hints,
     to_plain,
     with_native_types,
@@ -41,10 +40,6 @@ _GOT_VALUE = re.compile(r""", got (?:['"].*|-?[\d.e+-]+)$""", re.DOTALL)
 
 class InvalidArguments(Exception):
     """The payload's arguments do not fit the task. The attempt fails and is retried."""
-
-
-class _Mismatch(Exception):
-    """An argument does not match its annotation. The arguments are its field and the reason."""
 
 
 class Parameters:
@@ -131,26 +126,15 @@ class Parameters:
             if hints:  # they must not carry a UUID, say, past the annotation `str`
                 self._convert(with_native_types(sent, paths=True), kind)
         except Altered as altered:
-            raise InvalidRequest.at(*self._masked(altered.field, altered.detail, plain)) from None
-        except _Mismatch as mismatch:
-            field, detail = mismatch.args
-            raise InvalidRequest.at(*self._masked(field, detail, plain)) from None
+            raise InvalidRequest.at(*self._masked(altered, plain)) from None
         return plain, hints
 
     def decode(self, args: dict[str, Any], hints: Sequence[TypeHint]) -> dict[str, Any]:
         """Return the keyword arguments for the function. Raises `InvalidArguments`."""
         try:
-            if self._needs_only_msgspec:  # `_convert`, inlined because this runs for every job
-                decoded = msgspec.convert(args, self._type, str_keys=True, dec_hook=decode_other)
-                values = {name: getattr(decoded, name) for name in args}
-            else:
-                values = self._convert(args, self._type)
-        except msgspec.ValidationError as error:
-            field, detail = explain(error, self._type, args)
-            raise InvalidArguments(": ".join(self._masked(field, detail, args))) from None
-        except _Mismatch as mismatch:
-            field, detail = mismatch.args
-            raise InvalidArguments(": ".join(self._masked(field, detail, args))) from None
+            values = self._convert(args, self._type)
+        except Altered as altered:
+            raise InvalidArguments(": ".join(self._masked(altered, args))) from None
         if self._has_records:
             for name, value in values.items():
                 if (check := self.type_of(name).fields).has_records:
@@ -162,8 +146,9 @@ class Parameters:
                 raise InvalidArguments(f"{self._task}: {error}") from None
         return values
 
-    def _masked(self, field: str, detail: str, args: Mapping[str, Any]) -> tuple[str, str]:
+    def _masked(self, error: Altered, args: Mapping[str, Any]) -> tuple[str, str]:
         """Return the full field and the detail of an error, without any sensitive value."""
+        field, detail = error.field, error.detail
         if self.sensitive:
             if re.split(r"[.\[]", field)[0] in self.sensitive:
                 detail = _GOT_VALUE.sub(f", got {MASK}", detail)
@@ -188,7 +173,8 @@ class Parameters:
         try:
             decoded = convert(args, struct)
         except msgspec.ValidationError as error:
-            raise _Mismatch(*explain(error, struct, args)) from None
+            field, detail = explain(error, struct, args)
+            raise Altered(detail, (field,)) from None
         if self._needs_only_msgspec:
             return {name: getattr(decoded, name) for name in args}
         values = {}
@@ -199,7 +185,7 @@ class Parameters:
                 try:
                     values[name] = kind.decode(plain)
                 except ValueError as error:
-                    raise _Mismatch(name, str(error)) from None
+                    raise Altered(str(error), (name,)) from None
         return values
 
 

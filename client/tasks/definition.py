@@ -38,6 +38,7 @@ from timeball.client.tasks.envelope import Envelope, envelope_of
 from timeball.client.tasks.options import (
     DECORATOR_ONLY,
     CallOptions,
+    TaskKeywords,
     TaskOptions,
     check_debounce,
     check_schedule,
@@ -503,16 +504,7 @@ def task(function: Callable[P, R], /) -> Task[P, R]: ...
 
 @overload
 def task(
-    *,
-    name: str | None = None,
-    aliases: Sequence[str] = (),
-    run_in: RunIn | None = None,
-    check_result: bool = True,
-    retry_on: RetryOn | None = None,
-    soft_timeout: timedelta | None = None,
-    soft_timeout_ms: Duration | None = None,
-    sensitive: Sequence[str] = (),
-    **options: Unpack[TaskOptions],
+    *, name: str | None = None, aliases: Sequence[str] = (), **options: Unpack[TaskKeywords]
 ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
 

@@ -128,9 +128,8 @@ class EnqueueMethods(Generic[P, R]):
     def get_result(self, execution_id: str, /, *, wait_ms: Duration | None = None) -> R: ...
     def get_result(self: Any, execution_id: str, /, *, wait_ms: Duration | None = None) -> Any:
         """Wait for an execution and return its result: `result` with the current client."""
-        return self.result(
-            destination.reading_sync_client(execution_id, self.app), execution_id, wait_ms=wait_ms
-        )
+        client = destination.reading_client(execution_id, self.app, blocking=True)
+        return self.result(client, execution_id, wait_ms=wait_ms)
 
     @overload
     async def aget_result(
@@ -146,9 +145,8 @@ class EnqueueMethods(Generic[P, R]):
         self: Any, execution_id: str, /, *, wait_ms: Duration | None = None
     ) -> Any:
         """Like `get_result`, for async code."""
-        return await self.result(
-            destination.reading_client(execution_id, self.app), execution_id, wait_ms=wait_ms
-        )
+        client = destination.reading_client(execution_id, self.app, blocking=False)
+        return await self.result(client, execution_id, wait_ms=wait_ms)
 
     def _sync_client(self) -> Any:
         return destination.enqueuing_sync_client(self._connection, self.app)

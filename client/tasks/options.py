@@ -11,21 +11,17 @@ from functools import reduce
 from operator import getitem
 from typing import Any, TypedDict
 
-from timeball.client.api.job_keywords import CreateKeywords, job_fields
+from timeball.client.api.job_keywords import CreateKeywords, JobKeywords, job_fields
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import LIKELY_SECONDS
+from timeball.client.handlers.executors import RunIn
+from timeball.client.handlers.limits.task_limits import RetryOn
 from timeball.client.messages import After, At, Debounce, Every, Retry
 from timeball.client.messages.durations import either, with_ms_names
 from timeball.client.messages.validation import suggestion
 from timeball.client.tasks.arguments import Parameters
-from timeball.client.times import ScheduleWarning, caller_level
+from timeball.client.times import Duration, ScheduleWarning, caller_level
 from timeball.client.workflows.steps import record_aliases
-
-DECORATOR_ONLY = (
-    "name", "aliases", "run_in", "check_result", "retry_on", "soft_timeout", "soft_timeout_ms",
-    "sensitive",
-)  # fmt: skip
-"""The arguments of `@task` that `with_options` cannot change."""
 
 
 class JobDurations(TypedDict, total=False):
@@ -45,6 +41,29 @@ class CallOptions(TaskOptions, total=False):
 
     delay: timedelta | None
     run_at: datetime | None
+
+
+class RunSettings(TypedDict, total=False):
+    """The arguments of `@task` that say how the function runs, which `Task` takes one by one."""
+
+    run_in: RunIn | None
+    check_result: bool
+    retry_on: RetryOn | None
+    soft_timeout: timedelta | None
+    soft_timeout_ms: Duration | None
+    sensitive: Sequence[str] | None
+
+
+class TaskDefaults(RunSettings, JobDurations, JobKeywords, total=False):
+    """The arguments of `@task` for which an app can have defaults."""
+
+
+class TaskKeywords(RunSettings, TaskOptions, total=False):
+    """The arguments of `@task`, besides the task's names."""
+
+
+DECORATOR_ONLY = ("name", "aliases", *RunSettings.__annotations__)
+"""The arguments of `@task` that `with_options` cannot change."""
 
 
 def with_start(options: Mapping[str, Any]) -> dict[str, Any]:

@@ -47,8 +47,9 @@ from timeball.client.testing.inline_calls import call_async, call_blocking
 from timeball.client.testing.inline_node import InlineNode
 from timeball.client.testing.transport import DirectStream
 from timeball.client.testing.virtual_time import TimeStood
-from timeball.client.transport.flow import Lane, NoReply, Pause, Reply, Send, Steps
+from timeball.client.transport.flow import Lane, NoReply, Reply, Send, Steps
 from timeball.client.transport.guards import RealClusterForbidden
+from timeball.client.transport.http import drive
 from timeball.client.worker.reporter import FollowUpsRefused
 
 T = TypeVar("T")
@@ -290,19 +291,11 @@ class InlineTransport:
         node = self._node
         if os.getpid() != self._pid:
             raise RealClusterForbidden("a forked process cannot use the test's cluster")
-        try:
-            step = next(steps)
-            while True:
-                if isinstance(step, Pause):
-                    node.step(node.move_to(node.cluster.now_ms + step.pause_ms))
-                    step = steps.send(None)
-                else:
-                    step = steps.send(await self._worker.send(step, self._blocking))
-        except StopIteration as stop:
-            value: T = stop.value
-            return value
-        finally:
-            steps.close()
+
+        async def pause(seconds: float) -> None:
+            node.step(node.move_to(node.cluster.now_ms + round(1_000 * seconds)))
+
+        return await drive(steps, partial(self._worker.send, blocking=self._blocking), pause)
 
     async def open(self, send: Send) -> DirectStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""

@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import SimpleNamespace, UnionType
 from typing import (
     Annotated,
@@ -78,22 +78,27 @@ def is_typed_dict(cls: Any) -> bool:
     return isinstance(cls, type) and hasattr(cls, "__required_keys__")
 
 
+def attributes_of(cls: type) -> Sequence[str] | None:
+    """Return the fields of a struct, a dataclass or an attrs class; None for any other class."""
+    if issubclass(cls, msgspec.Struct):
+        return cls.__struct_fields__
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    attributes = getattr(cls, "__attrs_attrs__", None)
+    return None if attributes is None else [attribute.name for attribute in attributes]
+
+
 def fields_of(kind: Any) -> dict[str, Any] | None:
     """Return the field types of a record that msgspec decodes; None for any other type."""
     cls = get_origin(kind) or kind
     if not isinstance(cls, type):
         return None
-    if dataclasses.is_dataclass(cls):
-        names = [field.name for field in dataclasses.fields(cls)]
-    elif issubclass(cls, msgspec.Struct):
-        names = list(cls.__struct_fields__)
-    elif hasattr(cls, "__attrs_attrs__"):
-        names = [attribute.name for attribute in cls.__attrs_attrs__]
-    elif is_typed_dict(cls):
-        names = list(cls.__annotations__)
+    names: Iterable[str] | None
+    if is_typed_dict(cls):
+        names = cls.__annotations__
     elif issubclass(cls, tuple) and hasattr(cls, "_fields"):
-        names = list(cls._fields)
-    else:
+        names = cls._fields
+    elif (names := attributes_of(cls)) is None:
         return None
     parameters = getattr(cls, "__parameters__", ())
     scope = {each.__name__: each for each in getattr(cls, "__type_params__", ())}

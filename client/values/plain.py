@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import math
 from collections.abc import Mapping, Sequence
@@ -20,6 +19,7 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import MAX_PAYLOAD_BYTES
 from timeball.client.times import encode_time, standard_class
 from timeball.client.values import pydantic_models
+from timeball.client.values.annotations import attributes_of
 
 TypeHint = list[str | int]
 _Path = tuple[str | int, ...]
@@ -242,14 +242,8 @@ def _compare(
 
 
 def _field_names(record: Any) -> Sequence[str] | None:
-    if isinstance(record, msgspec.Struct):
-        return record.__struct_fields__
-    if pydantic_models.is_model_class(kind := type(record)):
-        return list(kind.model_fields)
-    if dataclasses.is_dataclass(record):
-        return [field.name for field in dataclasses.fields(record)]
-    attributes = getattr(record, "__attrs_attrs__", None)
-    return None if attributes is None else [attribute.name for attribute in attributes]
+    kind = type(record)
+    return list(kind.model_fields) if pydantic_models.is_model_class(kind) else attributes_of(kind)
 
 
 def _equal(sent: Any, decoded: Any) -> bool:

@@ -6,7 +6,6 @@ gets its default. Adding or removing a field alone is an ordinary change, and is
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import logging
 from collections.abc import Collection, Iterator, Mapping
@@ -17,7 +16,7 @@ import msgspec
 
 from timeball.client.running import EXECUTION
 from timeball.client.values import pydantic_models
-from timeball.client.values.annotations import fields_of, is_typed_dict, parts
+from timeball.client.values.annotations import attributes_of, fields_of, is_typed_dict, parts
 
 log = logging.getLogger("timeball.client")
 
@@ -100,11 +99,7 @@ def _stored_names(kind: type) -> dict[str, str] | None:
         }
     if issubclass(kind, msgspec.Struct):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
-    if dataclasses.is_dataclass(kind):
-        return {field.name: field.name for field in dataclasses.fields(kind)}
-    if (attributes := getattr(kind, "__attrs_attrs__", None)) is not None:
-        return {each.name: each.name for each in attributes}
-    return None
+    return None if (names := attributes_of(kind)) is None else {name: name for name in names}
 
 
 def _other_stored_names(record: Any) -> Collection[str | None]:

@@ -200,11 +200,8 @@ class Interruptions:
             self._reporter.start(lease)  # else the cluster would wait for the whole lease
 
     def _failure(self, lease: Lease, state: TimeoutState) -> Failure:
-        error, output = lease.context.error, lease.context.output
+        error = lease.context.error
         assert isinstance(error, AttemptTimedOut)
-        kept = output is not None and (
-            output.of_command or self._shared.options.keep_logs != "none"
-        )
         return Failure(
             lease.delivery.execution_id,
             lease.delivery.token,
@@ -212,7 +209,7 @@ class Interruptions:
             message=error.why,
             started_ms=lease.started_wall_ms,
             backtrace=error.stack and f"{error.stack}AttemptTimedOut: {error.why}\n",
-            output=output.text() if output is not None and kept else "",
+            output=self._reporter.output(lease, has_failed=True),
             timeout=state,
             **lease.context.annotations(),
         )

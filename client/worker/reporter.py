@@ -209,13 +209,15 @@ class Reporter:
         if lease.context.follow_ups is not None:
             success = replace(success, **lease.context.follow_ups.fields())
         if lease.context.output is not None:
-            success = replace(success, output=self._output(lease, self._keep_logs == "all"))
+            success = replace(success, output=self.output(lease))
         if lease.context.packed_progress is not None or lease.context.warnings is not None:
             success = replace(success, **lease.context.annotations())
         self._successes.put(lease, success)
 
-    def _output(self, lease: Lease, with_logs: bool) -> str:
+    def output(self, lease: Lease, has_failed: bool = False) -> str:
+        """Return what is stored of an attempt's output."""
         output = lease.context.output
+        with_logs = self._keep_logs == "all" or (has_failed and self._keep_logs == "failed")
         return output.text() if output is not None and (with_logs or output.of_command) else ""
 
     def fail(self, lease: Lease, error: BaseException) -> None:
@@ -241,7 +243,7 @@ class Reporter:
             delivery.execution_id,
             delivery.token,
             started_ms=lease.started_wall_ms,
-            output=self._output(lease, self._keep_logs != "none"),
+            output=self.output(lease, has_failed=True),
             **failure._asdict(),
             **lease.context.annotations(),
         )
@@ -258,8 +260,9 @@ class Reporter:
         durable = lease.context.durable
         assert durable is not None
         assert durable.suspension is not None
-        output = self._output(lease, self._keep_logs == "all")
-        report = replace(durable.suspension, output=output, **lease.context.annotations())
+        report = replace(
+            durable.suspension, output=self.output(lease), **lease.context.annotations()
+        )
         self._suspensions.put(lease, report)
 
     def lose(self, lease: Lease) -> None:

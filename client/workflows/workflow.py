@@ -288,15 +288,13 @@ class Workflow(Generic[T_co]):
 
     def get_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Wait for a run and return its result: `result` with the current client."""
-        return self.result(
-            destination.reading_sync_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
-        )
+        client: SyncClient = destination.reading_client(workflow_id, self._app, blocking=True)
+        return self.result(client, workflow_id, wait_ms=wait_ms)
 
     async def aget_result(self, workflow_id: str, /, *, wait_ms: Duration | None = None) -> T_co:
         """Like `get_result`, for async code."""
-        return await self.result(
-            destination.reading_client(workflow_id, self._app), workflow_id, wait_ms=wait_ms
-        )
+        client: Client = destination.reading_client(workflow_id, self._app, blocking=False)
+        return await self.result(client, workflow_id, wait_ms=wait_ms)
 
     @overload
     def submit(
