@@ -11,10 +11,11 @@ from collections.abc import Mapping
 
 import aiohttp
 
+from timeball.client.api.base import wall_ms
 from timeball.client.messages import Notification
 from timeball.client.notifications import formats
 from timeball.client.runners.http_status import FATAL_STATUSES, outcome_of, retry_after
-from timeball.client.runners.webhook import RequestBroken, parse_url, wall_ms
+from timeball.client.runners.webhook import RequestBroken, parse_url
 from timeball.client.transport.tls import verifying_context
 
 SLACK_URL = "TIMEBALL_SLACK_URL"

@@ -46,7 +46,7 @@ class Parameters:
     """The parameters of one task. The keywords of `**kwargs` travel like named arguments."""
 
     def __init__(
-        self, function: Callable[..., Any], task: str, sensitive: Sequence[str] = ()
+        self, function: Callable[..., Any], task: str, sensitive: Sequence[str] | None = ()
     ) -> None:
         """Raises TypeError, naming the parameter, if a job could not call the function."""
         self._task = task

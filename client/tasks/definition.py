@@ -106,7 +106,7 @@ class Task(HookMethods, EnqueueMethods[P, R], ScheduleMethods[P]):
         aliases: Sequence[str] = (),
         retry_on: RetryOn | None = None,
         soft_timeout_ms: Duration | None = None,
-        sensitive: Sequence[str] = (),
+        sensitive: Sequence[str] | None = (),
         app: Any = None,  # an `App`, whose module imports this one
     ) -> None:
         self.function = function
@@ -519,7 +519,7 @@ def task(
     retry_on: RetryOn | None = None,
     soft_timeout: timedelta | None = None,
     soft_timeout_ms: Duration | None = None,
-    sensitive: Sequence[str] = (),
+    sensitive: Sequence[str] | None = (),
     **options: Unpack[TaskOptions],
 ) -> Any:
     """Turn a function into a `Task`: ``@task``, or ``@task(queue=…, retry=…)``.
