@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from datetime import datetime, timedelta
+from typing import Any, TypedDict, Unpack
 
 from timeball.client import messages
 from timeball.client.api.base import log_warnings, paginate
 from timeball.client.api.executions import ExecutionCalls
+from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.errors import NotFound, TimeballError
 from timeball.client.messages import MAX_BATCH, Consistency, DeadReason
 from timeball.client.older_servers import needing_durable_tasks
@@ -15,22 +17,36 @@ from timeball.client.times import Time, instant
 from timeball.client.transport.flow import Call, Repeat, encode_request, in_batches
 
 
+class DeadFilters(TypedDict, total=False):
+    """The filters of `Client.dead`, which describes them."""
+
+    queue: str | None
+    task: str | None
+    job: str | None
+    error_type: str | None
+    reason: DeadReason | None
+    died_after: Time | None
+    died_before: Time | None
+
+
+def _given(filters: DeadFilters) -> dict[str, Any]:
+    """Return the filters that are not None. A misspelled one must not widen a purge."""
+    if unknown := filters.keys() - DeadFilters.__annotations__.keys():
+        raise TypeError(f"unknown dead-letter filter {min(unknown)!r}")
+    return {name: value for name, value in filters.items() if value is not None}
+
+
 class DeadLetterCalls(ExecutionCalls):
     """The dead-letter methods of `Client`."""
 
+    @shows_keywords(DeadFilters)
     async def dead(
         self,
         *,
-        queue: str | None = None,
-        task: str | None = None,
-        job: str | None = None,
-        error_type: str | None = None,
-        reason: DeadReason | None = None,
-        died_after: Time | None = None,
-        died_before: Time | None = None,
         page_size: int = 100,
         consistency: Consistency = "applied",
         min_index: int = 0,
+        **filters: Unpack[DeadFilters],
     ) -> AsyncIterator[messages.ExecutionView]:
         """Iterate over the dead letters that match all given filters, newest first.
 
@@ -47,32 +63,26 @@ class DeadLetterCalls(ExecutionCalls):
         Raises:
             NotFound: The cluster does not serve `queue`.
         """
-        query = _filters(queue, task, job, error_type, reason, died_after, died_before)
-        query["limit"] = page_size
+        query = _given(filters) | {"limit": page_size}
         pages = self._pages("/v1/dead", messages.ExecutionList, query, consistency, min_index)
         async for page in pages:
             for execution in page.executions:
                 yield execution
 
+    @shows_keywords(DeadFilters)
     async def dead_groups(
         self,
         *,
-        queue: str | None = None,
-        task: str | None = None,
-        job: str | None = None,
-        error_type: str | None = None,
-        reason: DeadReason | None = None,
-        died_after: Time | None = None,
-        died_before: Time | None = None,
         limit: int = 100,
         consistency: Consistency = "applied",
         min_index: int = 0,
+        **filters: Unpack[DeadFilters],
     ) -> messages.DeadGroups:
         """Count the matching dead letters by queue, task and error type.
 
         The filters are those of `dead`. It returns the `limit` largest groups, and the total.
         """
-        query = _filters(queue, task, job, error_type, reason, died_after, died_before)
+        query = _given(filters)
         fresh = self._freshness(consistency, min_index)
         return await self._get(
             "/v1/dead/groups", messages.DeadGroups, **query, limit=limit, **fresh
@@ -114,17 +124,9 @@ class DeadLetterCalls(ExecutionCalls):
                 raise
             return given  # its result says that it is unknown
 
+    @shows_keywords(DeadFilters)
     async def replay_matching(
-        self,
-        *,
-        queue: str | None = None,
-        task: str | None = None,
-        job: str | None = None,
-        error_type: str | None = None,
-        reason: DeadReason | None = None,
-        died_after: Time | None = None,
-        died_before: Time | None = None,
-        limit: int | None = None,
+        self, *, limit: int | None = None, **filters: Unpack[DeadFilters]
     ) -> int:
         """Replay all matching dead letters, or the newest `limit`, and return how many.
 
@@ -134,27 +136,17 @@ class DeadLetterCalls(ExecutionCalls):
         exception gives the count so far, and it is safe to call again. Raises `NotFound` if the
         cluster does not serve `queue`.
         """
-        filters = _filters(queue, task, job, error_type, reason, died_after, died_before)
-        return await self._move("replay", filters, limit)
+        return await self._move("replay", _given(filters), limit)
 
+    @shows_keywords(DeadFilters)
     async def purge_matching(
-        self,
-        *,
-        queue: str | None = None,
-        task: str | None = None,
-        job: str | None = None,
-        error_type: str | None = None,
-        reason: DeadReason | None = None,
-        died_after: Time | None = None,
-        died_before: Time | None = None,
-        limit: int | None = None,
+        self, *, limit: int | None = None, **filters: Unpack[DeadFilters]
     ) -> int:
         """Delete all matching dead letters, or the newest `limit`, and return how many.
 
         Without filters this deletes every dead letter. Otherwise it works like `replay_matching`.
         """
-        filters = _filters(queue, task, job, error_type, reason, died_after, died_before)
-        return await self._move("purge", filters, limit)
+        return await self._move("purge", _given(filters), limit)
 
     async def _move(self, verb: str, filters: dict[str, Time], limit: int | None) -> int:
         """Replay or purge the matches page by page, starting with the newest dead letter."""
@@ -207,9 +199,3 @@ class DeadLetterCalls(ExecutionCalls):
                 died = datetime.fromisoformat(letter.finished_at) + timedelta(milliseconds=1)
                 return died.isoformat()
         return None
-
-
-def _filters(*values: Time | None) -> dict[str, Time]:
-    """Return the query parameters for the filters that were given, in the order of `dead`."""
-    names = ("queue", "task", "job", "error_type", "reason", "died_after", "died_before")
-    return {name: value for name, value in zip(names, values, strict=True) if value is not None}

@@ -9,6 +9,7 @@ import msgspec
 
 from timeball.client import messages
 from timeball.client.api.base import JOB_ID, BaseClient, job_id_of, read_call, segment
+from timeball.client.api.job_keywords import shows_keywords
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
@@ -221,28 +222,15 @@ class ExecutionCalls(BaseClient):
             for execution in page.executions:
                 yield execution
 
+    @shows_keywords(SearchFilters)
     async def search_executions(
         self,
         query: str | None = None,
         *,
-        args: Mapping[str, Any] | None = None,
-        text: str | None = None,
-        queue: str | None = None,
-        task: str | None = None,
-        job: str | None = None,
-        workflow: str | None = None,
-        state: SearchState | None = None,
-        tag: str | None = None,
-        worker: str | None = None,
-        error_type: str | None = None,
-        idempotency_key: str | None = None,
-        partition_key: str | None = None,
-        concurrency_key: str | None = None,
-        finished_after: Time | None = None,
-        finished_before: Time | None = None,
         page_size: int = 100,
         consistency: Consistency = "applied",
         min_index: int = 0,
+        **filters: Unpack[SearchFilters],
     ) -> AsyncIterator[messages.FoundExecution]:
         """Iterate over the executions that match all given filters.
 
@@ -270,23 +258,6 @@ class ExecutionCalls(BaseClient):
             finished_before: Exclusive upper bound on that time.
             page_size: Executions per request. `consistency` and `min_index` apply to each page.
         """
-        filters: SearchFilters = {
-            "args": args,
-            "text": text,
-            "queue": queue,
-            "task": task,
-            "job": job,
-            "workflow": workflow,
-            "state": state,
-            "tag": tag,
-            "worker": worker,
-            "error_type": error_type,
-            "idempotency_key": idempotency_key,
-            "partition_key": partition_key,
-            "concurrency_key": concurrency_key,
-            "finished_after": finished_after,
-            "finished_before": finished_before,
-        }
         given = search_parameters(query, filters) | {"limit": page_size}
         async for page in self._pages(_SEARCH, messages.SearchPage, given, consistency, min_index):
             for execution in page.executions:

@@ -73,16 +73,16 @@ def job_fields(given: Mapping[str, Any], allowed: Collection[str], caller: str) 
 
 
 def shows_keywords(keywords: type) -> Callable[[F], F]:
-    """Make `help()` and `inspect.signature` list a function's `**options` one by one."""
+    """Make `help()` and `inspect.signature` list `**options` or `**filters` one by one."""
 
     def decorate(function: F) -> F:
         signature = inspect.signature(function)
-        *named, _options = signature.parameters.values()
+        *named, rest = signature.parameters.values()
         named += [
             inspect.Parameter(
                 name,
                 inspect.Parameter.KEYWORD_ONLY,
-                default=None if name == "retry" else _DEFAULTS[name],
+                default=None if rest.name == "filters" or name == "retry" else _DEFAULTS[name],
                 annotation=getattr(annotation, "__forward_arg__", annotation),
             )
             for name, annotation in keywords.__annotations__.items()

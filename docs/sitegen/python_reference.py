@@ -226,7 +226,8 @@ class Reference:
             for name, each in all_members(options).items():
                 if name == "task" and function.module.startswith(f"{CLIENT}.tasks"):
                     continue  # a task's jobs accept only its `name`
-                keywords.append(show(name, each.node.annotation, field_default(name), each.module))
+                default = "None" if rest.arg == "filters" else field_default(name)
+                keywords.append(show(name, each.node.annotation, default, each.module))
             rest = None
         if arguments.vararg:
             shown.append("*" + show_argument(arguments.vararg, None))

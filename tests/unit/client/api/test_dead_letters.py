@@ -69,6 +69,16 @@ def test_bulk_replay_limit_applies_across_all_pages(kit) -> None:
     kit.run(scenario())
 
 
+def test_a_purge_with_a_misspelled_filter_sends_nothing(kit) -> None:
+    async def scenario() -> None:
+        async with kit.peers(1) as [peer], Client(peer.url) as client:
+            with pytest.raises(TypeError, match="unknown dead-letter filter 'queu'"):
+                await client.purge_matching(queu="mail")
+            assert not peer.seen
+
+    kit.run(scenario())
+
+
 def test_bulk_replay_does_nothing_without_dead_letters(kit) -> None:
     async def scenario() -> None:
         async with kit.peers(1) as [peer], Client(peer.url) as client:
