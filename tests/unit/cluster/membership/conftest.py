@@ -53,8 +53,8 @@ class Web:
             return NoReply(FailureKind.UNREACHABLE, "connection refused")
         return await VirtualNetwork(node.application.handle).send(send)
 
-    async def open(self, send):
-        return await VirtualNetwork(self._node_at(send.url).application.handle).open(send)
+    async def open(self, send, run):
+        return await VirtualNetwork(self._node_at(send.url).application.handle).open(send, run)
 
     def get(self, url, **options):
         return self.request("GET", url, **options)
