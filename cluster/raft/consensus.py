@@ -119,12 +119,12 @@ class Consensus:
         self._level = level
         self._state_capacity = state_capacity
         self._clocks = clocks
-        self._cluster_id = cluster_id or derive_cluster_id(settings.cluster, members.names)
+        self.cluster_id = cluster_id or derive_cluster_id(settings.cluster, members.names)
         self._id_is_derived = cluster_id is None
         self._network = network or TcpNetwork(
             node_name,
             addresses,
-            self._cluster_id,
+            self.cluster_id,
             secret,
             settings,
             clock,
@@ -166,7 +166,7 @@ class Consensus:
         loop = asyncio.get_running_loop()
         try:
             self._storage.open(
-                self._cluster_id, self._name, self._machine, derived=self._id_is_derived
+                self.cluster_id, self._name, self._machine, derived=self._id_is_derived
             )
             self._storage.identify(self._rng.randrange(1, MAX_INCARNATION))
         except Corrupted as corruption:
@@ -176,9 +176,9 @@ class Consensus:
         except BaseException:
             self._storage.close()
             raise
-        self._cluster_id = self._storage.metadata.cluster_id
+        self.cluster_id = self._storage.metadata.cluster_id
         if isinstance(self._network, TcpNetwork):
-            self._network.cluster_id = self._cluster_id
+            self._network.cluster_id = self.cluster_id
         self._engine = Engine(
             self._name,
             self._members,
@@ -275,10 +275,6 @@ class Consensus:
         if not self._started:
             raise NotLeader(None)
         return self._running.append(entry)
-
-    @property
-    def cluster_id(self) -> str:
-        return self._cluster_id
 
     @property
     def members(self) -> Members:

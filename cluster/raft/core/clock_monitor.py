@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from timeball.cluster.raft.core.context import Networked
 from timeball.cluster.raft.guarded_clock import MAX_SKEW_MS, SETTLE_S, TOLERANCE_MS, GuardedClock
@@ -96,16 +96,10 @@ class _Round(NamedTuple):
     reports: dict[str, _Report]
 
 
-class Host(Networked, Protocol):
-    """What the clock monitor needs from the engine."""
-
-    def introduce(self, peer: str) -> None: ...
-
-
 class ClockMonitor:
     """Compares the members' clocks. Without `clocks` it does nothing and allows everything."""
 
-    def __init__(self, engine: Host, clocks: Clocks | None) -> None:
+    def __init__(self, engine: Networked, clocks: Clocks | None) -> None:
         self._engine = engine
         self._available = clocks
         self._clocks = clocks if engine.others or engine.members.index else None

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing
 from typing import Any, Protocol
 
 from timeball.cluster.raft.core.context import STOPPED, Local
@@ -244,11 +245,9 @@ class Snapshotter:
             newest = snapshots.newest()
             if newest is None:
                 return
-            try:
+            with closing(newest):
                 for _ in newest.chunks():
                     await self._pause()
-            finally:
-                newest.close()
         except Corrupted as corruption:
             _logger.error("%s", corruption)
             snapshots.quarantine(corruption.path)

@@ -232,15 +232,11 @@ class Journal:
         self._unwritten: list[Entry] = []
         self._last_index = 0
         self._last_term = 0
-        self._durable_index = 0
+        self.durable_index = 0
+        """The last index that a sync has made durable."""
         self._durable_term = 0
         self.cut_bytes = 0
         """Bytes of a torn tail that `open` cut."""
-
-    @property
-    def durable_index(self) -> int:
-        """The last index that a sync has made durable."""
-        return self._durable_index
 
     @property
     def first_index(self) -> int:
@@ -265,7 +261,7 @@ class Journal:
         if names:
             self._read_last(self._directory / names[-1], log, acked_index, truncating_from)
         self._sync_loaded()
-        self._last_index = self._durable_index = log.last_index
+        self._last_index = self.durable_index = log.last_index
         self._last_term = self._durable_term = log.last_term
 
     def _sync_loaded(self) -> None:
@@ -381,7 +377,7 @@ class Journal:
         entries, data = batch
         if not entries:
             return
-        assert entries[0].index == self._durable_index + 1, "batches are synced once, in order"
+        assert entries[0].index == self.durable_index + 1, "batches are synced once, in order"
         segment = self._segments[-1]
         if segment.offsets and (segment.corrupted or segment.end >= self._segment_bytes):
             segment = self._start_segment(entries[0].index, self._durable_term)
@@ -392,7 +388,7 @@ class Journal:
             segment.offsets.append(offset)
             offset += _RECORD.size + len(entry.data)
         del self._unwritten[: len(entries)]
-        self._durable_index = entries[-1].index
+        self.durable_index = entries[-1].index
         self._durable_term = entries[-1].term
         self._ahead_bytes = min(len(data), 2 * self._step_bytes) + self._step_bytes // 2
 
@@ -406,7 +402,7 @@ class Journal:
 
         The result stops before the first bad record. Raises Corrupted if that is `index` itself.
         """
-        assert self.first_index <= index <= self._durable_index
+        assert self.first_index <= index <= self.durable_index
         position = bisect_right(self._segments, index, key=lambda segment: segment.first_index)
         return self._segments[position - 1].read(index, max_entries, max_bytes)
 
@@ -452,11 +448,11 @@ class Journal:
         assert index >= self.first_index
         while self._unwritten and self._unwritten[-1].index >= index:
             self._unwritten.pop()
-        if index <= self._durable_index:
+        if index <= self.durable_index:
             while len(self._segments) > 1 and self._segments[-1].first_index >= index:
                 self._remove_segment(self._segments.pop())
             self._segments[-1].cut(index)
-            self._durable_index = index - 1
+            self.durable_index = index - 1
             self._durable_term = term_before
         self._last_index = index - 1
         self._last_term = term_before
@@ -499,7 +495,7 @@ class Journal:
             self._start_segment(base_index + 1, base_term)
         except DiskFull as full:  # the old segments are gone, so this is fatal
             raise OSError(errno.ENOSPC, str(full)) from full
-        self._last_index = self._durable_index = base_index
+        self._last_index = self.durable_index = base_index
         self._last_term = self._durable_term = base_term
 
     def close(self) -> None:

@@ -52,25 +52,14 @@ class MemoryLog:
         self.changes: list[Members] = []
         """The changes of the members among the entries, also among the forgotten ones."""
         self._size = 0
-        self._base = self._held = self._last = base_index
+        self.base_index = self.last_index = base_index
+        self.held_index = base_index
+        """Entries above this index have their data in memory."""
         self._run_starts = [base_index]
         self._run_terms = [base_term]
 
     def __len__(self) -> int:
-        return self._last - self._base + 1
-
-    @property
-    def base_index(self) -> int:
-        return self._base
-
-    @property
-    def held_index(self) -> int:
-        """Entries above this index have their data in memory."""
-        return self._held
-
-    @property
-    def last_index(self) -> int:
-        return self._last
+        return self.last_index - self.base_index + 1
 
     @property
     def last_term(self) -> int:
@@ -82,20 +71,20 @@ class MemoryLog:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is outside the log."""
-        if not self._base <= index <= self._last:
+        if not self.base_index <= index <= self.last_index:
             return None
         if index >= self._run_starts[-1]:
             return self._run_terms[-1]
         return self._run_terms[self._run_at(index)]
 
     def get(self, index: int) -> Entry:
-        assert index > self._held, "the entry is not in memory any more"
-        return self._entries[index - self._held - 1]
+        assert index > self.held_index, "the entry is not in memory any more"
+        return self._entries[index - self.held_index - 1]
 
     def slice(self, start: int, max_entries: int, max_bytes: int) -> list[Entry]:
         """Entries from `start` on, up to both limits, but at least one if there is any."""
-        assert start > self._held, "the entries are not in memory any more"
-        first = start - self._held - 1
+        assert start > self.held_index, "the entries are not in memory any more"
+        first = start - self.held_index - 1
         chosen: list[Entry] = []
         size = 0
         for position in range(first, min(first + max_entries, len(self._entries))):
@@ -114,15 +103,15 @@ class MemoryLog:
     def last_index_up_to_term(self, index: int, term: int) -> int:
         """The last index, at most `index`, whose entry is of `term` or older."""
         newer = bisect_right(self._run_terms, term)
-        last = self._run_starts[newer] - 1 if newer < len(self._run_starts) else self._last
-        return min(index, max(last, self._base))
+        last = self._run_starts[newer] - 1 if newer < len(self._run_starts) else self.last_index
+        return min(index, max(last, self.base_index))
 
     def append(self, entry: Entry) -> None:
-        assert entry.index == self._last + 1, "entries must be consecutive"
+        assert entry.index == self.last_index + 1, "entries must be consecutive"
         assert entry.term >= self._run_terms[-1], "terms must not decrease"
         self._entries.append(entry)
         self._size += len(entry.data) + _ENTRY_BYTES
-        self._last = entry.index
+        self.last_index = entry.index
         if entry.data.startswith(MEMBERS_PREFIX):
             self.changes.append(Members.decode(entry.data))
             self.changes_revision += 1
@@ -136,7 +125,7 @@ class MemoryLog:
             return
         target = self._max_bytes - self._max_bytes // _SHED_SHARE
         size = self._size
-        until = min(durable_index - self._held, len(self._entries))
+        until = min(durable_index - self.held_index, len(self._entries))
         count = 0
         while count < until and size > target:
             size -= len(self._entries[count].data) + _ENTRY_BYTES
@@ -146,18 +135,18 @@ class MemoryLog:
     def _drop(self, count: int) -> None:
         self._size -= self._size_of(self._entries[:count])
         del self._entries[:count]
-        self._held += count
+        self.held_index += count
 
     def _size_of(self, entries: list[Entry]) -> int:
         return sum(len(entry.data) + _ENTRY_BYTES for entry in entries)
 
     def truncate_from(self, index: int) -> None:
-        assert index > self._base, "cannot truncate before the start of the log"
-        kept = max(0, index - self._held - 1)
+        assert index > self.base_index, "cannot truncate before the start of the log"
+        kept = max(0, index - self.held_index - 1)
         self._size -= self._size_of(self._entries[kept:])
         del self._entries[kept:]
-        self._held = min(self._held, index - 1)
-        self._last = min(self._last, index - 1)
+        self.held_index = min(self.held_index, index - 1)
+        self.last_index = min(self.last_index, index - 1)
         self.changes = [members for members in self.changes if members.index < index]
         self.changes_revision += 1
         while self._run_starts[-1] >= index:
@@ -166,11 +155,11 @@ class MemoryLog:
 
     def forget_to(self, index: int) -> None:
         """Drop the entries up to `index`, data and term; it becomes the new base."""
-        if index <= self._base:
+        if index <= self.base_index:
             return
-        assert index <= self._last
-        if index > self._held:
-            self._drop(index - self._held)
+        assert index <= self.last_index
+        if index > self.held_index:
+            self._drop(index - self.held_index)
         run = self._run_at(index)
         del self._run_starts[:run], self._run_terms[:run]
-        self._run_starts[0] = self._base = index
+        self._run_starts[0] = self.base_index = index

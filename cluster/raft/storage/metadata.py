@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
@@ -111,11 +112,8 @@ class MetadataStore:
             fresh = Metadata(cluster, node)
             self.save(fresh)
             return fresh
-        file = self._disk.open(self._path)
-        try:
+        with closing(self._disk.open(self._path)) as file:
             raw = file.read(0, _MAX_BYTES)
-        finally:
-            file.close()
         stored = self._decode(raw)
         if stored.node != node:
             raise Misconfigured(
@@ -145,12 +143,8 @@ class MetadataStore:
         """Replace the file durably; OSError stops the node, DiskFull changes nothing."""
         body = msgspec.msgpack.encode(metadata)
         fresh = self._path.with_suffix(".tmp")
-        with raising_disk_full():
-            file = self._disk.create(fresh)
-            try:
-                file.append(MAGIC + crc32(body).to_bytes(4, "big") + body)
-                file.sync()
-            finally:
-                file.close()
+        with raising_disk_full(), closing(self._disk.create(fresh)) as file:
+            file.append(MAGIC + crc32(body).to_bytes(4, "big") + body)
+            file.sync()
         self._disk.replace(fresh, self._path)
         self._disk.sync_directory(self._directory)

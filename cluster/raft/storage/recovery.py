@@ -8,6 +8,7 @@ nodes must be stopped; their directories are locked during the recovery.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -50,8 +51,7 @@ def recover_from_survivor(
     for name, directory in directories.items():
         if name != survivor:
             _check_empty(disk, name, directory)
-    storage = Storage(disk, directories[survivor], settings)
-    try:
+    with closing(Storage(disk, directories[survivor], settings)) as storage:
         storage.open(cluster_id, survivor, machine, derived=True)
         before = storage.metadata
         if before.standing != VOTER:
@@ -75,8 +75,6 @@ def recover_from_survivor(
                 MetadataStore(disk, directories[name]).save(member(name))
         MetadataStore(disk, directories[survivor]).save(member(survivor))
         return storage.log.last_index
-    finally:
-        storage.close()
 
 
 def _replace_members(storage: Storage, names: list[str], members: Members | None) -> int:
@@ -102,16 +100,13 @@ def _replace_members(storage: Storage, names: list[str], members: Members | None
 
 
 def _check_empty(disk: Disk, name: str, directory: Path) -> None:
-    lock = disk.lock(directory)
-    try:
+    with closing(disk.lock(directory)):
         held = [found for found in disk.names(directory) if found != "lock"]
         if held:
             raise Misconfigured(
                 f"the data directory of node {name!r} is not empty ({directory} contains "
                 f"{held[0]}); move it away first"
             )
-    finally:
-        lock.close()
 
 
 def _copy(disk: Disk, source: Path, target: Path) -> None:
@@ -119,12 +114,8 @@ def _copy(disk: Disk, source: Path, target: Path) -> None:
     for name in disk.names(source):
         if not name.startswith(_COPIED):
             continue
-        old, new = disk.open(source / name), disk.create(target / name)
-        try:
+        with closing(disk.open(source / name)) as old, closing(disk.create(target / name)) as new:
             for offset in range(0, old.size(), _PIECE_BYTES):
                 new.append(old.read(offset, _PIECE_BYTES))
             new.sync()
-        finally:
-            old.close()
-            new.close()
     disk.sync_directory(target)

@@ -50,8 +50,8 @@ RULES = (
         "vote-without-room-stops-the-node",
         "A vote that hits a full disk is not granted, and the node does not halt.",
         f"{METADATA}::MetadataStore.save",
-        "with raising_disk_full():",
-        "if True:",
+        "raising_disk_full(), ",
+        "",
         [
             "test_vote_that_cannot_be_saved_on_a_full_disk_is_not_recorded",
             "test_vote_that_cannot_be_saved_is_not_granted_and_the_node_does_not_halt",
