@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
@@ -39,28 +40,21 @@ _ALIGN_S = 1.0
 _POLL_S = 0.005
 
 
+@dataclass(eq=False)
 class GapFiller:
     """Works until no gap is left."""
 
-    def __init__(
-        self,
-        storage: StorageClient,
-        feed: Feed,
-        peers: Peers,
-        clock: Callable[[], float],
-        caught_up: Callable[[], Awaitable[None]],
-        write_through: Callable[[int], Awaitable[None]],
-    ) -> None:
-        self._storage = storage
-        self._feed = feed
-        self._peers = peers
-        self._clock = clock
-        self._caught_up = caught_up
-        self._write_through = write_through
-        self._began_at = self._progress_at = 0.0
-        self._no_space_until = 0.0
-        self._lost: list[Gap] = []
-        """The parts of the gap being filled that no peer has."""
+    _storage: StorageClient
+    _feed: Feed
+    _peers: Peers
+    _clock: Callable[[], float]
+    _caught_up: Callable[[], Awaitable[None]]
+    _write_through: Callable[[int], Awaitable[None]]
+    _began_at: float = field(default=0.0, init=False)
+    _progress_at: float = field(default=0.0, init=False)
+    _no_space_until: float = field(default=0.0, init=False)
+    _lost: list[Gap] = field(default_factory=list, init=False)
+    """The parts of the gap being filled that no peer has."""
 
     async def run(self) -> None:
         """Fill every gap, and copy the statistics."""

@@ -68,14 +68,9 @@ class Page(NamedTuple):
 
     items: list[Archived]
     next_after: int | None
-
-
-class Scan(NamedTuple):
-    """A page of a search, and how far it got; see `commands.Found`."""
-
-    page: Page
-    reached_ms: int
-    indexing: bool
+    reached_ms: int = 0
+    """Only a search sets this field and the next; see `commands.Found`."""
+    indexing: bool = False
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -163,12 +158,7 @@ class Archive:
 
     async def search(self, wanted: Filter, after: int | None, limit: int) -> Page:
         """List matching executions by descending position, starting below `after`."""
-        return (await self.scan(wanted, after, limit)).page
-
-    async def scan(self, wanted: Filter, after: int | None, limit: int) -> Scan:
-        """Do what `search` does, and report how far it got."""
-        found = await self.read(commands.Search(wanted, after, limit), Found)
-        return Scan(await _page_of(found), found.reached_ms, found.indexing)
+        return await _page_of(await self.read(commands.Search(wanted, after, limit), Found))
 
     async def names(self, text: str, queue: str | None, scope: tuple[str, ...] | None) -> Names:
         """List the tasks and queues of recent days whose names contain `text`, in lower case."""
@@ -264,7 +254,7 @@ async def _page_of(found: Found) -> Page:
         items.append(archived(row))
         if count % 50 == 0:
             await asyncio.sleep(0)
-    return Page(items, found.next_after)
+    return Page(items, found.next_after, found.reached_ms, found.indexing)
 
 
 def archived(row: Row) -> Archived:

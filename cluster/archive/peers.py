@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Protocol
 
 import msgspec
 
@@ -13,6 +12,7 @@ from timeball.cluster.archive.commands import Export, ExportStatistics, Piece, S
 from timeball.cluster.archive.interface import ArchiveUnavailable
 from timeball.cluster.archive.rows import encode
 from timeball.cluster.derived import ARCHIVE, DerivedViews
+from timeball.cluster.raft.consensus import Consensus
 
 _log = logging.getLogger(__name__)
 
@@ -20,16 +20,6 @@ REPLY_TIMEOUT_S = 10.0
 _CONNECTION_CHECK_S = 0.25
 Question = Export | ExportStatistics
 Answer = Piece | StatisticsPage
-
-
-class PeerChannel(Protocol):
-    """Carries bytes between nodes; see `Consensus`. A message may be lost."""
-
-    on_aside: Callable[[str, bytes], None] | None
-
-    def aside_peers(self) -> dict[str, bool | None]: ...
-
-    def send_aside(self, peer: str, data: bytes) -> None: ...
 
 
 class _Request(msgspec.Struct, frozen=True, tag="request"):
@@ -51,7 +41,7 @@ class Peers:
 
     def __init__(
         self,
-        channel: PeerChannel | None,
+        channel: Consensus | None,
         answer: Callable[[Question], Awaitable[Answer]],
         views: DerivedViews,
     ) -> None:

@@ -17,11 +17,12 @@ from timeball.cluster.archive.feed import WRITE_BYTES, Feed
 from timeball.cluster.archive.gaps import GapFiller
 from timeball.cluster.archive.interface import Archive, ArchiveUnavailable, Status
 from timeball.cluster.archive.links import InlineLink, Location
-from timeball.cluster.archive.peers import Answer, PeerChannel, Peers, Question
+from timeball.cluster.archive.peers import Answer, Peers, Question
 from timeball.cluster.archive.queries import END_MS
 from timeball.cluster.archive.rows import PLACE_BITS
 from timeball.cluster.archive.storage_client import StorageClient
 from timeball.cluster.derived import ARCHIVE, DerivedViews
+from timeball.cluster.raft.consensus import Consensus
 from timeball.cluster.raft.interface import Replica
 from timeball.cluster.state.machine import StateMachine
 
@@ -54,7 +55,7 @@ class ArchiveService(Archive):
         self,
         state: StateMachine,
         replica: Replica,
-        channel: PeerChannel | None,
+        channel: Consensus | None,
         location: Location,
         limits: Limits,
         *,

@@ -18,7 +18,7 @@ from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.endpoints.executions import render_execution
 from timeball.cluster.api.spec import Endpoints, Reply
 from timeball.cluster.api.views.executions import rendered_size
-from timeball.cluster.archive.interface import ArchiveUnavailable, Scan
+from timeball.cluster.archive.interface import ArchiveUnavailable, Page
 from timeball.cluster.archive.queries import Filter
 from timeball.cluster.history import memory, search_text
 from timeball.cluster.history.lookups import executions_in, history_status, required
@@ -141,10 +141,10 @@ async def _search_finished(call: Call, wanted: Filter, limit: int, query: QueryS
     if after is None:
         position = query.cursor(_ARCHIVED, 1)
         if position is not None and position != _START:
-            scan = await required(archive.scan(wanted, position[0], limit))
-            return _archived_part(call, wanted, scan)
+            page = await required(archive.search(wanted, position[0], limit))
+            return _archived_part(call, wanted, page)
         try:
-            return _archived_part(call, wanted, await archive.scan(wanted, None, limit))
+            return _archived_part(call, wanted, await archive.search(wanted, None, limit))
         except ArchiveUnavailable as error:
             problem = str(error)
     found, next_after = await memory.search_finished(call, wanted, after, limit)
@@ -153,13 +153,12 @@ async def _search_finished(call: Call, wanted: Filter, limit: int, query: QueryS
     return _Part(_RECENT, found, positions, next_after, status, next_after[0] if next_after else 0)
 
 
-def _archived_part(call: Call, wanted: Filter, scan: Scan) -> _Part:
-    page = scan.page
+def _archived_part(call: Call, wanted: Filter, page: Page) -> _Part:
     items = [one for one in page.items if call.may_see(one.execution.job)]
     found, positions = executions_in(call, items), [(one.position,) for one in items]
     next_after = None if page.next_after is None else (page.next_after,)
     status = history_status(call, from_ms=wanted.from_ms)
-    return _Part(_ARCHIVED, found, positions, next_after, status, scan.reached_ms, scan.indexing)
+    return _Part(_ARCHIVED, found, positions, next_after, status, page.reached_ms, page.indexing)
 
 
 async def _respond(call: Call, parts: list[_Part]) -> messages.SearchPage:

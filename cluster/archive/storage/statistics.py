@@ -131,7 +131,7 @@ class Counting:
 
     def count(self, rows: Sequence[Item], backlog: Iterable[Sample] = ()) -> None:
         """Count rows that have not been counted before."""
-        cells: dict[CellKey, Cell] = {}
+        cells: defaultdict[CellKey, Cell] = defaultdict(Cell)
         for second, same_second in groupby(rows, lambda row: row.finished_ms // 1_000):
             for series, cell in sorted(_cells_by_series(list(same_second)).items()):
                 if cell.states:
@@ -186,14 +186,10 @@ def _cell_of(counted: Iterable[tuple[_Measures, int]], groups: list[Group]) -> C
 
 
 def _spread(
-    cells: dict[CellKey, Cell], cell: Cell, kind: int, time_ms: int, queue: str, task: str
+    cells: defaultdict[CellKey, Cell], cell: Cell, kind: int, time_ms: int, queue: str, task: str
 ) -> None:
     for width in RESOLUTIONS:
-        _cell_at(cells, (width, kind, time_ms - time_ms % width, queue, task)).add(cell)
-
-
-def _cell_at(cells: dict[CellKey, Cell], key: CellKey) -> Cell:
-    return cells.get(key) or cells.setdefault(key, Cell())
+        cells[width, kind, time_ms - time_ms % width, queue, task].add(cell)
 
 
 def _store(db: sqlite3.Connection, cells: dict[CellKey, Cell]) -> None:
@@ -227,14 +223,13 @@ def names(db: sqlite3.Connection, wanted: ListNames) -> Names:
 
 def rewind(db: sqlite3.Connection, now_ms: int) -> None:
     """Move the buckets that are later than `now_ms` into the present one."""
-    cells: dict[CellKey, Cell] = {}
+    cells: defaultdict[CellKey, Cell] = defaultdict(Cell)
     later = "FROM statistics WHERE width_ms = ? AND kind = ? AND start_ms > ?"
     for width in RESOLUTIONS:
         for kind in _KINDS:
             found = db.execute(f"SELECT queue, task, cell {later}", (width, kind, now_ms))
             for queue, task, cell in found:
-                key = (width, kind, now_ms - now_ms % width, queue, task)
-                _cell_at(cells, key).add(_decode(cell))
+                cells[width, kind, now_ms - now_ms % width, queue, task].add(_decode(cell))
             db.execute(f"DELETE {later}", (width, kind, now_ms))
     _store(db, cells)
 

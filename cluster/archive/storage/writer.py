@@ -9,7 +9,7 @@ from itertools import accumulate, chain, takewhile
 from typing import TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from timeball.cluster.archive.commands import (
     FIRST_CELL,
@@ -266,21 +266,9 @@ class Writer:
             self._rewind(rewound, live)
         self._store(records, live)
         self._remove([row for row in changes if row.state != REWOUND])
-        self._db.executemany(
-            "INSERT OR IGNORE INTO removals VALUES (?, ?, ?, ?, ?, ?, ?)",
-            [
-                (
-                    row.position,
-                    row.state,
-                    row.job,
-                    row.nominal_ms,
-                    row.finished_ms,
-                    row.queue,
-                    row.task,
-                )
-                for row in changes
-            ],
-        )
+        # The table's columns are the leading fields of a row, and the reader builds rows from them.
+        sql = "INSERT OR IGNORE INTO removals VALUES (?, ?, ?, ?, ?, ?, ?)"
+        self._db.executemany(sql, [astuple(row)[:7] for row in changes])
 
     def _store(self, rows: Sequence[Item], live: bool) -> None:
         for segment_rows, added, size in _segments(rows):

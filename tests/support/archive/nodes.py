@@ -179,7 +179,7 @@ class ArchiveNodes(Nodes):
         """Return every match, oldest first."""
         holds, after = [], None
         while True:
-            items, after = await self.archive(name).search(Filter(**wanted), after, page)
+            items, after, *_ = await self.archive(name).search(Filter(**wanted), after, page)
             holds += [(one.execution.job.id, one.execution.nominal_ms) for one in items]
             if after is None:
                 return holds[::-1]

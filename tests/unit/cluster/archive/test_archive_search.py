@@ -114,9 +114,9 @@ async def test_archive_page_decodes_a_bounded_number_of_blocks(tmp_path, monkeyp
         for _ in range(8):
             await cluster.run(130)
             await cluster.archive().caught_up()
-        items, after = await cluster.archive().search(Filter(scope=("hidden",)), None, 10)
+        items, after, *_ = await cluster.archive().search(Filter(scope=("hidden",)), None, 10)
         assert (items, after is None) == ([], False)
-        items, after = await cluster.archive().search(Filter(queue="q", tag="rare"), None, 10)
+        items, after, *_ = await cluster.archive().search(Filter(queue="q", tag="rare"), None, 10)
         assert ([one.execution.job.id for one in items], after) == ([rare[0][0]], None)
 
 
@@ -214,8 +214,8 @@ async def test_archive_keeps_the_runs_and_the_end_of_a_recurring_job(tmp_path):
     async with ArchiveNodes(tmp_path) as cluster:
         job, archive = await cluster.recurring(), cluster.archive()
         runs = [await cluster.trigger(job, error) for error in (None, "Boom", None)]
-        items, after = await archive.executions_of(job, None, 2)
-        rest, end = await archive.executions_of(job, after, 2)
+        items, after, *_ = await archive.executions_of(job, None, 2)
+        rest, end, *_ = await archive.executions_of(job, after, 2)
         assert [(job, one.execution.nominal_ms) for one in items + rest] == runs[::-1]
         assert (end, origin_of(items[0].execution)) == (None, Origin.TRIGGER)
         assert (await archive.job(job)).state is JobState.ACTIVE
