@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from timeball.cluster.raft.errors import ConsensusError, LevelTooLow, NotLeader
 from timeball.cluster.raft.group_commit import GroupCommit
@@ -33,28 +34,20 @@ class ClocksDisagree(Exception):
     """No majority has confirmed the leader's time, so it must not become log time."""
 
 
+@dataclass(eq=False)
 class LogTime:
     """One node's view of log time against its clock."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        clock: GuardedClock,
-        replica: Replica,
-        commit: GroupCommit,
-        *,
-        suspend: Callable[[], None],
-        resume: Callable[[int], None],
-    ) -> None:
-        """`suspend` stops the leader's work, and `resume` starts it again in a term."""
-        self._state = state
-        self._clock = clock
-        self._replica = replica
-        self._commit = commit
-        self._suspend = suspend
-        self._resume = resume
-        self._repair: asyncio.Task[int] | None = None
-        self._repairing_term: int | None = None
+    _state: StateMachine
+    _clock: GuardedClock
+    _replica: Replica
+    _commit: GroupCommit
+    suspend: Callable[[], None]
+    """Stops the leader's work."""
+    resume: Callable[[int], None]
+    """Starts it again in a term."""
+    _repair: asyncio.Task[int] | None = field(default=None, init=False)
+    _repairing_term: int | None = field(default=None, init=False)
 
     @property
     def ahead_ms(self) -> int:
@@ -117,7 +110,7 @@ class LogTime:
             if not self._clock.confirmed or abs(self.clock_skew_ms) > MAX_SKEW_MS:
                 raise ClocksDisagree
             self._repairing_term = term
-            self._suspend()
+            self.suspend()
             self._repair = asyncio.get_running_loop().create_task(self._run(term))
         assert self._repair is not None
         return await shielded(self._repair)  # it continues if the client disconnects
@@ -132,7 +125,7 @@ class LogTime:
         _log.warning("log time was set back by %s", format_duration(rewound_ms))
         if self._replica.leading_term == term:
             self._commit.forget_log_time()
-            self._resume(term)
+            self.resume(term)
         return rewound_ms
 
     async def _rewind(self, term: int) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -28,6 +29,7 @@ def _at_any_time() -> int:
     return 0
 
 
+@dataclass(eq=False)
 class Outbox(Generic[T]):
     """Items of one kind on their way into the log, at most one per record.
 
@@ -39,36 +41,25 @@ class Outbox(Generic[T]):
       earlier.
     """
 
-    def __init__(
-        self,
-        kind: str,
-        context: Context,
-        *,
-        build: Callable[[Sequence[T]], object],
-        wanted: Callable[[T], bool],
-        settled: Callable[[Sequence[T], Sequence[object]], None] | None = None,
-        ended: Callable[[Sequence[T]], None] | None = None,
-        weigh: Callable[[T], int] = _one,
-        as_of: Callable[[], int] = _at_any_time,
-    ) -> None:
-        self._kind = kind
-        self._context = context
-        self._build = build
-        self._wanted = wanted
-        self._settled = settled
-        self._ended = ended
-        self._weigh = weigh
-        self._as_of = as_of
-        self._items: deque[T] = deque()
-        self._scheduled = False
-        self._closed = False
+    kind: str
+    context: Context
+    _: KW_ONLY
+    build: Callable[[Sequence[T]], object]
+    wanted: Callable[[T], bool]
+    settled: Callable[[Sequence[T], Sequence[object]], None] | None = None
+    ended: Callable[[Sequence[T]], None] | None = None
+    weigh: Callable[[T], int] = _one
+    as_of: Callable[[], int] = _at_any_time
+    _items: deque[T] = field(default_factory=deque, init=False)
+    _scheduled: bool = field(default=False, init=False)
+    _closed: bool = field(default=False, init=False)
 
     def put(self, item: T) -> None:
         """Propose the item together with all others of this loop iteration."""
         self._items.append(item)
         if not self._scheduled:
             self._scheduled = True
-            self._context.timers.call_soon(self._flush)
+            self.context.timers.call_soon(self._flush)
 
     def close(self) -> None:
         """Forget everything; nothing is proposed any more."""
@@ -81,11 +72,11 @@ class Outbox(Generic[T]):
             batch, weight = self._next_batch()
             if not batch:
                 return
-            verdict = self._context.commit.propose(
-                self._build(batch),
+            verdict = self.context.commit.propose(
+                self.build(batch),
                 weight=weight,
                 size=64 + BYTES_PER_ITEM * weight,
-                as_of_ms=self._as_of(),
+                as_of_ms=self.as_of(),
             )
             verdict.add_done_callback(partial(self._on_result, batch))
 
@@ -94,11 +85,11 @@ class Outbox(Generic[T]):
         total = 0
         while self._items:
             item = self._items[0]
-            if not self._wanted(item):
+            if not self.wanted(item):
                 self._items.popleft()
                 continue
-            weight = self._weigh(item)
-            if batch and total + weight > self._context.settings.items_per_operation:
+            weight = self.weigh(item)
+            if batch and total + weight > self.context.settings.items_per_operation:
                 break
             batch.append(self._items.popleft())
             total += weight
@@ -108,22 +99,22 @@ class Outbox(Generic[T]):
         error = verdict.exception()
         if self._closed:
             return
-        if self._ended is not None:
-            self._ended(batch)
+        if self.ended is not None:
+            self.ended(batch)
         if error is None:
-            if self._settled is not None:
+            if self.settled is not None:
                 answers = verdict.result()
                 assert isinstance(answers, list)
                 assert len(answers) == len(batch), "one verdict for each item"
-                self._settled(batch, answers)
+                self.settled(batch, answers)
             return
-        context = self._context
-        context.instruments.proposal_failed(self._kind, len(batch))
+        context = self.context
+        context.instruments.proposal_failed(self.kind, len(batch))
         context.timers.call_later(context.settings.retry_ms, partial(self._retry, batch))
 
     def _retry(self, batch: list[T]) -> None:
         if self._closed:
             return
         for item in batch:
-            if self._wanted(item):
+            if self.wanted(item):
                 self.put(item)
