@@ -324,14 +324,9 @@ def recover(config: Path, survivor: str, force_new_cluster: bool) -> None:
     click.echo("Move each to its machine, then start all nodes.")
 
 
-@click.group()
-def main() -> None:
-    """The server commands, without the client commands."""
-
-
-main.add_command(server)
-main.add_command(dev)
-main.add_command(recover)
+main = click.Group(
+    commands=[server, dev, recover], help="The server commands, without the client commands."
+)
 
 
 def log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -55,7 +55,11 @@ without a backlog, but a backlog must drain faster than new jobs arrive."""
 DISPATCH = DispatchSettings(
     max_executions_per_claim=EXECUTIONS_BOUND, executions_per_entry=EXECUTIONS_BOUND
 )
-_ADDRESS_ERRORS = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES)
+_ADDRESS_ERRORS: dict[int | None, str] = {
+    errno.EADDRINUSE: "is already in use",
+    errno.EADDRNOTAVAIL: "is not an address of this machine",
+    errno.EACCES: "may not be used by this user",
+}
 
 
 class Node:
@@ -96,7 +100,7 @@ class Node:
         self.metrics = Metrics(self.views)
         self.tls = None
         if settings.tls is not None:  # `cryptography` is slow to import, and large
-            from timeball.cluster.tls import NodeTls
+            from timeball.cluster.tls.node_tls import NodeTls
 
             self.tls = NodeTls(settings, name)
         self._exposure = settings.exposure_warning([self.me])
@@ -278,12 +282,7 @@ class Node:
         await self.group.stop()
 
     def _address_error(self, kind: str, address: Address, error: OSError) -> ConfigError:
-        reason = errno.errorcode.get(error.errno or 0, "")
-        text = {
-            "EADDRINUSE": "is already in use",
-            "EADDRNOTAVAIL": "is not an address of this machine",
-            "EACCES": "may not be used by this user",
-        }.get(reason, f"cannot be used: {error.strerror or error}")
+        text = _ADDRESS_ERRORS.get(error.errno, f"cannot be used: {error.strerror or error}")
         return ConfigError(self.settings.path, f"node {self.me.name}, {kind}", f"{address} {text}")
 
 

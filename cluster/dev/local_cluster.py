@@ -119,7 +119,7 @@ def write_config(
         lines.append(f'sha256 = "{hashlib.sha256(key.encode()).hexdigest()}"')
     _write_private(path, lines)
     if tls is not None:
-        from timeball.cluster.tls import create_certificates  # slow to import
+        from timeball.cluster.tls.authority import create_certificates  # slow to import
 
         create_certificates(load_settings(path))
 

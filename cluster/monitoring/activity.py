@@ -50,12 +50,9 @@ _FAMILIES = {
 LABELLED_TASKS = 200
 _TASK_PREFIX = "timeball_task"
 _TASK_FAMILIES = {
-    "attempts_total": ("counter", "Attempts that ended, by task and outcome"),
-    "executions_total": ("counter", "Executions that reached a final state, by task and outcome"),
-    "attempt_duration_seconds": (
-        "histogram",
-        "Duration of attempts that succeeded or failed, by task, in seconds",
-    ),
+    _ATTEMPTS: ("counter", "Attempts that ended, by task and outcome"),
+    _EXECUTIONS: ("counter", "Executions that reached a final state, by task and outcome"),
+    _DURATION: ("histogram", "Duration of attempts that succeeded or failed, by task, in seconds"),
 }
 
 

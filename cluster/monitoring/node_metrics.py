@@ -22,7 +22,7 @@ from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.workflows import WorkflowState
 
 if TYPE_CHECKING:  # slow to import, and needed only with TLS
-    from timeball.cluster.tls import NodeTls
+    from timeball.cluster.tls.node_tls import NodeTls
 
 
 def member_metrics(services: Services) -> Iterator[Metric]:

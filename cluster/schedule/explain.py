@@ -5,8 +5,8 @@ The first few excluded times between two fires are listed too.
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
@@ -14,7 +14,8 @@ from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron import fire_times
 from timeball.cluster.schedule.cron.expression import CronExpression, parse
 from timeball.cluster.schedule.exclusions import coverage_at
-from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, bounds, union_times, walk
+from timeball.cluster.schedule.rules import LAST_INSTANT_MS
+from timeball.cluster.schedule.timetable import bounds, union_times, walk
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, zone
 from timeball.cluster.state.schema.definitions import Cron, Dates, Timetable, Window
 
@@ -160,7 +161,7 @@ def _covered(exclusion: Dates | Window, local: str) -> str:
 def _local(at_ms: int, tz: Zone) -> str:
     """Format the local time, with milliseconds unless they are zero."""
     offset_s = tz.offset(at_ms // 1000)
-    wall = datetime.datetime.fromtimestamp(at_ms // 1000 + offset_s, _UTC).replace(tzinfo=None)
+    wall = datetime.fromtimestamp(at_ms // 1000 + offset_s, UTC).replace(tzinfo=None)
     fraction = f".{at_ms % 1000:03}" if at_ms % 1000 else ""
     return wall.isoformat() + fraction + _offset(offset_s)
 
@@ -174,6 +175,3 @@ def _offset(seconds: int) -> str:
 def _clock(wall_s: int) -> str:
     minutes, second = divmod(wall_s % 86_400, 60)
     return f"{minutes // 60:02}:{minutes % 60:02}" + (f":{second:02}" if second else "")
-
-
-_UTC: Final = datetime.timezone.utc  # noqa: UP017

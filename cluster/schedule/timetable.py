@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
 from typing import Final, NamedTuple
 
 from timeball.cluster.schedule import rules
@@ -20,21 +20,7 @@ from timeball.cluster.schedule.cron.expression import HORIZON_YEARS
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import Coverage, coverage_at
 from timeball.cluster.schedule.rules import LAST_INSTANT_MS
-from timeball.cluster.schedule.validation import validate
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
-
-__all__ = [
-    "LAST_INSTANT_MS",
-    "TimetableError",
-    "count_between",
-    "first_after",
-    "is_simple",
-    "last_times",
-    "next_fires",
-    "validate",
-    "walk",
-    "walk_far",
-]
 
 MAX_WALK_COST: Final = 2_000
 """Work limit of one walk: excluded times read, exclusion lookups, and rule restarts (four each)."""
@@ -145,15 +131,8 @@ def union_times(named: Sequence[Every | Cron | At], after_ms: int) -> Iterator[i
     """Return the times of all rules after `after_ms`, in order and without duplicates."""
     if len(named) == 1:
         return rules.times_after(named[0], after_ms)
-    return _deduplicated(heapq.merge(*(rules.times_after(rule, after_ms) for rule in named)))
-
-
-def _deduplicated(times: Iterator[int]) -> Iterator[int]:
-    latest = -1
-    for at_ms in times:
-        if at_ms != latest:
-            yield at_ms
-            latest = at_ms
+    merged = heapq.merge(*(rules.times_after(rule, after_ms) for rule in named))
+    return (at_ms for at_ms, _ in groupby(merged))
 
 
 def bounds(timetable: Timetable, after_ms: int, to_ms: int) -> tuple[int, int]:

@@ -16,7 +16,6 @@ from zoneinfo import ZoneInfo
 from timeball.cluster.schedule.errors import TimetableError
 
 _NOT_PLACES: Final = frozenset({"localtime", "posixrules", "Factory"})
-_UTC: Final = datetime.timezone.utc  # noqa: UP017
 _MAX_NAME_LENGTH: Final = 64
 
 _MAX_SHIFT_S: Final = 2 * 86_400
@@ -89,7 +88,9 @@ class Zone:
 
     def offset(self, instant_s: int) -> int:
         """Seconds to add to UTC to get wall time."""
-        return _seconds(self._offset(instant_s))
+        offset = datetime.datetime.fromtimestamp(instant_s, self._info).utcoffset()
+        assert offset is not None
+        return int(offset.total_seconds())
 
     def period(self, instant_s: int) -> OffsetPeriod:
         """Return the period that contains an instant, clipped to the adjacent years."""
@@ -98,7 +99,7 @@ class Zone:
         return self._latest
 
     def _period(self, instant_s: int) -> OffsetPeriod:
-        year = datetime.datetime.fromtimestamp(instant_s, _UTC).year
+        year = datetime.datetime.fromtimestamp(instant_s, datetime.UTC).year
         changes = self._of_year(year - 1) + self._of_year(year) + self._of_year(year + 1)
         start, end = _year_start(year - 1), _year_start(year + 2)
         before = offset = self.offset(instant_s)
@@ -121,29 +122,21 @@ class Zone:
 
     def _find_changes(self, start: int, end: int) -> list[tuple[int, int, int]]:
         changes = []
-        at, offset = start - 1, self._offset(start - 1)
+        at, offset = start - 1, self.offset(start - 1)
         while at < end - 1:
             step = min(at + _SAMPLE_S, end - 1)
-            then = self._offset(step)
+            then = self.offset(step)
             if then != offset:
                 low, high = at, step  # the offset changes in (low, high]
                 while high - low > 1:
                     middle = (low + high) // 2
-                    if self._offset(middle) == offset:
+                    if self.offset(middle) == offset:
                         low = middle
                     else:
                         high = middle
-                changes.append((high, _seconds(offset), _seconds(then)))
+                changes.append((high, offset, then))
             at, offset = step, then
         return changes
-
-    def _offset(self, instant_s: int) -> datetime.timedelta | None:
-        return datetime.datetime.fromtimestamp(instant_s, self._info).utcoffset()
-
-
-def _seconds(offset: datetime.timedelta | None) -> int:
-    assert offset is not None
-    return offset.days * 86_400 + offset.seconds
 
 
 @lru_cache(maxsize=1024)
@@ -153,4 +146,4 @@ def zone(name: str) -> Zone:
 
 
 def _year_start(year: int) -> int:
-    return int(datetime.datetime(year, 1, 1, tzinfo=_UTC).timestamp())
+    return int(datetime.datetime(year, 1, 1, tzinfo=datetime.UTC).timestamp())

@@ -27,16 +27,16 @@ from support.wall_clocks import (
     parts_near,
     windowed,
 )
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import (
-    TimetableError,
     count_between,
     first_after,
     is_simple,
     last_times,
     next_fires,
-    validate,
     walk,
 )
+from timeball.cluster.schedule.validation import validate
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 
 PARTS = 4 * int(os.environ.get("TIMETABLE_TRIALS", "1"))

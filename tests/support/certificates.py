@@ -9,8 +9,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from timeball.cluster.config import load_settings
-from timeball.cluster.tls import create_certificates, pem
-from timeball.cluster.tls.authority import Authority
+from timeball.cluster.tls import pem
+from timeball.cluster.tls.authority import Authority, create_certificates
 
 
 def tls_settings(directory, *, mode="require", cluster="test", certificates=True):

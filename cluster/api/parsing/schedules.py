@@ -17,12 +17,10 @@ from typing import Any, Final, cast
 from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.cluster.api.parsing.cron_dialects import canonical_expression, canonical_zone
-from timeball.cluster.schedule.timetable import (
-    LAST_INSTANT_MS,
-    TimetableError,
-    first_after,
-    validate,
-)
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.rules import LAST_INSTANT_MS
+from timeball.cluster.schedule.timetable import first_after
+from timeball.cluster.schedule.validation import validate
 from timeball.cluster.state.schema import definitions
 from timeball.cluster.wire.timestamps import parse_timestamp
 

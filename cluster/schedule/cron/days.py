@@ -20,6 +20,13 @@ LAST_YEAR: Final = 9990
 """Searches stop here, so that every intermediate date is valid for `datetime`."""
 
 EPOCH: Final = datetime.date(1970, 1, 1).toordinal()
+# fmt: off
+MONTHS: Final = (
+    "January", "February", "March", "April", "May", "June", "July", "August", "September",
+    "October", "November", "December",
+)
+# fmt: on
+WEEKDAYS: Final = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 _FIRST_DAY: Final = datetime.date.min.toordinal() - EPOCH
 _LAST_DAY: Final = datetime.date(LAST_YEAR, 12, 31).toordinal() - EPOCH
 _LENGTHS: Final = (0, 31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)

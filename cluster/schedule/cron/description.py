@@ -10,18 +10,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import groupby, product
 
-from timeball.cluster.schedule.cron.days import DaysOfMonth, DaysOfWeek
+from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS, DaysOfMonth, DaysOfWeek
 from timeball.cluster.schedule.cron.parser import CronFields, parse_fields
 
 _MAX_TIMES = 6
 """More times of day than this are described by their fields instead of being listed."""
-# fmt: off
-_MONTHS = (
-    "January", "February", "March", "April", "May", "June", "July", "August", "September",
-    "October", "November", "December",
-)
-# fmt: on
-_WEEKDAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 _ORDINALS = ("first", "second", "third", "fourth", "fifth")
 
 
@@ -30,8 +23,8 @@ def describe_expression(expression: str) -> str:
     """Return a phrase such as "at 03:00 on Monday to Friday". Raises `TimetableError`."""
     fields = parse_fields(expression, second="0")
     days = _days(fields)
-    if len(fields.months) < len(_MONTHS):
-        days = f"{days} in {_ranges(fields.months, lambda month: _MONTHS[month - 1])}".strip()
+    if len(fields.months) < len(MONTHS):
+        days = f"{days} in {_ranges(fields.months, lambda month: MONTHS[month - 1])}".strip()
     if len(fields.hours) * len(fields.minutes) * len(fields.seconds) > _MAX_TIMES:
         return f"{_repeating_times(fields)} {days}".strip()
     parts = 2 if fields.seconds == (0,) else 3
@@ -112,14 +105,14 @@ def _days_of_month(days: DaysOfMonth) -> str:
 
 
 def _days_of_week(days: DaysOfWeek) -> str:
-    if len(days.numbers) == len(_WEEKDAYS):
+    if len(days.numbers) == len(WEEKDAYS):
         return ""
     parts = []
     if days.numbers:
         from_monday = sorted(day or 7 for day in days.numbers)
-        parts.append(_ranges(from_monday, lambda day: _WEEKDAYS[day % 7]))
-    counted = [f"the {_ORDINALS[nth - 1]} {_WEEKDAYS[day]}" for day, nth in sorted(days.nth)]
-    counted += [f"the last {_WEEKDAYS[day]}" for day in sorted(days.last)]
+        parts.append(_ranges(from_monday, lambda day: WEEKDAYS[day % 7]))
+    counted = [f"the {_ORDINALS[nth - 1]} {WEEKDAYS[day]}" for day, nth in sorted(days.nth)]
+    counted += [f"the last {WEEKDAYS[day]}" for day in sorted(days.last)]
     if counted:
         parts.append(f"{listed(counted)} of the month")
     return listed(parts)

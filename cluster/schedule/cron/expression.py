@@ -49,20 +49,7 @@ from itertools import product
 from typing import Final
 
 from timeball.cluster.schedule.cron.days import EPOCH, LAST_YEAR, CronDays
-from timeball.cluster.schedule.cron.parser import (
-    MAX_EXPRESSION_LENGTH,
-    expression_error,
-    parse_fields,
-)
-
-__all__ = [
-    "EPOCH",
-    "HORIZON_YEARS",
-    "LAST_YEAR",
-    "MAX_EXPRESSION_LENGTH",
-    "CronExpression",
-    "parse",
-]
+from timeball.cluster.schedule.cron.parser import expression_error, parse_fields
 
 HORIZON_YEARS: Final = 50
 """Longer than the gap between two matches of any expression. The rarest date, 29 February on a
@@ -158,7 +145,7 @@ class _Times:
     Their rank counts them from 0, in order.
     """
 
-    __slots__ = ("_hours", "_masks", "_minutes", "_parts", "_seconds", "a_day", "first", "stride")
+    __slots__ = ("_hours", "_minutes", "_parts", "_seconds", "a_day", "first", "stride")
 
     def __init__(
         self, hours: tuple[int, ...], minutes: tuple[int, ...], seconds: tuple[int, ...]
@@ -171,7 +158,6 @@ class _Times:
             tuple(minute * 60 for minute in minutes),
             seconds,
         )
-        self._masks: Final = (_mask(hours), _mask(minutes), _mask(seconds))
         self.a_day: Final = len(hours) * len(minutes) * len(seconds)
         self.first: Final = self._at(0)
         self.stride: Final = _stride(len(hours), len(minutes), len(seconds))
@@ -181,8 +167,7 @@ class _Times:
         """Whether this second of the day is one of the times."""
         hour, rest = divmod(second, 3600)
         minute, second = divmod(rest, 60)
-        hours, minutes, seconds = self._masks
-        return bool(hours >> hour & minutes >> minute & seconds >> second & 1)
+        return hour in self._hours and minute in self._minutes and second in self._seconds
 
     def rank(self, second: int) -> int:
         """How many of the times are earlier than this second of the day."""
@@ -213,11 +198,6 @@ class _Times:
         rank, at_second = divmod(rank, len(seconds))
         at_hour, at_minute = divmod(rank, len(minutes))
         return hours[at_hour] + minutes[at_minute] + seconds[at_second]
-
-
-def _mask(values: tuple[int, ...]) -> int:
-    """Return a bit mask with the given bits set."""
-    return sum(1 << value for value in values)
 
 
 def _stride(hours: int, minutes: int, seconds: int) -> int:

@@ -14,16 +14,15 @@ Times are whole seconds: `instant` is UTC, `wall` is local time (see `zones`).
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from typing import Final
 
-from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, LAST_YEAR, CronExpression
+from timeball.cluster.schedule.cron.days import LAST_YEAR
+from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, CronExpression
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone
 
-LAST_INSTANT_S: Final = int(
-    datetime.datetime(LAST_YEAR + 1, 1, 1, tzinfo=datetime.timezone.utc).timestamp() - 1  # noqa: UP017
-)
+LAST_INSTANT_S: Final = int(datetime(LAST_YEAR + 1, 1, 1, tzinfo=UTC).timestamp()) - 1
 """No expression fires later."""
 
 _HORIZON_S: Final = HORIZON_YEARS * 366 * 86_400

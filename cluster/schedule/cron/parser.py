@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from timeball.cluster.schedule.cron.days import DaysOfMonth, DaysOfWeek
+from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS, DaysOfMonth, DaysOfWeek
 from timeball.cluster.schedule.errors import TimetableError
 
 MAX_EXPRESSION_LENGTH: Final = 256
@@ -41,12 +41,8 @@ class _Field(NamedTuple):
     syntax: str = _NUMBERS
 
 
-# fmt: off
-_MONTHS: Final = (
-    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-)
-# fmt: on
-_WEEKDAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+_MONTHS: Final = tuple(name[:3].lower() for name in MONTHS)
+_WEEKDAYS: Final = tuple(name[:3].lower() for name in WEEKDAYS)
 
 _SECOND: Final = _Field("second", 0, 59)
 _MINUTE: Final = _Field("minute", 0, 59)

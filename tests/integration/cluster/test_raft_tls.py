@@ -16,7 +16,8 @@ from timeball.cluster.raft.members import ClusterMember, Members, Removal
 from timeball.cluster.raft.transport.handshake import VERSION, Hello
 from timeball.cluster.raft.transport.messages import Append, RemovalNotice
 from timeball.cluster.raft.transport.tcp import TcpNetwork
-from timeball.cluster.tls import NodeTls, pem
+from timeball.cluster.tls import pem
+from timeball.cluster.tls.node_tls import NodeTls
 
 SECRET = b"the secret of the cluster"
 

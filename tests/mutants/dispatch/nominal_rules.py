@@ -84,9 +84,9 @@ RULES = (
     Mutant(
         "union-fires-a-time-twice",
         "A time that two rules produce fires once.",
-        f"{TIMETABLE}::_deduplicated",
-        "if at_ms != latest:",
-        "if True:",
+        f"{TIMETABLE}::union_times",
+        "(at_ms for at_ms, _ in groupby(merged))",
+        "merged",
         ["test_time_produced_by_two_rules_fires_once"],
     ),
     Mutant(

@@ -9,8 +9,8 @@ from support.commands_on_files import contents, timeball
 from timeball.client.cli import app, main
 from timeball.client.cli.commands import members
 from timeball.cluster.config import load_settings
-from timeball.cluster.tls import NodeTls
 from timeball.cluster.tls.authority import current_hosts
+from timeball.cluster.tls.node_tls import NodeTls
 
 ID = "0f" * 16
 MEMBERS = "/v1/cluster/members"

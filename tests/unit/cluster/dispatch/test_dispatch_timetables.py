@@ -7,7 +7,8 @@ import pytest
 from timeball.cluster.dispatch.recurring import catchup
 from timeball.cluster.raft.errors import Overloaded
 from timeball.cluster.schedule import rules
-from timeball.cluster.schedule.timetable import LAST_INSTANT_MS, first_after
+from timeball.cluster.schedule.rules import LAST_INSTANT_MS
+from timeball.cluster.schedule.timetable import first_after
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, Recurrence
 from timeball.cluster.state.schema.definitions import Cron, Every, RetryPolicy, Timetable, Window
 from timeball.cluster.state.schema.operations import (

@@ -22,7 +22,8 @@ from timeball.cluster.http import tls as tls_module
 from timeball.cluster.http.messages import Request, Response
 from timeball.cluster.http.server import HttpServer
 from timeball.cluster.http.tls import ServerTls
-from timeball.cluster.tls import NodeTls, create_certificates
+from timeball.cluster.tls.authority import create_certificates
+from timeball.cluster.tls.node_tls import NodeTls
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Overriding the .event_loop_policy. fixture",

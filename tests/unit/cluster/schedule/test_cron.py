@@ -11,13 +11,8 @@ from typing import Any
 
 import pytest
 
-from timeball.cluster.schedule.cron.days import CronDays
-from timeball.cluster.schedule.cron.expression import (
-    HORIZON_YEARS,
-    LAST_YEAR,
-    CronExpression,
-    parse,
-)
+from timeball.cluster.schedule.cron.days import LAST_YEAR, CronDays
+from timeball.cluster.schedule.cron.expression import HORIZON_YEARS, CronExpression, parse
 from timeball.cluster.schedule.cron.parser import NICKNAMES
 from timeball.cluster.schedule.errors import TimetableError
 

@@ -8,16 +8,16 @@ import pytest
 
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.cron import fire_times
+from timeball.cluster.schedule.errors import TimetableError
+from timeball.cluster.schedule.rules import LAST_INSTANT_MS
 from timeball.cluster.schedule.timetable import (
-    LAST_INSTANT_MS,
-    TimetableError,
     count_between,
     first_after,
     last_times,
     next_fires,
-    validate,
     walk,
 )
+from timeball.cluster.schedule.validation import validate
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone
 from timeball.cluster.state.schema.definitions import Cron, Timetable
 

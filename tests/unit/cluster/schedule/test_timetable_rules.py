@@ -12,22 +12,21 @@ import pytest
 from timeball.cluster.schedule import exclusions as exclusions_module
 from timeball.cluster.schedule import rules as rules_module
 from timeball.cluster.schedule import timetable as timetable_module
+from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.exclusions import MAX_DATES
 from timeball.cluster.schedule.rules import (
+    LAST_INSTANT_MS,
     MAX_AT_TIMES,
     MAX_INTERVAL_MS,
     MIN_INTERVAL_MS,
 )
 from timeball.cluster.schedule.timetable import (
-    LAST_INSTANT_MS,
     MAX_WALK_COST,
-    TimetableError,
     count_between,
     first_after,
     is_simple,
     last_times,
     next_fires,
-    validate,
     walk,
     walk_far,
 )
@@ -36,6 +35,7 @@ from timeball.cluster.schedule.validation import (
     MAX_EXCLUSIONS,
     MAX_JITTER_MS,
     MAX_RULES,
+    validate,
 )
 from timeball.cluster.state.schema.definitions import At, Cron, Dates, Every, Timetable, Window
 

@@ -12,7 +12,8 @@ import pytest
 
 from timeball.cluster.schedule import rules
 from timeball.cluster.schedule.errors import TimetableError
-from timeball.cluster.schedule.timetable import first_after, next_fires, validate
+from timeball.cluster.schedule.timetable import first_after, next_fires
+from timeball.cluster.schedule.validation import validate
 from timeball.cluster.schedule.zones import OffsetPeriod, Zone, data_version, zone, zone_names
 from timeball.cluster.state.schema.definitions import Cron, Dates, Every, Timetable, Window
 

@@ -8,8 +8,9 @@ from cryptography import x509
 
 from support.certificates import authority_of, connect, install, sign, tls_settings
 from support.commands_on_files import contents, timeball
-from timeball.cluster.tls import NodeTls, pem
+from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import Authority
+from timeball.cluster.tls.node_tls import NodeTls
 
 
 def test_certificate_renewal_keeps_extra_hosts_file_modes_and_other_nodes(tmp_path):

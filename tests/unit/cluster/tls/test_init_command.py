@@ -8,7 +8,7 @@ import pytest
 from support.certificates import connect
 from support.commands_on_files import contents, timeball
 from timeball.cluster.config import load_settings
-from timeball.cluster.tls import NodeTls
+from timeball.cluster.tls.node_tls import NodeTls
 
 
 def test_init_writes_a_cluster_whose_secrets_only_the_owner_can_read(tmp_path):

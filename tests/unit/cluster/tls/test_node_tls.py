@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from support.certificates import authority_of, hosts, install, presented, sign, tls_settings
 from timeball.cluster.config import ConfigError, parse_settings
 from timeball.cluster.raft.members import ClusterMember, Members
-from timeball.cluster.tls import NodeTls, pem
+from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import Authority
+from timeball.cluster.tls.node_tls import NodeTls
 
 DAY_S = 86_400
 

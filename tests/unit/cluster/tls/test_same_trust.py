@@ -9,8 +9,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from support.certificates import authority_of, install, presented, sign, tls_settings
 from timeball.client.runners import WebhookRunner
 from timeball.client.transport.tls import TrustStore
-from timeball.cluster.tls import NodeTls, pem
+from timeball.cluster.tls import pem
 from timeball.cluster.tls.authority import Authority
+from timeball.cluster.tls.node_tls import NodeTls
 
 IS_CA = x509.BasicConstraints(ca=True, path_length=None)
 
