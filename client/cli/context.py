@@ -7,21 +7,20 @@ import functools
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import click
+from click.core import ParameterSource
 
 from timeball.client.api.client import Client
-from timeball.client.api.connection import ConnectionSettings
+from timeball.client.api.connection import DEFAULT_URLS, ConnectionSettings, parse_urls, resolve
 from timeball.client.cli import output
-from timeball.client.cli.options import Decorator, combined, flag, option
-from timeball.client.cli.options.connection import connection_options
+from timeball.client.cli.options import Decorator, combined, flag, option, option_group, repeatable
 from timeball.client.cli.options.types import Milliseconds
 from timeball.client.errors import IncompleteHistoryWarning, TimeballError
 from timeball.client.messages import MAX_BATCH, MAX_INDEX, Consistency, HistoryStatus
 from timeball.client.times import ScheduleWarning
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -51,7 +50,7 @@ class CliContext(NamedTuple):
         history: HistoryStatus | None = getattr(response, "history", None)
         if history is not None and history.state != "complete":
             output.warn(history.detail)
-        self.show(response, lambda: render(response))
+        self.show(response, render)
         return response
 
     def collect(
@@ -61,9 +60,9 @@ class CliContext(NamedTuple):
         filters["page_size"] = min(limit, MAX_BATCH)
         return self.call(lambda client: take(listing(client, **filters), limit))
 
-    def show(self, response: object, text: Callable[[], str]) -> None:
-        """Print `response` as JSON if --json was given, and the result of `text` otherwise."""
-        click.echo(output.as_json(response) if self.as_json else text())
+    def show(self, response: T, render: Callable[[T], str]) -> None:
+        """Print `response` as JSON if --json was given, and as `render` formats it otherwise."""
+        click.echo(output.as_json(response) if self.as_json else render(response))
 
 
 async def take(listing: AsyncIterator[T], limit: int) -> list[T]:
@@ -97,7 +96,64 @@ def format_error(error: TimeballError) -> str:
     return " ".join("; ".join([error.detail or error.title, *missing]).split())
 
 
-def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable[P, None]:
+_CONNECTION_OPTIONS = (
+    repeatable(
+        "--url",
+        "URL of a node. Repeat, or separate URLs with commas. [env var: TIMEBALL_URLS]",
+        to="urls",
+        envvar="TIMEBALL_URLS",
+        default=DEFAULT_URLS,
+        show_default=", ".join(DEFAULT_URLS),
+    ),
+    option(
+        "--api-key KEY",
+        "API key. Other users of this machine can read it in the process list, so prefer "
+        "--api-key-file or the variable. [env var: TIMEBALL_API_KEY]",
+    ),
+    option(
+        "--api-key-file FILE",
+        "File that contains the API key, such as the admin.key from `timeball init`. "
+        "[env var: TIMEBALL_API_KEY_FILE]",
+    ),
+    option(
+        "--ca-file FILE",
+        "PEM file of the CA that signed the nodes' certificates. "
+        "[env var: TIMEBALL_CA_FILE; default: the system's CAs]",
+    ),
+)
+
+
+def _connection(options: dict[str, Any]) -> ConnectionSettings:
+    try:
+        urls = parse_urls(",".join(options.get("urls", ())))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--url") from error
+    context = click.get_current_context()
+    is_default = context.get_parameter_source("urls") is ParameterSource.DEFAULT
+    if context.invoked_subcommand is not None:
+        is_default = False  # the group makes no call, and its subcommand has its own --url
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            settings = resolve(
+                None if is_default else urls,
+                options.get("api_key"),
+                options.get("api_key_file"),
+                options.get("ca_file"),
+                urls_later=bool(context.params.get("modules")),  # they may call `configure`
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+    for warning in caught:
+        output.warn(warning.message)
+    return settings
+
+
+connection_options = option_group("connection", _CONNECTION_OPTIONS, _connection)
+"""Adds --url, --api-key, --api-key-file and --ca-file, passed together as `connection`."""
+
+
+def with_client(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options and --json, and pass the command a `CliContext`."""
 
     @connection_options
@@ -109,12 +165,9 @@ def with_client(command: Callable[Concatenate[CliContext, P], None]) -> Callable
     )
     @flag("--json", "Print JSON instead of text.", to="as_json")
     @functools.wraps(command)
-    def wrapped(*args: P.args, **kwargs: P.kwargs) -> None:
-        connection = cast("ConnectionSettings", kwargs.pop("connection"))
-        timeout_ms = cast("int", kwargs.pop("timeout_ms"))
-        as_json = cast("bool", kwargs.pop("as_json"))
-        require_utf8(kwargs)
-        command(CliContext(connection, timeout_ms, as_json), *args, **kwargs)
+    def wrapped(connection: ConnectionSettings, timeout_ms: int, as_json: bool, **own: Any) -> None:
+        require_utf8(own)
+        command(CliContext(connection, timeout_ms, as_json), **own)
 
     return wrapped
 

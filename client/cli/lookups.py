@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Concatenate, ParamSpec, cast
+from typing import Any
 
 import click
 
@@ -16,8 +16,6 @@ from timeball.client.cli.options import combined, option
 from timeball.client.errors import TimeballError
 from timeball.client.logs import printable
 
-P = ParamSpec("P")
-
 job_selector = combined(
     click.argument("job_id", required=False),
     option("--name", "Select the job by name instead of JOB_ID.", to="job_name"),
@@ -25,30 +23,21 @@ job_selector = combined(
 """Adds the parameters of `select_job`."""
 
 
-def with_job_id(
-    command: Callable[Concatenate[CliContext, str, P], None],
-) -> Callable[Concatenate[CliContext, P], None]:
+def with_job_id(command: Callable[..., None]) -> Callable[..., None]:
     """Add JOB_ID and --name to a command, and pass it the selected job's id."""
 
     @job_selector
     @functools.wraps(command)
-    def wrapped(cli: CliContext, /, *args: P.args, **kwargs: P.kwargs) -> None:
-        job_id = cast("str | None", kwargs.pop("job_id"))
-        name = cast("str | None", kwargs.pop("job_name"))
-        command(cli, select_job(cli, job_id, name, kwargs), *args, **kwargs)
+    def wrapped(cli: CliContext, job_id: str | None, job_name: str | None, **own: Any) -> None:
+        command(cli, select_job(cli, job_id, job_name, **own), **own)
 
     return wrapped
 
 
-def select_job(
-    cli: CliContext,
-    job_id: str | None,
-    job_name: str | None,
-    parameters: Mapping[str, object] | None = None,
-) -> str:
+def select_job(cli: CliContext, job_id: str | None, job_name: str | None, **parameters: Any) -> str:
     """Return the id of the job that JOB_ID or --name selects. `parameters` are the command's."""
     if job_name is not None and job_id is None:
-        read_options = _lookup_consistency(parameters or {})
+        read_options = _lookup_consistency(parameters)
         return cli.call(lambda client: client.job_by_name(job_name, **read_options)).job_id
     if job_name is not None or job_id is None:
         raise click.UsageError("specify exactly one of JOB_ID and --name")

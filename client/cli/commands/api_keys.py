@@ -69,7 +69,7 @@ def create(
 ) -> None:
     """Create an API key and print it once. Only the key goes to standard output."""
     created = cli.call(lambda client: client.create_api_key(name, roles, queues=queues, **expires))
-    cli.show(created, lambda: str(created.key))
+    cli.show(created, lambda _: str(created.key))
     if not cli.as_json:
         output.note(f"{_format_details(created)}\n{_SHOWN_ONCE}")
 
@@ -79,7 +79,7 @@ def create(
 def list_keys(cli: CliContext, /, **read_options: Any) -> None:
     """List API keys, including revoked and expired ones. Secrets are never shown."""
     keys = cli.collect(Client.api_keys, sys.maxsize, **read_options)
-    cli.show(keys, lambda: _table(keys) if keys else "No API keys.")
+    cli.show(keys, lambda _: _table(keys) if keys else "No API keys.")
 
 
 @output.table_of()

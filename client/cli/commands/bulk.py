@@ -68,7 +68,7 @@ def run_bulk(
     verb, done = _VERBS[action]
     report = _report(preview, f"would be {done}")
     if "dry_run" in flags or not (preview.changed or "yes" in flags):
-        cli.show(preview, lambda: report)
+        cli.show(preview, lambda _: report)
         return
     output.note(report)
     if "yes" not in flags:
@@ -80,7 +80,7 @@ def run_bulk(
         )
     )
     if "no_wait" in flags:
-        cli.show(started, lambda: _details(started))
+        cli.show(started, _details)
     else:
         _follow(cli, started.bulk_id)
 

@@ -60,8 +60,9 @@ def status(cli: CliContext, /, digest: bool, **read_options: Any) -> None:
 
 def _show_status(cli: CliContext, digest: bool, read_options: dict[str, Any]) -> None:
     view = cli.call(lambda client: client.cluster(digest=digest, **read_options))
-    counts = _leader_counts(cli, view, read_options)
-    cli.show(view, lambda: _text(_with_progress(cli, view), counts))
+    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
+    counts = _leader_counts(brief, view, read_options)
+    cli.show(view, lambda _: _text(_with_progress(brief, view), counts))
     full = [  # a follower's own view does not know them
         f"queue {queue.name} is full. {queue.wait_reason.text}"
         for queue in counts.values()
@@ -77,9 +78,8 @@ def _with_progress(cli: CliContext, view: ClusterView) -> ClusterView:
     """Add the progress of new nodes, which only the leader knows, if the leader responds."""
     if not view.leader or all(node.votes or node.progress for node in view.nodes):
         return view
-    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
     try:
-        progress = {one.name: one.progress for one in brief.call(Client.members).members}
+        progress = {one.name: one.progress for one in cli.call(Client.members).members}
     except click.ClickException:
         return view
     nodes = [replace(node, progress=progress.get(node.name)) for node in view.nodes]
@@ -92,9 +92,8 @@ def _leader_counts(
     """Fetch the counts that a follower's own view lacks; none if the leader does not respond."""
     if not view.leader or all(queue.ready is not None for queue in view.queues):
         return {}
-    brief = cli._replace(timeout_ms=min(cli.timeout_ms, COUNTS_TIMEOUT_MS))
     try:
-        queues = brief.collect(Client.queues, MAX_QUEUES, **read_options)
+        queues = cli.collect(Client.queues, MAX_QUEUES, **read_options)
     except click.ClickException:
         return {}
     return {queue.name: queue for queue in queues}
@@ -112,7 +111,7 @@ def snapshot(cli: CliContext) -> None:
     Exits with 1 if that node is already writing a snapshot.
     """
     begun = cli.call(Client.take_snapshot)
-    cli.show(begun, lambda: f"node {begun.node} started a snapshot at log index {begun.index}")
+    cli.show(begun, lambda _: f"node {begun.node} started a snapshot at log index {begun.index}")
 
 
 @cluster.command()
@@ -158,7 +157,7 @@ def backup(cli: CliContext, /, file: Path, force: bool, archive: bool | None) ->
         )
     cli.show(
         info,
-        lambda: (
+        lambda _: (
             f"saved {info.jobs:,} jobs to {file} ({file.stat().st_size:,} bytes, verified), "
             f"from node {info.node} at log index {info.index}"
         ),
@@ -175,7 +174,7 @@ def repair_time(cli: CliContext) -> None:
     """
     repaired = cli.call(Client.repair_time)
     text = f"log time was set back by {timedelta(seconds=repaired.rewound_ms // 1000)}"
-    cli.show(repaired, lambda: text if repaired.rewound_ms else "log time is not ahead")
+    cli.show(repaired, lambda _: text if repaired.rewound_ms else "log time is not ahead")
 
 
 def _archive_text(archive: ArchiveView) -> str:

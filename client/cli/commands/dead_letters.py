@@ -65,8 +65,7 @@ def dead() -> None:
 @with_reading_client
 def list_dead(cli: CliContext, /, filters: dict[str, Any], limit: int, **read_options: Any) -> None:
     """List dead letters, newest first."""
-    views = cli.collect(Client.dead, limit, **filters, **read_options)
-    cli.show(views, lambda: _dead_table(views))
+    cli.show(cli.collect(Client.dead, limit, **filters, **read_options), _dead_table)
 
 
 @output.table_of(optional=("state", "attempts", "reason", "queue", "died"))
@@ -170,7 +169,7 @@ def purge(cli: CliContext, /, execution_ids: tuple[str, ...], **options: Any) ->
 
 def _show_results(cli: CliContext, responses: Sequence[Replayed | Purged], done: str) -> None:
     rows = [(one.execution_id, getattr(one, "refusal", "") or one.status) for one in responses]
-    cli.show(responses, lambda: output.table(["execution", "status"], rows))
+    cli.show(responses, lambda _: output.table(["execution", "status"], rows))
     refused = sum(response.status != done for response in responses)
     if refused:
         raise click.ClickException(f"{refused} of {len(responses)} were not {done}")
@@ -209,7 +208,7 @@ def _change_matches(
         which = ", ".join(f"{k.replace('_', ' ')} {v or 'none'}" for k, v in filters.items())
         click.confirm(f"{verb} {what}{which and f' ({which})'}?", abort=True, err=True)
     count = cli.call(lambda client: change(client, limit=limit, **filters))
-    cli.show({done: count}, lambda: f"{count} {done}")
+    cli.show({done: count}, lambda _: f"{count} {done}")
     return count != limit
 
 

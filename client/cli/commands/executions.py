@@ -57,7 +57,7 @@ def get(cli: CliContext, /, execution_id: str, show_sensitive: bool, **read_opti
     response = {**msgspec.to_builtins(view), "payload": payload, "stored": stored._asdict()}
     cli.show(
         response,
-        lambda: "\n\n".join([_format_details(view, payload), *checkpoints.format_stored(stored)]),
+        lambda _: "\n\n".join([_format_details(view, payload), *checkpoints.format_stored(stored)]),
     )
 
 
@@ -77,7 +77,7 @@ def logs(cli: CliContext, /, execution_id: str, attempt: int | None, **read_opti
         | ({"resumption": one.resumption} if one.resumption else {})
         for one in attempts
     ]
-    cli.show(outputs, lambda: "\n".join(map(_format_output, attempts)) or "no attempts yet")
+    cli.show(outputs, lambda _: "\n".join(map(_format_output, attempts)) or "no attempts yet")
 
 
 def _format_output(attempt: AttemptView) -> str:
@@ -103,8 +103,7 @@ def _format_output(attempt: AttemptView) -> str:
 @with_reading_client
 def list_executions(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List the executions in memory, newest first. `search` also finds older ones."""
-    views = cli.collect(Client.executions, limit, **filters)
-    cli.show(views, lambda: executions_table(views))
+    cli.show(cli.collect(Client.executions, limit, **filters), executions_table)
 
 
 @output.table_of(optional=("attempts", "queue", "reason", "due"))

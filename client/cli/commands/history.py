@@ -88,7 +88,7 @@ def search(cli: CliContext, /, limit: int, max_ms: int, cursor: str | None, **fi
                 return page
 
     last = cli.call(read_pages)
-    cli.show(found, lambda: _found_table(found))
+    cli.show(found, _found_table)
     if not found:
         warn_of_short_tasks(cli, [filters["task"]])
         if last.suggestion:

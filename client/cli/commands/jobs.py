@@ -208,8 +208,7 @@ def update(
 def get(cli: CliContext, job_id: str, /, show_sensitive: bool, **read_options: Any) -> None:
     """Show a job."""
     stored = cli.call(lambda client: client.job(job_id, **read_options))
-    view = stored if show_sensitive else masked(stored)
-    cli.show(view, lambda: _format_details(view))
+    cli.show(stored if show_sensitive else masked(stored), _format_details)
 
 
 @job.command()
@@ -253,7 +252,7 @@ def rerun(
 def list_jobs(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List jobs, newest first."""
     views = [masked(view) for view in cli.collect(Client.jobs, limit, **filters)]
-    cli.show(views, lambda: _jobs_table(views))
+    cli.show(views, _jobs_table)
 
 
 @job.command()
@@ -298,7 +297,7 @@ def _cancel_one(cli: CliContext, job_id: str, force: bool, children: bool) -> No
         text = f"job {job_id} is being cancelled, and cleans up first; --force skips that"
     if children:
         text += f"; children cancelled: {response.children}"
-    cli.show(response, lambda: text)
+    cli.show(response, lambda _: text)
     if response.children and not children:
         raise click.ClickException(
             f"children that go on: {response.children}; to stop them, run: timeball job cancel"

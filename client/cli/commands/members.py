@@ -226,7 +226,7 @@ def replace(cli: CliContext, name: str, wait_s: int) -> None:
         lambda now: _replacement_status(now, before),
         goal="a voter with a new disk",
     )
-    cli.show(after, lambda: f"node {name} is a voter")
+    cli.show(after, lambda _: f"node {name} is a voter")
 
 
 COMMANDS = (add, remove, move, transfer, update_config, replace)
@@ -305,7 +305,7 @@ def _show(cli: CliContext, members: Membership) -> None:
         for one in members.members
     ]
     headers = ["node", "raft", "http", "votes", "progress"]
-    cli.show(members, lambda: output.table(headers, rows, optional=("progress",)))
+    cli.show(members, lambda _: output.table(headers, rows, optional=("progress",)))
     for warning in members.warnings:
         output.warn(warning)
 

@@ -10,10 +10,15 @@ from timeball.client import messages
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
 from timeball.client.cli import output
-from timeball.client.cli.context import CliContext, exit_on_error, with_client, with_reading_client
+from timeball.client.cli.context import (
+    CliContext,
+    connection_options,
+    exit_on_error,
+    with_client,
+    with_reading_client,
+)
 from timeball.client.cli.lookups import warn_of_short_tasks
 from timeball.client.cli.options import duration_option, flag, option, option_group, repeatable
-from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_json
 from timeball.client.logs import LogFormat, log_format_option, printable
 from timeball.client.messages import MAIL_TASK, NOTIFICATION_QUEUE, SLACK_TASK
@@ -167,7 +172,7 @@ def send_test(cli: CliContext, name: str, wait_ms: int) -> None:
 
     view = cli.call(send)
     if view.state == "succeeded" or cli.as_json:
-        cli.show(view, lambda: f"delivered as {view.execution_id}")
+        cli.show(view, lambda _: f"delivered as {view.execution_id}")
     if view.state != "succeeded":
         errors = [f"{one.error_type}: {one.message}" for one in view.attempts if one.error_type]
         waiting = f"start a worker for queue {view.queue}" if view.state == "scheduled" else ""

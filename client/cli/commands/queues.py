@@ -63,8 +63,7 @@ _CONCURRENCY = _or_none(click.IntRange(1, 1_000_000), "number")
 @with_reading_client
 def list_queues(cli: CliContext, /, limit: int, **read_options: Any) -> None:
     """List queues by name."""
-    queues = cli.collect(Client.queues, limit, **read_options)
-    cli.show(queues, lambda: _table(queues))
+    cli.show(cli.collect(Client.queues, limit, **read_options), _table)
 
 
 @queue.command()

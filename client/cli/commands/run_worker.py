@@ -8,13 +8,13 @@ import ssl
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
 
 from timeball.client.api.client import Client
 from timeball.client.api.connection import ConnectionSettings
-from timeball.client.cli.context import exit_on_error, require_utf8
+from timeball.client.cli.context import connection_options, exit_on_error, require_utf8
 from timeball.client.cli.options import (
     combined,
     duration_option,
@@ -24,13 +24,12 @@ from timeball.client.cli.options import (
     option,
     repeatable,
 )
-from timeball.client.cli.options.connection import connection_options
 from timeball.client.cli.options.documents import read_text
-from timeball.client.cli.options.task_worker import ALL_QUEUES, TASK_OPTIONS, parse_concurrency
-from timeball.client.cli.options.types import Parsed
+from timeball.client.cli.options.types import SIZE, Parsed
 from timeball.client.handlers import Handler
+from timeball.client.handlers.attempt_output import KeepLogs
 from timeball.client.handlers.process_tree import reap_orphans
-from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
+from timeball.client.logs import LogFormat, LogLevel, log_format_option, log_to_stderr
 from timeball.client.runners import CommandRunner, WebhookRunner
 from timeball.client.runners.job_command import JobCommandRunner
 from timeball.client.runners.webhook import parse_url
@@ -44,6 +43,67 @@ _log = logging.getLogger("timeball.cli")
 LEASE_MS = (500, 3_600_000)
 """The shortest and longest lease that the cluster grants."""
 RUNNER_CONCURRENCY = 4
+MAX_CONCURRENCY = 10_000
+ALL_QUEUES = "*"
+
+
+def _parse_concurrency(text: str) -> tuple[str, int]:
+    """Split `QUEUE=N`. For `N` alone the queue is `ALL_QUEUES`."""
+    queue, _, number = text.rpartition("=")
+    return queue or ALL_QUEUES, click.IntRange(1, MAX_CONCURRENCY)(number)
+
+
+_TASK_OPTIONS = (
+    option(
+        "--processes N",
+        "With modules: run N worker processes under a supervisor. [default: 1]",
+        click.IntRange(1, 1_000),
+    ),
+    option("--max-jobs N", "With modules: replace a process after N jobs.", click.IntRange(1)),
+    option(
+        "--max-memory",
+        "With modules: replace a process that uses more memory than this after a job, such "
+        "as 512MB.",
+        SIZE,
+        to="max_memory_bytes",
+    ),
+    duration_option(
+        "--recycle-drain",
+        "With modules: the timeout that jobs without one get when their process has reached "
+        "--max-jobs or --max-memory. [default: 20 times --drain, at least 10s]",
+    ),
+    flag(
+        "--no-hold-timeouts",
+        "With modules: retry a job at its timeout, even if a thread is still running it.",
+    ),
+    flag(
+        "--no-isolate-crashes",
+        "With modules: do not isolate jobs that may have crashed their workers.",
+    ),
+    flag("--reload", "With modules: restart when a source file changes. For development."),
+    option(
+        "--prefetch N",
+        "With modules: jobs to claim beyond the free slots. [default: adaptive]",
+        click.IntRange(0, 100_000),
+    ),
+    repeatable(
+        "--middleware MODULE:NAME",
+        "With modules: a function that wraps every task. Repeatable; the first is outermost.",
+    ),
+    flag("--tracebacks", "With modules: log the traceback of each failure, not only one line."),
+    option(
+        "--keep-logs",
+        "With modules: the attempts whose log records are stored for `timeball execution "
+        "logs`. [default: failed]",
+        KeepLogs,
+    ),
+    option(
+        "--log-level",
+        "With modules: the lowest level that is logged, also by the tasks. [default: info]",
+        click.Choice(get_args(LogLevel), case_sensitive=False),
+    ),
+)
+"""The options that apply only to Python tasks."""
 
 
 @click.command()
@@ -70,9 +130,9 @@ RUNNER_CONCURRENCY = 4
     "--concurrency",
     "Maximum number of executions running at once, per queue and process. Repeat as QUEUE=N "
     "for single queues. [default: 10; 4 with --exec and --http]",
-    Parsed("[queue=]n", parse_concurrency),
+    Parsed("[queue=]n", _parse_concurrency),
 )
-@combined(*TASK_OPTIONS)
+@combined(*_TASK_OPTIONS)
 @duration_option(
     "--timeout",
     "Time limit for each attempt. The job's own limit also applies. [default: 30s with "
@@ -196,7 +256,7 @@ def start_worker(
             keywords = _task_keywords(given, quiet)
             run_worker(tasks, drain_ms=drain_ms, log_format=log_format, **shared, **keywords)
         return
-    _reject_options(given, "requires a module with tasks", *flags_of(TASK_OPTIONS))
+    _reject_options(given, "requires a module with tasks", *flags_of(_TASK_OPTIONS))
     queue = queues[-1] if queues else "default"
     if slots.keys() - {queue, ALL_QUEUES}:
         raise click.BadParameter(f"this worker serves only {queue!r}", param_hint="--concurrency")
@@ -235,7 +295,7 @@ def _job_command_runner(
 
 def _task_keywords(given: dict[str, Any], quiet: bool) -> dict[str, Any]:
     """Convert the options that were given to keywords of `run_worker`."""
-    of_runners = given.keys() - flags_of(TASK_OPTIONS) - {"grace_ms"}
+    of_runners = given.keys() - flags_of(_TASK_OPTIONS) - {"grace_ms"}
     _reject_options(given, "requires --exec or --http", *of_runners)
     if "grace_ms" in given:
         given["kill_grace_ms"] = given.pop("grace_ms")

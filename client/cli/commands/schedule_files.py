@@ -166,7 +166,7 @@ def export(cli: CliContext, /, queue: str | None, owner: str | None, show_sensit
     # Only a file with all jobs of a file's owner may prune them.
     of_file = owner and ":" not in owner and owner != messages.CODE_OWNER
     whole = owner if owner and of_file and queue is None else ""
-    cli.show(named, lambda: write_schedule_file(whole, named).removesuffix("\n"))
+    cli.show(named, lambda _: write_schedule_file(whole, named).removesuffix("\n"))
 
 
 async def _list(
@@ -204,7 +204,7 @@ def _run(
     rules = mail.changes if mail else []
     if rules:
         result["notification_rules"] = rules
-    cli.show(result, lambda: _report(changes, rules, options.dry_run))
+    cli.show(result, lambda _: _report(changes, rules, options.dry_run))
 
 
 def _report(changes: list[Change], rules: list[Change], dry_run: bool) -> str:

@@ -59,7 +59,7 @@ def list_schedules(cli: CliContext, /, owner: str | None, limit: int, **filters:
     """List recurring jobs by name, each with its health, next run and last outcome."""
     tag = OWNER_TAG + owner if owner else None
     views = [masked(one) for one in cli.collect(Client.schedules, limit + 1, tag=tag, **filters)]
-    cli.show(views[:limit], lambda: _schedules_table(views[:limit]))
+    cli.show(views[:limit], _schedules_table)
     if len(views) > limit:
         output.note(f"There are more than {limit:,}: raise --limit or add a filter.")
 
@@ -186,7 +186,7 @@ def declare(
         for reason in periodic.skipped:
             output.warn(reason)
         results = cli._replace(connection=application.choose_cluster(cli.connection)).call(send)
-    cli.show(results, lambda: _declared_table(results, dry_run))
+    cli.show(results, lambda _: _declared_table(results, dry_run))
     if refused := [result.name for result in results if result.status == "refused"]:
         raise click.ClickException(f"not applied: {', '.join(refused)}")
 

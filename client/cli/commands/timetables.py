@@ -63,7 +63,7 @@ def trigger(cli: CliContext, job_id: str) -> None:
         "duplicate": f"was already triggered: execution {response.execution_id}",
         "skipped": "was skipped by its overlap rule, because another run is active",
     }
-    cli.show(response, lambda: f"job {response.job_id} {messages[response.status]}")
+    cli.show(response, lambda _: f"job {response.job_id} {messages[response.status]}")
 
 
 @click.command()

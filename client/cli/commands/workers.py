@@ -25,8 +25,7 @@ def workers() -> None:
 @with_client
 def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
     """List the workers that were active in the last 30 seconds or hold a lease."""
-    views = cli.collect(Client.workers, limit, queue=queue)
-    cli.show(views, lambda: _table(views))
+    cli.show(cli.collect(Client.workers, limit, queue=queue), _table)
 
 
 @workers.command()
@@ -36,7 +35,7 @@ def list_workers(cli: CliContext, queue: str | None, limit: int) -> None:
 def running(cli: CliContext, /, name: str, limit: int, **read_options: Any) -> None:
     """List the executions that worker NAME holds."""
     views = cli.collect(Client.worker_executions, limit, name=name, **read_options)
-    cli.show(views, lambda: executions_table(views))
+    cli.show(views, executions_table)
 
 
 @workers.command()
@@ -74,7 +73,7 @@ def resume(cli: CliContext, name: str) -> None:
 def _show_instructed(cli: CliContext, response: WorkerDetails) -> None:
     for warning in response.warnings:
         output.warn(warning)
-    cli.show(response, lambda: _format_details(response))
+    cli.show(response, _format_details)
 
 
 @output.table_of(optional=("version", "host", "last seen", "tasks"))

@@ -6,16 +6,15 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import click
-import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, limit_option, with_client, with_reading_client
 from timeball.client.cli.options import duration_option, flag, option
-from timeball.client.cli.options.documents import read_json
+from timeball.client.cli.options.documents import convert, read_json
 from timeball.client.logs import printable
 from timeball.client.messages import (
     MAX_DELAY_MS,
@@ -29,9 +28,6 @@ from timeball.client.messages import (
     WorkflowSummary,
     WorkflowView,
 )
-from timeball.client.messages.validation import explain
-
-T = TypeVar("T")
 
 _Span = tuple[float, float]
 """When a step's last attempt started and ended, in epoch seconds."""
@@ -73,8 +69,7 @@ def create(cli: CliContext, /, file: str, name: str | None, idempotency_key: str
 @with_reading_client
 def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List workflows, newest first."""
-    found = cli.collect(Client.workflows, limit, **filters)
-    cli.show(found, lambda: _table(found))
+    cli.show(cli.collect(Client.workflows, limit, **filters), _table)
 
 
 @workflow.command()
@@ -87,7 +82,7 @@ def list_workflows(cli: CliContext, /, limit: int, **filters: Any) -> None:
 def get(cli: CliContext, /, workflow_id: str, timeline: bool, **options: Any) -> None:
     """Show a workflow and its steps: the dead ones, and then the others, parents first."""
     view = cli.call(lambda client: client.workflow(workflow_id, failed_first=True, **options))
-    cli.show(view, lambda: _details(view, timeline=timeline))
+    cli.show(view, lambda _: _details(view, timeline=timeline))
     if view.cursor is not None and view.steps:
         output.note("There are more steps; raise --limit, or select some with --state.")
 
@@ -105,7 +100,7 @@ def wait(cli: CliContext, /, workflow_id: str, wait_ms: int | None) -> None:
             workflow_id, state="dead", max_steps=_SHOWN_FAILURES, consistency="strong"
         )
     )
-    cli.show(view, lambda: _details(view))
+    cli.show(view, _details)
     if view.state != "succeeded":
         outcome = {"running": "is still running", "cancelled": "was cancelled"}
         raise click.ClickException(f"the workflow {outcome.get(view.state, view.state)}")
@@ -132,19 +127,9 @@ def _read_workflow(file: str) -> NewWorkflow:
     document = read_json(f"@{file.removeprefix('@')}", "FILE", unique_keys=True)
     steps = document.get("steps") if isinstance(document, dict) else None
     for name, step in steps.items() if isinstance(steps, dict) else ():
-        _convert(step, NewStep, f"steps.{printable(name)}")  # msgspec's errors omit dict keys
-    return _convert(document, NewWorkflow, "")
-
-
-def _convert(document: Any, kind: type[T], place: str) -> T:
-    try:
-        return msgspec.convert(document, kind)
-    except msgspec.ValidationError as error:
-        field, detail = explain(error, kind, document)
-        path = ".".join(filter(None, (place, field)))
-        raise click.BadParameter(
-            f"{path}: {detail}" if path else detail, param_hint="FILE"
-        ) from None
+        # msgspec's errors omit dict keys
+        convert(step, NewStep, "FILE", path=f"steps.{printable(name)}")
+    return convert(document, NewWorkflow, "FILE")
 
 
 def _status(response: WorkflowCreated | WorkflowChanged) -> str:
@@ -192,22 +177,13 @@ def _details(view: WorkflowView, *, timeline: bool = False) -> str:
     spans = {name: span for name, step in view.steps.items() if (span := _span(step, now_s))}
     if timeline:
         return f"{text}\n\n{_timeline(view, spans)}"
-    steps = output.table(
-        ["step", "state", "duration", "queue", "execution", "detail"],
-        [
-            (
-                name,
-                _state(step),
-                _took(spans.get(name)),
-                step.queue,
-                step.execution_id,
-                _detail(step),
-            )
-            for name, step in view.steps.items()
-        ],
-        notes=[[step.error] if step.error else [] for step in view.steps.values()],
-    )
-    return f"{text}\n\n{steps}"
+    rows = [
+        (name, _state(step), _took(spans.get(name)), step.queue, step.execution_id, _detail(step))
+        for name, step in view.steps.items()
+    ]
+    headings = ["step", "state", "duration", "queue", "execution", "detail"]
+    notes = [[step.error] if step.error else [] for step in view.steps.values()]
+    return f"{text}\n\n{output.table(headings, rows, notes=notes)}"
 
 
 def _span(step: StepView, now_s: float) -> _Span | None:

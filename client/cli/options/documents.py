@@ -6,13 +6,15 @@ import json
 import sys
 from collections import Counter
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 import msgspec
 
 from timeball.client.messages import MAX_BODY_BYTES
 from timeball.client.messages.validation import decode_text, explain, explain_json
+
+T = TypeVar("T")
 
 
 def read_text(
@@ -46,10 +48,17 @@ def read_json(given: str, option: str, kind: Any = Any, *, unique_keys: bool = F
         raise click.BadParameter(source + explain_json(data), param_hint=option) from error
     if unique_keys and (repeated := _repeated_keys(text)):
         raise click.BadParameter(f"{source}the key {repeated[0]!r} occurs twice", param_hint=option)
+    return convert(document, kind, option, source=source)
+
+
+def convert(document: Any, kind: type[T], option: str, *, source: str = "", path: str = "") -> T:
+    """Convert a document, or its part at `path`. A failure is a usage error of `option`."""
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        detail = ": ".join(filter(None, explain(error, kind, document)))
+        field, detail = explain(error, kind, document)
+        if field := ".".join(filter(None, (path, field))):
+            detail = f"{field}: {detail}"
         raise click.BadParameter(source + detail, param_hint=option) from error
 
 

@@ -47,7 +47,7 @@ def top(cli: CliContext, /, interval_ms: int, once: bool) -> None:
         return
     overview = cli.call(read_overview)
     width = shutil.get_terminal_size().columns if terminal else _PIPE_WIDTH
-    cli.show(overview, lambda: "\n".join(map(_styled, render(overview, width, None))))
+    cli.show(overview, lambda _: "\n".join(map(_styled, render(overview, width, None))))
 
 
 class _Live:
