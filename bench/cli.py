@@ -24,7 +24,7 @@ from timeball.bench.harness.console import (
 )
 from timeball.bench.history import history
 from timeball.bench.load.commands import bench
-from timeball.bench.members.trial import members
+from timeball.bench.members import members
 from timeball.bench.ratios import schedule_apply, workflow
 from timeball.bench.restore import restore
 from timeball.bench.timetables.trial import timetables

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
 from functools import partial
-from pathlib import Path
-from typing import Any
 
 import click
 
 from timeball.bench.archive import content, searches, under_load
-from timeball.bench.harness.console import Show, report_and_exit, run_in_directory
-from timeball.bench.load.results import Figures
+from timeball.bench.harness.console import print_figures
 from timeball.bench.load.scenarios import Options
 from timeball.client.cli.options import option
 
@@ -40,7 +36,7 @@ def archive() -> None:
 def overhead(rate: float, seconds: float, pairs: int) -> None:
     """Compare p99 fire lag and the cluster's CPU time with the archive on and off."""
     options = Options(rate=rate, seconds=seconds)
-    _report(lambda directory, show: under_load.overhead(directory, options, pairs, show))
+    print_figures("archive", partial(under_load.overhead, options, pairs))
 
 
 @archive.command()
@@ -55,7 +51,7 @@ def overhead(rate: float, seconds: float, pairs: int) -> None:
 def soak(rate: float, seconds: float, max_mib: int) -> None:
     """Check that memory and disk level off under load, and report the bytes per execution."""
     options = Options(rate=rate, seconds=seconds)
-    _report(lambda directory, show: under_load.soak(directory, options, max_mib, show))
+    print_figures("archive", partial(under_load.soak, options, max_mib))
 
 
 @archive.command()
@@ -67,7 +63,7 @@ def soak(rate: float, seconds: float, max_mib: int) -> None:
 )
 def search(executions: int) -> None:
     """Compare lookups and first pages in two archives of different size. Starts no cluster."""
-    _report(lambda directory, show: searches.compare(directory, executions, show))
+    print_figures("archive", partial(searches.compare, executions))
 
 
 @archive.command(name="content")
@@ -79,9 +75,4 @@ def search(executions: int) -> None:
 )
 def search_by_content(executions: int) -> None:
     """Compare searches by an argument with lookups by id, and measure the index's cost."""
-    _report(lambda directory, show: content.compare(directory, executions, show))
-
-
-def _report(measure: Callable[[Path, Show], Coroutine[Any, Any, Figures]]) -> None:
-    figures = run_in_directory("archive", measure)
-    report_and_exit(figures, figures["violations"])
+    print_figures("archive", partial(content.compare, executions))

@@ -177,7 +177,7 @@ _READS = {
 _GOALS = ("archived by argument", "pending by argument")
 
 
-async def compare(directory: Path, size: int, show: Show) -> Figures:
+async def compare(size: int, directory: Path, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` archived executions and with all."""
     rng, samples, first_ms = random.Random(1), [], []
     times: dict[tuple[str, _Sample], list[float]] = {}

@@ -149,7 +149,7 @@ _READS: dict[str, Callable[[int], commands.Read]] = {
 """Each builds a read from the number of a random execution."""
 
 
-async def compare(directory: Path, size: int, show: Show) -> Figures:
+async def compare(size: int, directory: Path, show: Show) -> Figures:
     """Compare the median times with a tenth of `size` executions and with all."""
     small, large = samples = [Sample(directory / str(n), n) for n in (size // 10, size)]
     rng, violations = random.Random(1), []

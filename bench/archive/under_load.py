@@ -27,7 +27,7 @@ SAMPLES = 30
 _MIB = 1024 * 1024
 
 
-async def overhead(root: Path, options: scenarios.Options, pairs: int, show: Show) -> Figures:
+async def overhead(options: scenarios.Options, pairs: int, root: Path, show: Show) -> Figures:
     """Alternate runs with the archive off and on, and compare the medians."""
     runs: dict[bool, list[Figures]] = {False: [], True: []}
     for number in range(2 * pairs):
@@ -51,7 +51,7 @@ async def overhead(root: Path, options: scenarios.Options, pairs: int, show: Sho
     return report | {"violations": violations}
 
 
-async def soak(root: Path, options: scenarios.Options, max_mib: int, show: Show) -> Figures:
+async def soak(options: scenarios.Options, max_mib: int, root: Path, show: Show) -> Figures:
     """Run one load, and sample the largest node's memory and disk."""
     archive = {"max_bytes": max_mib * _MIB}
     async with Driver.opened(root, show, limits=options.limits, archive=archive) as driver:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -55,15 +56,7 @@ ROUND_S = 180.0
 @keep_option("every round's logs, data and recorded histories")
 @json_option
 def chaos(
-    minutes: float,
-    seed: int | None,
-    rate: float,
-    faults: str,
-    memory_mib: int | None,
-    slow_readers: int,
-    tls: bool,
-    keep: Path | None,
-    as_json: bool,
+    minutes: float, seed: int | None, faults: str, keep: Path | None, as_json: bool, **load: Any
 ) -> None:
     """Inject process and network faults while every feature is in use, and verify the guarantees.
 
@@ -71,16 +64,14 @@ def chaos(
     of that round are kept.
     """
     kinds = [kind.strip() for kind in faults.split(",") if kind.strip()]
-    for kind in kinds:
-        if kind not in KINDS and kinds != ["none"]:
-            known = ", ".join(KINDS)
-            raise click.BadParameter(
-                f"unknown fault kind {kind!r}; choose from {known}", param_hint="--faults"
-            )
-    if not kinds:
+    if kinds == ["none"]:
+        kinds = []
+    elif not kinds:
         raise click.BadParameter("specify at least one fault kind", param_hint="--faults")
-    kinds = [kind for kind in kinds if kind in KINDS]
-    mix = Mix(rate, memory_mib, slow_readers, tls, has_faults=bool(kinds))
+    elif unknown := [kind for kind in kinds if kind not in KINDS]:
+        problem = f"unknown fault kind {unknown[0]!r}; choose from {', '.join(KINDS)}"
+        raise click.BadParameter(problem, param_hint="--faults")
+    mix = Mix(**load, has_faults=bool(kinds))
     seed = choose_seed(seed)
     rounds = run_or_exit(partial(_rounds, minutes * 60, seed, mix, kinds, keep))
     report = summarise(seed, rounds)
@@ -98,6 +89,6 @@ async def _rounds(
         length = left_s if mix.presses else min(left_s, ROUND_S)  # a leak needs time to show
         show(f"round {number}: {length:g} s of faults")
         directory = keep and keep / f"round-{number}"
-        rounds.append(await MixedRound(directory, rng, mix, faults, length).execute(show, number))
+        rounds.append(await MixedRound(directory, rng, mix, faults, length).execute(show))
         left_s -= length
     return rounds

@@ -18,7 +18,7 @@ from timeball.bench.chaos.audit import Expected, search
 from timeball.bench.chaos.feature_worker import ITEMS, LIMITED, RELAYED, RETRY
 from timeball.bench.durable import shop
 from timeball.bench.harness import numbered_jobs
-from timeball.bench.members.checks import STEPS
+from timeball.bench.members import STEPS
 from timeball.client import Client, Outbox, OutcomeUnknown, PermissionDenied, TimeballError
 from timeball.client.messages import After, Debounce, NewJob, NewStep
 from timeball.client.messages.notifications import (

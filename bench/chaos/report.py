@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from timeball.bench.chaos.gaps import Gap
+from timeball.bench.chaos.checkers import Gap
 from timeball.bench.chaos.plan import KINDS
 from timeball.bench.chaos.pressure import MemoryReport
 from timeball.bench.chaos.round import RoundResult

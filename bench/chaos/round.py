@@ -20,8 +20,7 @@ import msgspec
 
 from timeball.bench.chaos import load
 from timeball.bench.chaos.audit import READERS
-from timeball.bench.chaos.checkers import RULES
-from timeball.bench.chaos.gaps import Gap, gaps
+from timeball.bench.chaos.checkers import RULES, Gap, gaps
 from timeball.bench.chaos.nemesis import Nemesis, NotRecovered
 from timeball.bench.chaos.pressure import MemoryReport, Pressure
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
@@ -51,7 +50,6 @@ Part = Coroutine[Any, Any, None]
 class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one round."""
 
-    number: int
     directory: Path
     seconds: float
     findings: dict[str, Finding]
@@ -103,7 +101,7 @@ class Round(ABC):
     def judge(self, run: Run) -> dict[str, Finding]:
         """Check the history and the final state, and return the findings by rule."""
 
-    async def execute(self, show: Show, number: int = 1) -> RoundResult:
+    async def execute(self, show: Show) -> RoundResult:
         """Run the round. No process outlives it; start-up errors propagate."""
         runner = self._runner = Runner(self._directory, show)
         cluster, began = self._cluster, time.monotonic()
@@ -128,7 +126,7 @@ class Round(ABC):
                 await nemesis.check_nodes()
             except (NotRecovered, WaitTimedOut, TimeballError) as error:
                 stuck = str(error)
-        result = self._result(number, final, stuck, time.monotonic() - began)
+        result = self._result(final, stuck, time.monotonic() - began)
         if self._keep is None and not result.violations:
             await asyncio.to_thread(shutil.rmtree, runner.directory)
         return result
@@ -164,9 +162,7 @@ class Round(ABC):
             left = {one.name: count for one in queues if (count := one.scheduled + one.leased)}
             self._drained.violated("run", f"{error}; unfinished by queue: {left}")
 
-    def _result(
-        self, number: int, final: FinalState, stuck: str | None, took_s: float
-    ) -> RoundResult:
+    def _result(self, final: FinalState, stuck: str | None, took_s: float) -> RoundResult:
         self._runner.show("checking the recorded history")
         events = read_history(history_files(self._runner.directory))
         events += [
@@ -186,7 +182,6 @@ class Round(ABC):
         counts = Counter(type(event).__name__ for event in events)
         counts["executions"] = len(final.executions)
         return RoundResult(
-            number=number,
             directory=self._runner.directory,
             seconds=round(took_s, 1),
             findings=findings,

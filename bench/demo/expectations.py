@@ -39,11 +39,7 @@ class Expectation(msgspec.Struct, frozen=True):
 
 def judge(run: Run) -> list[Expectation]:
     """Check every planned failure."""
-    planned = []
-    for name, (what, judgement) in _PLAN.items():
-        survived, seen = judgement(run)
-        planned.append(Expectation(name, what, survived, seen))
-    return planned
+    return [Expectation(name, what, *observe(run)) for name, (what, observe) in _PLAN.items()]
 
 
 def _executions(run: Run, label: str) -> list[ExecutionView]:

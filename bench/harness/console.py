@@ -151,6 +151,14 @@ def report_and_exit(
     sys.exit(EXIT_BROKEN if is_broken else 0)
 
 
+def print_figures(
+    name: str, measure: Callable[[Path, Show], Coroutine[Any, Any, dict[str, Any]]]
+) -> NoReturn:
+    """Measure in a temporary directory, and print JSON. Exit with 1 if it lists violations."""
+    figures = run_in_directory(name, measure)
+    report_and_exit(figures, figures.get("violations"))
+
+
 def figures_table(
     title: str, columns: Sequence[str], rows: Iterable[Sequence[RenderableType]], note: str = ""
 ) -> Table:

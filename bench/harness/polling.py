@@ -83,11 +83,6 @@ class Nodes:
         except TimeballError:
             return None
 
-    async def views(self, *, digest: bool = False) -> list[ClusterView]:
-        """Return the views of all nodes that respond."""
-        views = await asyncio.gather(*(self.view(name, digest=digest) for name in self._clients))
-        return [view for view in views if view is not None]
-
     async def snapshot(self, name: str) -> None:
         """Start a snapshot on a node, unless it is unreachable or already writing one."""
         with contextlib.suppress(TimeballError):
@@ -116,7 +111,8 @@ class Nodes:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while True:
-                    views = await self.views(digest=True)
+                    queries = (self.view(name, digest=True) for name in self._clients)
+                    views = [view for view in await asyncio.gather(*queries) if view is not None]
                     indexes = {view.applied_index for view in views}
                     if len(views) == len(self._clients) and len(indexes) == 1:
                         break

@@ -27,7 +27,6 @@ from timeball.bench.load.driver import Observed
 from timeball.bench.load.plan import ClientKind, Mode
 from timeball.bench.load.plot import PlotUnavailable, plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, Figures, violations
-from timeball.bench.load.scale import scale as measure_scale
 from timeball.bench.load.wheel_benchmark import compare_wheels
 from timeball.client.cli.options import combined, flag, option
 
@@ -227,7 +226,7 @@ def burst(**given: Any) -> None:
 @combined(_open_loop, _plot_file, _json_file)
 def scale(**given: Any) -> None:
     """Measure memory, fire lag, snapshots and restarts with many pending executions."""
-    _run("Scale", measure_scale, **given)
+    _run("Scale", scenarios.scale, **given)
 
 
 @bench.command()

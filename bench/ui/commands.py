@@ -8,18 +8,18 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import click
-import msgspec
 from msgspec.structs import replace
 
-from timeball.bench.harness.console import Show, WorkloadFailed, run_in_directory
+from timeball.bench.harness.console import Show, WorkloadFailed, print_figures
 from timeball.bench.load.driver import Driver
-from timeball.bench.load.results import fire_lags
+from timeball.bench.load.results import Figures, fire_lags
 from timeball.bench.load.scenarios import Options, observe_fire_lag
 from timeball.bench.ui.browser import LOADED, chromium, until_loaded
 from timeball.client import Client
@@ -134,7 +134,7 @@ async def _load(page: Page, url: str) -> _Load:
     return _Load(*await page.evaluate("window.loadTimes"))
 
 
-def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
+def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> Figures:
     totals = [statistics.median(load.total_ms for load in each) for each in (small, large)]
     waits = [statistics.median(load.api_ms for load in each) for each in (small, large)]
     return {
@@ -144,7 +144,7 @@ def _compare(small: Sequence[_Load], large: Sequence[_Load]) -> dict[str, Any]:
     }
 
 
-async def compare_page_loads(directory: Path, size: int, rounds: int, show: Show) -> dict[str, Any]:
+async def compare_page_loads(size: int, rounds: int, directory: Path, show: Show) -> Figures:
     """Return each page's median load time at both sizes, with its files in the browser's cache."""
     limits = {"max_pending": 2 * (size + len(QUEUES) * MAX_BATCH)}
     async with AsyncExitStack() as stack:
@@ -203,15 +203,13 @@ async def _overviews(url: str) -> AsyncIterator[list[int]]:
 
 
 async def _p99_ms(driver: Driver, options: Options) -> float:
-    p99_ms = fire_lags(await observe_fire_lag(driver, options)).summary("p99")["p99"]
-    if p99_ms is None:
+    lags = fire_lags(await observe_fire_lag(driver, options))
+    if not lags.count:
         raise WorkloadFailed("no execution was delivered")
-    return p99_ms
+    return lags.at_ms(99)
 
 
-async def compare_fire_lag(
-    directory: Path, options: Options, rounds: int, show: Show
-) -> dict[str, Any]:
+async def compare_fire_lag(options: Options, rounds: int, directory: Path, show: Show) -> Figures:
     """Return the p99 of every run, and the ratio of the medians. The overviews use the leader."""
     closed, opened, responses = [], [], []
     async with options.driver(directory, lambda *_: None) as driver:
@@ -262,7 +260,7 @@ def ui() -> None:
 @_rounds
 def pages(size: int, rounds: int) -> None:
     """Compare each page's load time on a cluster with 1,000 executions and on a large one."""
-    _run(lambda directory, show: compare_page_loads(directory, size, rounds, show))
+    print_figures("ui", partial(compare_page_loads, size, rounds))
 
 
 @ui.command()
@@ -272,8 +270,4 @@ def pages(size: int, rounds: int) -> None:
 def overviews(rate: int, seconds: int, rounds: int) -> None:
     """Compare p99 fire lag with and without five open overviews."""
     options = Options(rate=rate, seconds=seconds)
-    _run(lambda directory, show: compare_fire_lag(directory, options, rounds, show))
-
-
-def _run(measure: Callable[[Path, Show], Coroutine[Any, Any, object]]) -> None:
-    click.echo(msgspec.json.encode(run_in_directory("ui", measure)))
+    print_figures("ui", partial(compare_fire_lag, options, rounds))

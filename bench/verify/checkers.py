@@ -23,7 +23,6 @@ from timeball.bench.verify.history import (
     JobAcknowledged,
     ReplayAcknowledged,
 )
-from timeball.bench.verify.nominal_times import nominal_times
 from timeball.bench.verify.run import Run, instant_ms
 from timeball.client.messages import After, At, Cron, Every
 
@@ -31,6 +30,15 @@ T = TypeVar("T")
 
 SETTLED_MS = 2_000
 """Work due this long before the final state was read must have been delivered by then."""
+CRON_PERIODS_MS = {
+    "* * * * * *": 1_000,
+    "*/2 * * * * *": 2_000,
+    "* * * * *": 60_000,
+    "0 * * * * *": 60_000,
+}
+"""The expressions that runs use. Each fires at the multiples of its period in any time zone,
+because all UTC offsets are whole minutes.
+"""
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -184,14 +192,16 @@ def _earliest_ms(creation: JobAcknowledged) -> int:
     """The earliest time at which the creator may see any execution of the job."""
     sent_ms = creation.sent_us // 1000
     match creation.schedule:
-        case At(time=int(time_ms)):
-            return time_ms
-        case At(time=str(text)):
-            return instant_ms(text)
+        case At(time=time):
+            return _epoch_ms(time)
         case After(delay_ms=delay_ms):
             return sent_ms + delay_ms
         case _:
             return sent_ms
+
+
+def _epoch_ms(time: str | int) -> int:
+    return time if isinstance(time, int) else instant_ms(time)
 
 
 @RULES.rule("double_accepted")
@@ -241,6 +251,31 @@ def check_stale_accepted(run: Run, finding: Finding) -> None:
                 )
 
 
+def nominal_times(creation: JobAcknowledged, until_ms: int) -> range:
+    """Compute the nominal times (epoch ms) of a recurring job, without the planner under test.
+
+    They start after the create was *sent*. The caller decides whether times before its response
+    belong to the job. They end at `until_ms` or the schedule's `until`. Raises ValueError for a
+    schedule that is not plain arithmetic.
+    """
+    match schedule := creation.schedule:
+        case Cron(expression=expression) if expression in CRON_PERIODS_MS:
+            anchor_ms, step_ms = 0, CRON_PERIODS_MS[expression]
+        case Every(anchor=anchor, interval_ms=step_ms) if anchor is not None:
+            anchor_ms = _epoch_ms(anchor)
+        case Every(interval_ms=step_ms) if creation.next_fires:
+            # It is anchored at its creation, and only the cluster knows the millisecond.
+            anchor_ms = instant_ms(creation.next_fires[0])
+        case _:
+            raise ValueError(f"job {creation.job_id}: cannot enumerate {schedule}")
+    if schedule.start is not None or schedule.max_runs is not None or schedule.exclude:
+        raise ValueError(f"job {creation.job_id}: cannot enumerate with start, max_runs or exclude")
+    if schedule.until is not None:
+        until_ms = min(until_ms, _epoch_ms(schedule.until))
+    steps = max(0, (creation.sent_us // 1000 - anchor_ms) // step_ms + 1)
+    return range(anchor_ms + steps * step_ms, until_ms + 1, step_ms)
+
+
 @RULES.rule("missed_occurrences")
 def check_missed_occurrences(run: Run, finding: Finding) -> None:
     """Every nominal time of a recurring job, from its creation to its end, has its execution.
@@ -267,13 +302,13 @@ def _folded(run: Run, creation: JobAcknowledged, missing: int) -> bool:
     return timetable is not None and missing <= timetable.coalesced + timetable.missed
 
 
-def _expected_nominals(run: Run) -> Iterator[tuple[JobAcknowledged, list[int]]]:
+def _expected_nominals(run: Run) -> Iterator[tuple[JobAcknowledged, range]]:
     """Each recurring job with its nominal times up to its cancel or the settled end."""
     for creation in run.creations.values():
         if isinstance(creation.schedule, Every | Cron):
             cancel = run.cancels.get(creation.job_id)
             end_us = min(run.final.asked_us, cancel.sent_us) if cancel else run.final.asked_us
-            yield creation, list(nominal_times(creation, end_us // 1000 - SETTLED_MS))
+            yield creation, nominal_times(creation, end_us // 1000 - SETTLED_MS)
 
 
 @RULES.rule("duplicate_occurrences")

@@ -17,8 +17,7 @@ from timeball.bench.load.driver import WorkloadFailed
 from timeball.bench.load.peak import overload, peak
 from timeball.bench.load.plot import plot, plot_overload
 from timeball.bench.load.results import MUST_BE_ZERO, violations
-from timeball.bench.load.scale import scale
-from timeball.bench.load.scenarios import Options
+from timeball.bench.load.scenarios import Options, scale
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.raft.config import CommitSettings
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from timeball.bench.chaos.gaps import Gap
+from timeball.bench.chaos.checkers import Gap
 from timeball.bench.chaos.proxied_cluster import ProxiedCluster
 from timeball.bench.chaos.report import render, summarise
 from timeball.bench.chaos.round import RoundResult
@@ -19,7 +19,6 @@ from timeball.cluster.config import load_settings
 
 def round_of(number: int, gaps: list[Gap], *violations: Violation) -> RoundResult:
     return RoundResult(
-        number=number,
         directory=Path(f"/kept/round-{number}"),
         seconds=10.0,
         findings={"lost": Finding("lost", 50, list(violations))},

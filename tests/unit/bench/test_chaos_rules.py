@@ -8,8 +8,7 @@ import msgspec
 import pytest
 
 from timeball.bench.chaos.audit import Expected, check_outcomes, compare_scans
-from timeball.bench.chaos.checkers import RULES
-from timeball.bench.chaos.gaps import Gap, gaps
+from timeball.bench.chaos.checkers import RULES, Gap, gaps
 from timeball.bench.verify.history import (
     CreateSent,
     Delivered,

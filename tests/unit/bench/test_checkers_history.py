@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from timeball.bench.verify.checkers import nominal_times
 from timeball.bench.verify.history import (
     HandlerStarted,
     HistoryReader,
@@ -14,7 +15,6 @@ from timeball.bench.verify.history import (
     Recorder,
     read_history,
 )
-from timeball.bench.verify.nominal_times import NotEnumerable, nominal_times
 from timeball.bench.verify.run import instant_ms
 from timeball.client.messages import At, Cron, DatesExcluded, Every, Schedule
 
@@ -96,9 +96,8 @@ def creation(
         (Every(400, anchor="2025-11-30T05:20:00Z", until=T0 + 900), T0, T0 + 5_000, [400, 800]),
         (Cron("* * * * * *"), T0, T0 + 3_000, [1_000, 2_000, 3_000]),
         (Cron("* * * * * *"), T0 + 1, T0 + 1_999, [1_000]),
-        (Cron("*/20 * * * * *"), T0, T0 + 60_000, [20_000, 40_000, 60_000]),
-        (Cron("10,30-32 * * * * *"), T0, T0 + 60_000, [10_000, 30_000, 31_000, 32_000]),
-        (Cron("21-23/2 5 * * *"), T0, T0 + 600_000, [60_000, 180_000]),
+        (Cron("*/2 * * * * *"), T0 + 1_000, T0 + 6_000, [2_000, 4_000, 6_000]),
+        (Cron("0 * * * * *"), T0 - 1, T0 + 60_000, [0, 60_000]),
         (Cron("* * * * * *", until=T0 + 1_500), T0, T0 + 9_000, [1_000]),
         (Cron("* * * * *", "Asia/Kathmandu"), T0, T0 + 130_000, [60_000, 120_000]),
     ],
@@ -127,8 +126,8 @@ def test_interval_without_an_anchor_starts_at_the_time_the_cluster_returned() ->
         Cron("* * * * * *", exclude=[DatesExcluded(["2025-11-30"])]),
     ],
 )
-def test_unsupported_schedule_raises_not_enumerable(schedule: Schedule | None) -> None:
-    with pytest.raises(NotEnumerable):
+def test_unsupported_schedule_is_rejected(schedule: Schedule | None) -> None:
+    with pytest.raises(ValueError, match="cannot enumerate"):
         list(nominal_times(creation(schedule), T0 + 1_000))
 
 

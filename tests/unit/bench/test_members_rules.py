@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from timeball.bench.members.checks import STEPS, history_faults, lateness_ms
+from timeball.bench.members import STEPS, history_faults, lateness_ms
 from timeball.bench.verify.history import (
     Delivered,
     FinalState,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from timeball.bench.chaos.gaps import Gap
+from timeball.bench.chaos.checkers import Gap
 from timeball.bench.chaos.round import RoundResult
 from timeball.bench.timetables.report import Report, render, summarise
 from timeball.bench.verify.checkers import Finding, Violation
@@ -47,7 +47,6 @@ def summed_up(*violations: Violation) -> tuple[Report, RoundResult]:
         FinalState(asked_us=0, jobs=[], executions=[], nodes=[], expected_nodes=3),
     )
     done = RoundResult(
-        number=1,
         directory=Path("/kept"),
         seconds=4.0,
         findings={"once": Finding("once", 3, list(violations))},

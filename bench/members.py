@@ -1,12 +1,16 @@
-"""Grows one node to three and five, and shrinks to three other ones, under a steady load."""
+"""Grows one node to three and five, and shrinks to three other ones, under a steady load.
+
+Nobody may notice: each node's history is compared with what clients and workers observed.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import time
-from collections.abc import Awaitable
+from collections import Counter
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from itertools import chain, count, pairwise, product
 from pathlib import Path
 
 import click
@@ -18,10 +22,15 @@ from timeball.bench.harness.probes import begin_snapshot
 from timeball.bench.harness.recording_client import APPLICATION_DEFAULTS, RecordingClient
 from timeball.bench.harness.runner import Runner, run_trial
 from timeball.bench.harness.worker_process import WorkerProcess, WorkerSetup
-from timeball.bench.members import checks
 from timeball.bench.verify.checkers import check
-from timeball.bench.verify.history import FinalState, history_files, read_history, wall_clock_us
-from timeball.bench.verify.run import Run, instant_ms
+from timeball.bench.verify.history import (
+    FinalState,
+    HandlerStarted,
+    history_files,
+    read_history,
+    wall_clock_us,
+)
+from timeball.bench.verify.run import Run, grouped, instant_ms
 from timeball.client import Client, Cron, Every, ExecutionContext, Worker, task
 from timeball.client.cli.options import option
 from timeball.client.errors import TimeballError
@@ -41,6 +50,10 @@ _RULES = ("early", "double_accepted", "stale_accepted", "tokens", "undelivered",
 _SHOWN = 5
 PERIODIC_QUEUE = "periodic"
 CONCURRENCY = 200
+LATE_LIMIT_MS = 2_000
+PERIODS_MS = {"quarter_second": 250, "second": 1_000}
+STEPS = {"split": (), "left": ("split",), "right": ("split",), "merge": ("left", "right")}
+"""The steps of each workflow, with their parents."""
 
 
 @task(name="quarter_second", queue=PERIODIC_QUEUE, schedule=Every(250))
@@ -156,7 +169,7 @@ class Trial:
     async def _submit(self, client: RecordingClient, calls: asyncio.TaskGroup) -> None:
         """This is an open loop: a slow response does not delay the next request."""
         began = time.monotonic()
-        for batch in itertools.count(1):
+        for batch in count(1):
             numbers = range(self._report.jobs, batch * self._rate // BATCHES_PER_S)
             self._report.jobs = numbers.stop
             if jobs := [NewJob(payload={"number": number}) for number in numbers]:
@@ -166,7 +179,7 @@ class Trial:
             await asyncio.sleep(began + batch / BATCHES_PER_S - time.monotonic())
 
     async def _submit_workflow(self, client: Client) -> None:
-        steps = {name: NewStep(payload=name, after=after) for name, after in checks.STEPS.items()}
+        steps = {name: NewStep(payload=name, after=after) for name, after in STEPS.items()}
         self._workflows.add((await client.create_workflow(steps)).workflow_id)
 
     async def _call(self, call: Awaitable[object]) -> None:
@@ -203,8 +216,8 @@ class Trial:
         for finding in check(run, *_RULES).values():
             report.violations += map(str, finding.violations[:_SHOWN])
         report.workflows = len(self._workflows)
-        report.periodic_runs = sum(one.task in checks.PERIODS_MS for one in history)
-        self._check_lateness(checks.lateness_ms(run))
+        report.periodic_runs = sum(one.task in PERIODS_MS for one in history)
+        self._check_lateness(lateness_ms(run))
 
     async def _check_node(self, name: str, run: Run) -> list[FoundExecution]:
         async with Client([self._cluster.url(name)]) as client:
@@ -212,7 +225,7 @@ class Trial:
             history = [one async for one in client.search_executions(page_size=PAGE_SIZE)]
             listed = client.workflows(state="succeeded", page_size=PAGE_SIZE)
             workflows = {one.workflow_id async for one in listed}
-        faults = checks.history_faults(run, self._workflows, history)
+        faults = history_faults(run, self._workflows, history)
         if state != "complete":
             faults.append(f"its history is {state}")
         if workflows != self._workflows:
@@ -230,8 +243,8 @@ class Trial:
         for late_ms, at_ms in lateness:
             if before := [one for one in report.changes if one.at_ms <= at_ms]:
                 before[-1].worst_late_ms = late_ms
-        if late := sum(late_ms > checks.LATE_LIMIT_MS for late_ms, _ in lateness):
-            report.violations.append(f"{late} jobs were over {checks.LATE_LIMIT_MS} ms late")
+        if late := sum(late_ms > LATE_LIMIT_MS for late_ms, _ in lateness):
+            report.violations.append(f"{late} jobs were over {LATE_LIMIT_MS} ms late")
 
     def _check_logs(self, process: WorkerProcess) -> None:
         """A worker logs a warning when one of its calls fails."""
@@ -248,9 +261,68 @@ async def _periodic_jobs(client: Client) -> list[str]:
     """Wait until the worker has declared its periodic tasks, which are the first jobs."""
     while True:
         jobs = [job.job_id async for job in client.jobs()]
-        if len(jobs) == len(checks.PERIODS_MS):
+        if len(jobs) == len(PERIODS_MS):
             return jobs
         await asyncio.sleep(IDLE_POLL_S)
+
+
+def lateness_ms(run: Run) -> list[tuple[int, int]]:
+    """Return how late each execution first started, and when, in ascending order of lateness.
+
+    A job counts from the moment its create was sent, so waiting for a leader is included.
+    """
+    started_us = {start.token: start.at_us for start in run.of(HandlerStarted)}
+    found = []
+    for deliveries in run.deliveries.values():
+        first = deliveries[0]
+        starts = (started_us[one.token] for one in deliveries if one.token in started_us)
+        start_ms = min(starts, default=deliveries[-1].startable_us) // 1000
+        creation = run.creations.get(first.job_id)
+        due_ms = creation.sent_us // 1000 if creation else first.nominal_ms
+        found.append((start_ms - due_ms, start_ms))
+    return sorted(found)
+
+
+def history_faults(
+    run: Run, workflows: Collection[str], history: Sequence[FoundExecution]
+) -> list[str]:
+    """Describe how a node's finished executions differ from what was acknowledged."""
+    succeeded = [one for one in history if one.state == "succeeded"]
+    tokens = {one.execution_id: one.attempts[-1].token for one in succeeded}
+    jobs = Counter(one.job_id for one in succeeded)
+    steps = Counter((one.workflow_id, one.step) for one in succeeded)
+    plain = [one for one in history if one.task not in PERIODS_MS]
+    faults: Mapping[str, Sequence[object]] = {
+        "jobs did not succeed exactly once": [job for job in run.creations if jobs[job] != 1],
+        "workflow steps did not succeed exactly once": [
+            step for step in product(workflows, STEPS) if steps[step] != 1
+        ],
+        "accepted completions are missing": [
+            answer.execution_id
+            for answer in chain.from_iterable(run.answers.values())
+            if answer.kind == "complete"
+            and answer.verdict == "accepted"
+            and tokens.get(answer.execution_id) != answer.token
+        ],
+        "executions belong to no acknowledged create": [
+            one.execution_id
+            for one in plain
+            if one.job_id not in run.creations and one.workflow_id not in workflows
+        ],
+        "results are wrong": [one.execution_id for one in plain if one.result != one.payload],
+        "periodic runs are missing or repeated": _irregular_runs(succeeded),
+    }
+    return [f"{len(ones)} {what}, such as {ones[0]}" for what, ones in faults.items() if ones]
+
+
+def _irregular_runs(succeeded: Sequence[FoundExecution]) -> list[str]:
+    runs = grouped(succeeded, lambda one: one.task)
+    return [f"all of {task}" for task in PERIODS_MS if not runs[task]] + [
+        f"{task} after {earlier}"
+        for task, period_ms in PERIODS_MS.items()
+        for earlier, later in pairwise(sorted(instant_ms(one.nominal_at) for one in runs[task]))
+        if later - earlier != period_ms
+    ]
 
 
 @click.command()

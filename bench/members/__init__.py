@@ -1,1 +1,0 @@
-"""Replaces every node of a cluster under load, and checks that nobody notices."""
