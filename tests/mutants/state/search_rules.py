@@ -47,8 +47,8 @@ RULES = (
         "search-fails-on-a-deleted-job",
         "A job that ends and is deleted in one entry leaves the index of unfinished jobs.",
         "cluster/state/store.py::is_idle",
-        "recurrence is None or ",
-        "",
+        "return recurrence is None or ",
+        "assert recurrence is not None; return ",
         ["test_searched_nodes_survive_jobs_that_end_and_leave_memory_in_one_entry"],
     ),
     Mutant(

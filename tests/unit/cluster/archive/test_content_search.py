@@ -126,7 +126,7 @@ async def test_index_of_unfinished_jobs_follows_edits_failures_and_replays(histo
 @pytest.mark.parametrize(("keep", "error"), [(0, None), (0, "Gone"), (5, None)])
 @virtual
 async def test_searched_nodes_survive_jobs_that_end_and_leave_memory_in_one_entry(
-    history_nodes, keep, error
+    history_nodes, caplog, keep, error
 ):
     nodes = history_nodes("abc", keep=keep)
     client = await nodes.ready()
@@ -136,6 +136,7 @@ async def test_searched_nodes_survive_jobs_that_end_and_leave_memory_in_one_entr
         assert len(await found(nodes.client(name), "order=1")) == 20
     await nodes.finish(20, error=error)
     assert [node.group.halt_reason for node in nodes.nodes.values()] == [None] * 3
+    assert "derived view failed" not in caplog.text
     assert await found(client, "order=1", state="unfinished") == []
     assert len(await found(client, "order=1")) == 20
 

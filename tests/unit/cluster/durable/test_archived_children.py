@@ -40,6 +40,7 @@ async def evict(nodes, *runs, count=2):
 
 async def assert_resumes(nodes, run):
     again = await Run.claim(run.client, run.delivery.queue)
+    assert again.delivery.durable is not None, "the checkpoints are gone"
     assert (again.id, again.stored["paid"].value) == (run.id, run.delivery.queue)
     for node in nodes.nodes.values():
         StateMachine().load(node.group.state.dump())  # which checks the invariants

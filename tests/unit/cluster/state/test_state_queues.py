@@ -99,6 +99,7 @@ def test_max_concurrency_per_key_limits_the_leases_of_each_key(log, end):
     elsewhere, *without = log.create(**of_key("b")), *(log.create(**of_key("")) for _ in "12")
     (token,) = log.claim(one)
     assert leased(log, other, elsewhere, *without, log.create()) == [False, *[True] * 4]
+    assert log.machine.queues["mail"].leased_by_key == {"a": 1, "b": 1}
     end(log, one, token)
     assert leased(log, other) == [True]
 

@@ -125,7 +125,7 @@ async def test_a_key_must_name_one_execution_that_the_caller_may_see(history_nod
     await client.create(queue="b", idempotency_key="hidden", schedule=Every(60_000))
     await nodes.run(queue="c", idempotency_key="ended")
     for key in ("hidden", "ended"):
-        with pytest.raises(NotFound):
+        with pytest.raises(NotFound, match="no job has the key"):
             await limited.send_message(None, "go", idempotency_key=key)
     with pytest.raises(Conflict, match="recurring"):
         await client.send_message(None, "go", idempotency_key="hidden")
