@@ -115,7 +115,15 @@ class _Settings:
 
     def come_from(self, source: _Source) -> bool:
         """Return whether parsing these fields would give the same settings."""
-        return self._reusable and self._source == source
+        queue, called, retry, optional = source
+        own_queue, own_called, own_retry, own_optional = self._source
+        return (
+            self._reusable
+            and queue == own_queue
+            and called == own_called
+            and (retry is own_retry or retry == own_retry)
+            and optional == own_optional
+        )
 
     def fingerprinted(self) -> tuple[object, ...]:
         """Return their part of a fingerprint, which must not depend on the feature level."""

@@ -77,7 +77,8 @@ class _Settings:
     """A retry policy and options: checked, interned and measured once for the jobs of a batch."""
 
     def __init__(self, store: Store, retry: RetryPolicy | None, options: Options | None) -> None:
-        self.given = (retry, options)
+        self._given_retry = retry
+        self._given_options = options
         policy = shared_policy(store, retry)
         self.valid = policy is not None and (options is None or is_valid_options(options))
         self.policy = DEFAULT_POLICY if policy is None else policy
@@ -87,6 +88,12 @@ class _Settings:
         self.requires = self.options.requires
         self.debounced = self.options.debounce is not None
         self.size = settings_bytes(self.policy, self.options)
+
+    def come_from(self, retry: RetryPolicy | None, options: Options | None) -> bool:
+        """Return whether they were made from these. Compiled `==` does not try identity first."""
+        return (retry is self._given_retry or retry == self._given_retry) and (
+            options is self._given_options or options == self._given_options
+        )
 
 
 def create_jobs(store: Store, operation: CreateJobs) -> JobsCreated:
@@ -125,7 +132,7 @@ def _create_all(store: Store, operation: CreateJobs) -> list[Created]:
     settings = None if shared is None else _Settings(store, shared[0], shared[1])
     answer = []
     for new in operation.jobs:
-        if settings is None or (shared is None and settings.given != (new.retry, new.options)):
+        if settings is None or (shared is None and not settings.come_from(new.retry, new.options)):
             settings = _Settings(store, new.retry, new.options)
         answer.append(create(store, new, "", settings))
     return answer

@@ -165,7 +165,7 @@ RULES = (
         "batch-job-gets-its-neighbours-settings",
         "Parsed settings are reused only for a job that has the same.",
         "cluster/api/parsing/jobs.py::_Settings.come_from",
-        " and self._source == source",
+        "and optional == own_optional",
         "",
         ["test_each_job_of_a_batch_is_parsed_as_if_it_were_alone"],
     ),
