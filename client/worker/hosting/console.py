@@ -39,8 +39,10 @@ def configure_logging(log_format: LogFormat, level: str, tracebacks: bool) -> No
         console.setFormatter(formatter(log_format))
     if log_format == "text" and not tracebacks:
         log.addFilter(_without_traceback)
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a task's `print` should show through a pipe
-        sys.stdout.reconfigure(line_buffering=True)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # A task's `print` shows through a pipe at once. It is one write even with PYTHONUNBUFFERED,
+        # so that another process's output cannot split the line.
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
 
 
 def settle_logging() -> None:

@@ -127,6 +127,26 @@ async def test_crashed_processes_restart_with_backoff_and_orphaned_processes_dra
     assert f"down {second}" in worker.output
 
 
+SLOW_PRINT = """
+class Slow:
+    def __str__(self):
+        os.write(2, b"another line\\n")
+        return "whole"
+
+@task(queue="{queue}")
+def report():
+    print("printed", Slow())
+"""
+
+
+async def test_other_output_does_not_split_a_printed_line(project, monkeypatch):
+    monkeypatch.setenv("PYTHONUNBUFFERED", "1")
+    project.write(TASKS + SLOW_PRINT)
+    worker = await project.run("worker tasks --processes 2")
+    await project.result(await project.call("report"))
+    assert await worker.expect("printed.*") == ["printed whole"]
+
+
 OUTBOX = """
 import sqlite3
 
