@@ -10,7 +10,6 @@ from timeball import (
     Cron,
     Debounce,
     Every,
-    Idempotency,
     Outbox,
     RateLimit,
     ReceiveTimeout,
@@ -22,7 +21,7 @@ from timeball import (
     current_execution,
     task,
 )
-from timeball.client import After, At, Signal, current_sync_client
+from timeball.client import After, At, Idempotency, Signal, current_sync_client
 from timeball.testing import SyncVirtualCluster
 
 HOUR = timedelta(hours=1)
