@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 FIRST_LEVEL: Final = 1  # the level of an empty state
-SUPPORTED_LEVEL: Final = 11
+SUPPORTED_LEVEL: Final = 12
 
 RECEIPTS: Final = 2  # of administrative writes
 RESERVED_LEASES: Final = 2
@@ -73,3 +73,5 @@ EARLY_FORCE_WARNING: Final = 11  # a forced cancel warns even before the first c
 
 DECLARED_QUEUES: Final = 11  # their limits are in code
 SERVED_QUEUES: Final = 11  # those that have ever had a worker
+
+LARGE_VALUES: Final = 12  # of up to 1 MiB, and 16 MiB in the table of an execution

@@ -307,6 +307,8 @@ class Recorder:
     def durable_operation(self) -> AnyOperation:
         rng = self.rng
         everything = self.machine.list_executions(limit=999).items
+        if not everything:
+            return self.operation(self.entries[-1][0] + 1)
         targets = [one for one in everything if one.table] or everything
         target = rng.choice(rng.choice([targets, targets, everything]))
         names = list(target.table.checkpoints) if target.table else []
