@@ -1,4 +1,4 @@
-"""The things that users can make large, each with a workload that stores `ITEMS` of them."""
+"""The things that users can make large, each with a workload that stores rounds of them."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ from typing import Any, Final, NamedTuple
 
 from timeball.bench.growth.session import QUEUE, Json, Refused, Session
 from timeball.bench.harness.console import WorkloadFailed
-from timeball.client.messages import MAX_ERROR_MESSAGE
+from timeball.client.messages import MAX_ERROR_MESSAGE, MAX_PAYLOAD_BYTES
 
 ITEMS: Final = 50
-"""Jobs in one round. With the largest values they fit one request."""
+"""Values in one round, unless the dimension has its own number. They fit one request."""
 ROUNDS: Final = 20
+_LARGEST: Final = MAX_PAYLOAD_BYTES - 100
+"""Leaves room for the job's number."""
 _FAILURES: Final = 4
 _CLAIM: Final = 500
 _WAIT_MS: Final = 10_000
@@ -21,14 +23,17 @@ _OBJECT_BYTES: Final = len('{"id":1000,"v":"abcdefg"},')
 class ByteLoad:
     """Stores values of `size` bytes, and remembers what the cluster has acknowledged."""
 
-    def __init__(self, session: Session, size: int) -> None:
+    def __init__(self, session: Session, size: int, items: int = ITEMS) -> None:
         self.session = session
         self.size = size
+        self.items = items
         self.acknowledged = 0
         self._waiting: dict[str, dict[int, Any]] = {}
         """The data of each job that has yet to be completed, by queue and number."""
         self._results: dict[str, Any] = {}
         """One result of each round, by execution id."""
+        self._checkpoints: dict[str, list[str]] = {}
+        """The acknowledged values, by execution id."""
         self._numbered = 0
 
     async def payloads(self) -> None:
@@ -44,7 +49,9 @@ class ByteLoad:
         """Jobs that succeed with a long string."""
         queue = self._new_queue()
         await self._create(queue, None)
-        await self._succeed(queue, await self.session.claim_many(ITEMS, queue), "r" * self.size)
+        await self._succeed(
+            queue, await self.session.claim_many(self.items, queue), "r" * self.size
+        )
 
     async def errors(self) -> None:
         """Jobs that fail several times with a long message and backtrace, and wait for a retry."""
@@ -58,12 +65,25 @@ class ByteLoad:
     async def workflow_results(self) -> None:
         """A workflow whose steps succeed with a long string, and whose last step waits."""
         queue = self._new_queue()
-        steps = {f"s{at}": self._job(queue, None) for at in range(ITEMS)}
+        steps = {f"s{at}": self._job(queue, None) for at in range(self.items)}
         steps["last"] = {**self._job(f"{queue}-last", None), "after": list(steps)}
         await self.session.request("POST", "/v1/workflows", {"steps": steps})
         for step in steps.values():
             self._acknowledge(step)
-        await self._succeed(queue, await self.session.claim_many(ITEMS, queue), "w" * self.size)
+        await self._succeed(
+            queue, await self.session.claim_many(self.items, queue), "w" * self.size
+        )
+
+    async def checkpoints(self) -> None:
+        """One job that stores a long string in each of its checkpoints, and suspends."""
+        queue, value = self._new_queue(), "c" * self.size
+        await self._create(queue, None, count=1)
+        held = await self.session.claim_many(1, queue)
+        stored = self._checkpoints[held[0]["execution_id"]] = []
+        for at in range(self.items):
+            accepted = await self.session.report("checkpoint", held, name=f"c{at}", value=value)
+            stored += [value] * len(accepted)
+        await self.session.report("suspend", held, delay_ms=0)
 
     async def drain(self) -> int:
         """Complete everything. Return how many acknowledged jobs and results are lost or wrong."""
@@ -75,6 +95,8 @@ class ByteLoad:
             while waiting and (held := await self._claim(queue, _CLAIM)):
                 for one in held:
                     lost += waiting.get(one["payload"]["n"], ...) != one["payload"]["data"]
+                    if stored := self._checkpoints.get(one["execution_id"]):
+                        lost += [each["value"] for each in one["durable"]["checkpoints"]] != stored
                 await self._succeed(queue, held, None)
             lost += len(waiting)
         return lost
@@ -90,8 +112,8 @@ class ByteLoad:
         self._waiting.setdefault(job["queue"], {})[job["payload"]["n"]] = job["payload"]["data"]
         self.acknowledged += 1
 
-    async def _create(self, queue: str, data: Any) -> None:
-        jobs = [self._job(queue, data) for _ in range(ITEMS)]
+    async def _create(self, queue: str, data: Any, count: int = 0) -> None:
+        jobs = [self._job(queue, data) for _ in range(count or self.items)]
         created = await self.session.request("POST", "/v1/jobs/batch", {"jobs": jobs})
         rejection = ""
         for job, result in zip(jobs, created["results"], strict=True):
@@ -118,7 +140,7 @@ class ByteLoad:
         queue = self._new_queue()
         await self._create(queue, None)
         for _ in range(_FAILURES):
-            held = await self.session.claim_many(ITEMS, queue)
+            held = await self.session.claim_many(self.items, queue)
             await self.session.report("fail", held, error_type="Error", retry_after_ms=0, **fields)
 
 
@@ -127,11 +149,13 @@ class ByteDimension(NamedTuple):
 
     one_round: Callable[[ByteLoad], Awaitable[None]]
     max_size: int
+    items: int = ITEMS
+    rounds: int = ROUNDS
 
     async def workload(self, session: Session, size: int) -> None:
         """Store values of this size, and drain them, for `timeball bench growth`."""
-        load = ByteLoad(session, size)
-        for _ in range(ROUNDS):
+        load = ByteLoad(session, size, self.items)
+        for _ in range(self.rounds):
             await self.one_round(load)
         await session.observe()
         if lost := await load.drain():
@@ -145,4 +169,9 @@ BYTE_DIMENSIONS: Final = {
     "output": ByteDimension(ByteLoad.output, 8_000),
     "workflow-results": ByteDimension(ByteLoad.workflow_results, 65_000),
     "claim-size": ByteDimension(ByteLoad.claim_size, 65_000),
+    "large-payloads": ByteDimension(ByteLoad.payloads, _LARGEST, items=3),
+    "large-objects": ByteDimension(ByteLoad.claim_size, _LARGEST, items=3),
+    "large-results": ByteDimension(ByteLoad.results, _LARGEST, items=3),
+    "large-workflow-results": ByteDimension(ByteLoad.workflow_results, _LARGEST, items=3),
+    "large-checkpoints": ByteDimension(ByteLoad.checkpoints, _LARGEST, items=15, rounds=4),
 }

@@ -68,15 +68,16 @@ async def fill(dimension: str, memory_mib: int) -> Filled:
 async def _fill(
     cluster: LocalCluster, http: aiohttp.ClientSession, dimension: str, memory_bytes: int
 ) -> Filled:
-    one_round, size = BYTE_DIMENSIONS[dimension]
+    one_round, size, items, _ = BYTE_DIMENSIONS[dimension]
     leader = await cluster.leader()
-    load = ByteLoad(session_with(http, cluster.url(leader)), size)
+    load = ByteLoad(session_with(http, cluster.url(leader)), size, items)
     before = await load.session.request("GET", "/v1/cluster?consistency=strong")
     try:
         # Retention removes results, so they alone are never refused. Payloads then fill the rest.
-        for _ in range(memory_bytes // (ITEMS * size)):
+        for _ in range(memory_bytes // (items * size)):
             await one_round(load)
         size = load.size = BYTE_DIMENSIONS["payloads"].max_size
+        load.items = ITEMS
         for _ in range(memory_bytes // (ITEMS * size)):
             await load.payloads()
         refusal = "there was none"
@@ -91,6 +92,7 @@ async def _fill(
     await cluster.restart(*cluster.names, timeout_s=_RESTART_S)
     load.session = session_with(http, cluster.url(await cluster.leader()))
     lost = await load.drain()
+    acknowledged, load.items = load.acknowledged, 1
     await load.payloads()  # creates are accepted again
     await cluster.caught_up()
     return Filled(
@@ -98,7 +100,7 @@ async def _fill(
         budget_mib=round((full["state_budget_bytes"] or 0) / _MIB, 1),
         state_mib=round(full["state_bytes"] / _MIB, 1),
         refusal=refusal,
-        acknowledged=load.acknowledged - ITEMS,
+        acknowledged=acknowledged,
         lost=lost,
         peak_mib=max(peak_mib, _peak_mib(cluster)),
         elections=full["term"] - before["term"],

@@ -36,7 +36,7 @@ from timeball.cluster.runtime.resources import raise_open_files_limit
 )
 @option(
     "--count",
-    "The larger of the two counts, or sizes in bytes. Default: 5,000 to 65,000, by dimension.",
+    "The larger of the two counts, or sizes in bytes. Default: 5,000 to 1 MiB, by dimension.",
     click.IntRange(FACTOR),
 )
 @json_option

@@ -32,7 +32,7 @@ from support.sim.clients.members import MembersOperator
 from support.sim.clients.notifications import Subscriber
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
 from support.sim.clients.reader import Reader
-from support.sim.clients.tasks import TaskWorkload
+from support.sim.clients.tasks import TaskWorkload, has_huge_values
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
     Composer,
@@ -167,6 +167,7 @@ class Simulation:
         names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
         settings = settings_for(first, plan.limits)
         entry_bytes = 2**20 if plan.real_worker else 65_536  # a batch of large checkpoints
+        scale = 100 if plan.real_worker and has_huge_values(plan.seed) else 1
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,
@@ -177,8 +178,8 @@ class Simulation:
             segment_bytes=20_000,
             journal_step_bytes=4_096,
             min_free_bytes=8_192,
-            snapshot_chunk_bytes=3_000,
-            min_inflight_bytes=2_048,
+            snapshot_chunk_bytes=3_000 * scale,
+            min_inflight_bytes=2_048 * scale,
         )
         places = {}
         for name, skew_ms in zip(names, plan.skews_ms, strict=True):

@@ -40,10 +40,17 @@ PLAIN_S = 20.0
 WAVES = (programs.filling_program, programs.filling_program, programs.aligned_program)
 LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
 """Each run has one of these as the size of its large values."""
+HUGE_BYTES = 600_000
+"""Their size in one run of ten. Such a value gets an entry of its own, and two split a chunk."""
 SMALL_BYTES = 20_000
 """More than a program stores beside its large values."""
 _PLAIN_PROGRAM = [("nothing", 0)]
 _TEMPORARY = (Overloaded, OutcomeUnknown, StorageFull, Unavailable)
+
+
+def has_huge_values(seed: int) -> bool:
+    """Return whether the large values of a run have `HUGE_BYTES`."""
+    return random.Random(f"{seed}/huge").random() < 0.1
 
 
 class TaskWorkload:
@@ -57,6 +64,8 @@ class TaskWorkload:
         self.rng = rng = random.Random(f"{seed}/tasks")
         self.ended = asyncio.Event()
         self._large_bytes = rng.choice(LARGE_BYTES)
+        if has_huge_values(seed):
+            self._large_bytes = HUGE_BYTES
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._overdraft_bytes = 2 * self._table_bytes
         self.checker = TasksChecker(around.violated, self._overdraft_bytes)
@@ -120,6 +129,7 @@ class TaskWorkload:
         await asyncio.sleep(rng.uniform(0, self._left_s()))
         shape = rng.choice(WAVES)
         count = rng.choice([6, 8] if self._large_bytes >= SMALL_BYTES else [8, 12, 16])
+        count = 2 if self._large_bytes == HUGE_BYTES else count
         await self._submit([shape(rng, self._large_bytes) for _ in range(count)])
 
     async def _submit(self, batch: list[list[Step]]) -> None:
