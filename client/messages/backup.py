@@ -28,7 +28,7 @@ __all__ = ["BackupInfo"]
 BACKUP_MEDIA_TYPE = "application/octet-stream"
 MAGIC = b"TBBACKUP"
 FORMAT_VERSION = 1
-MAX_FRAME_BYTES = 16 * 1024 * 1024
+MAX_FRAME_BYTES = 32 * 1024 * 1024
 HEADER, STATE, ARCHIVE, END = b"H", b"S", b"a", b"E"
 
 _START = struct.Struct(">8sI")

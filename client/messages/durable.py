@@ -22,8 +22,8 @@ from timeball.client.messages.jobs import NewJob
 
 MAX_CHECKPOINTS = 10_000
 """Maximum number of checkpoints of one execution."""
-MAX_CHECKPOINT_BYTES = 4 * 1024 * 1024
-"""Maximum size of the checkpoints of one execution, and also of its unread messages."""
+MAX_CHECKPOINT_BYTES = 16 * 1024 * 1024
+"""Maximum size of the checkpoints of one execution."""
 MAX_CHECKPOINT_NAME = 255
 """Maximum length of the name of a checkpoint or a message."""
 RESTART_CHECKPOINT = "$restart"

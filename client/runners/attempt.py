@@ -9,7 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from timeball.client.handlers.context import NonRetryable
-from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery
+from timeball.client.messages import SMALL_VALUE_BYTES, Delivery
 
 FIELDS = (
     "execution_id",
@@ -36,7 +36,7 @@ REPORT_MS = 1_000
 """Time reserved for the report; at most a tenth of the job's timeout."""
 _PART = 5
 """At most 1/_PART of the job's timeout is reserved for stopping and reporting."""
-MAX_OUTPUT_BYTES = MAX_PAYLOAD_BYTES - 256
+MAX_OUTPUT_BYTES = SMALL_VALUE_BYTES - 256
 """How much output is kept. The remainder of a result's size is for the truncation marker."""
 
 
@@ -135,7 +135,7 @@ def result_of(output: bytes, dropped: int = 0) -> object:
             return None
         try:
             value = msgspec.json.decode(output)
-            if len(msgspec.msgpack.encode(value)) <= MAX_PAYLOAD_BYTES:
+            if len(msgspec.msgpack.encode(value)) <= SMALL_VALUE_BYTES:
                 return value
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError):
             return _text(output, 0)

@@ -17,7 +17,7 @@ from timeball.client.transport.flow import NoReply, Reply, Send
 from timeball.client.transport.tls import TrustStore
 
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
-"""Largest response: a full claim of full payloads is a little over 64 MiB."""
+"""Largest response: a claim with a full table of checkpoints is about 20 MiB, and more in JSON."""
 MAX_HEAD_BYTES = 256 * 1024
 CONNECT_TIMEOUT_MS = 1_000
 MAX_IDLE_S = 15.0

@@ -2,8 +2,8 @@
 
 The token makes a report safe to repeat, so a worker gives up on one only if its API key is
 rejected. Leases are kept alive until their report is acknowledged. A worker stops claiming while
-`MAX_UNACKNOWLEDGED` reports are outstanding, which bounds its memory and the work that a crash
-repeats.
+`MAX_UNACKNOWLEDGED` reports or `MAX_LARGE_RESULTS` large results are outstanding, which bounds its
+memory and the work that a crash repeats.
 """
 
 from __future__ import annotations
@@ -25,7 +25,15 @@ from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, Time
 from timeball.client.handlers.context import NonRetryable, masker_of
 from timeball.client.handlers.outcomes import RemoteError, ResultNotStored, failed, is_last_attempt
 from timeball.client.handlers.run_hooks import OBSERVED
-from timeball.client.messages import MAX_BATCH, Failure, Hold, Report, Success, Suspension
+from timeball.client.messages import (
+    MAX_BATCH,
+    SMALL_VALUE_BYTES,
+    Failure,
+    Hold,
+    Report,
+    Success,
+    Suspension,
+)
 from timeball.client.older_servers import ReportFallback
 from timeball.client.transport.failover import Backoff
 from timeball.client.transport.flow import Parts
@@ -38,6 +46,7 @@ _refusal = attrgetter("refusal")
 _warnings = attrgetter("warnings")
 
 MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
+MAX_LARGE_RESULTS = 32
 _REJECTED = (400, 413, 422)
 """Statuses that blame the content of a request. Any other error may pass."""
 _NO_ROOM_S = 1.0
@@ -170,6 +179,7 @@ class Reporter:
         self._suspensions = ReportQueue[Suspension](
             ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
+        self._large_results: set[Lease] = set()
         self._waiting_for_room = 0
         """Refused suspensions that will be sent again."""
         self.queues: Sequence[ReportQueue[Any]] = (
@@ -187,6 +197,8 @@ class Reporter:
     @property
     def allows_claims(self) -> bool:
         """False while too much is unacknowledged, or a claim could overtake released work."""
+        if len(self._large_results) >= MAX_LARGE_RESULTS:
+            return False
         outcomes = len(self._successes) + len(self._failures) + len(self._suspensions)
         return outcomes < MAX_UNACKNOWLEDGED and not self._releases
 
@@ -212,6 +224,8 @@ class Reporter:
             success = replace(success, output=self.output(lease))
         if lease.context.packed_progress is not None or lease.context.warnings is not None:
             success = replace(success, **lease.context.annotations())
+        if result is not None and len(result) > SMALL_VALUE_BYTES:
+            self._large_results.add(lease)
         self._successes.put(lease, success)
 
     def output(self, lease: Lease, has_failed: bool = False) -> str:
@@ -322,6 +336,8 @@ class Reporter:
         self._acknowledged()
 
     def _settle_successes(self, leases: list[Lease], responses: Responses) -> None:
+        if self._large_results:
+            self._large_results.difference_update(leases)
         if isinstance(responses, TimeballError) and not isinstance(responses, ACCESS_ERRORS):
             kind = ResultNotStored if leases[0].context.follow_ups is None else FollowUpsRefused
             self.fail(leases[0], kind(f"the cluster rejected it ({responses})"))

@@ -21,7 +21,7 @@ from timeball.cluster.raft.errors import ConsensusError
 from timeball.cluster.services.node import Services
 from timeball.cluster.services.scope import ScopedCall
 from timeball.cluster.state.apply.durable.endings import call_outcome
-from timeball.cluster.state.archived_letters import MAX_PARTS, PART_BYTES, staging
+from timeball.cluster.state.archived_letters import PART_BYTES, max_parts, staging
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.durable import Table
 from timeball.cluster.state.model.records import Execution, ExecutionState, Job, JobRecord
@@ -35,7 +35,6 @@ from timeball.cluster.wire.ids import encode_execution_id, encode_workflow_id
 
 _log = logging.getLogger(__name__)
 
-_MAX_BYTES: Final = MAX_PARTS * PART_BYTES
 _MAX_WARNINGS: Final = 10
 _NOT_RESUMED: Final = (
     durable.CHILD_CANCELLED,
@@ -172,18 +171,19 @@ async def _steps_of(call: ScopedCall, workflow: Workflow) -> list[Related]:
 async def _staged(call: ScopedCall, record: bytes) -> bytes:
     if len(record) <= PART_BYTES:
         return record
-    _require_fitting(len(record))
+    _require_fitting(call, len(record))
     parts, reference = staging(record)
     for part in parts:
         await call.services.propose(part)
     return reference
 
 
-def _require_fitting(size: int) -> None:
-    if size > _MAX_BYTES:
+def _require_fitting(call: ScopedCall, size: int) -> None:
+    max_bytes = max_parts(call.services.state.level) * PART_BYTES
+    if size > max_bytes:
         raise Conflict(
             f"the dead children or steps that would resume have left memory and exceed"
-            f" {_MAX_BYTES >> 20} MiB: first replay some of the children, or purge some of the"
+            f" {max_bytes >> 20} MiB: first replay some of the children, or purge some of the"
             " steps, which then start from the top"
         )
 
@@ -230,7 +230,7 @@ async def _related(call: ScopedCall, named: list[tuple[int, int]]) -> list[Relat
             elif archived.execution.state is ExecutionState.SUCCEEDED and table.parent is not None:
                 related.append(Related(*identity, result=(table.parent, archived.execution.result)))
                 size += len(archived.execution.result)
-            _require_fitting(size)
+            _require_fitting(call, size)
     return related
 
 
@@ -285,7 +285,9 @@ async def _with_ended_calls(call: ScopedCall, archived: Archived) -> tuple[JobRe
         if child is not None:
             name = calls[identity]
             table.note_end(identity[0], child.execution.job.queue)
-            outcome = call_outcome(table, name, child.execution, has_memory=True)
+            outcome = call_outcome(
+                services.state.level, table, name, child.execution, has_memory=True
+            )
             table.put(replace(outcome, finished_ms=child.execution.finished_ms))
             if outcome.status is CheckpointStatus.FAILED:
                 table.recent_failures.append(name)

@@ -75,7 +75,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     transfer_timeout_s: float = 1.0
     """How long a stopping leader tries to hand leadership over."""
 
-    max_entry_bytes: int = 2 * 1024 * 1024
+    max_entry_bytes: int = 4 * 1024 * 1024
     max_append_entries: int = 512
     max_append_bytes: int = 1024 * 1024
     """Limits of one message. It always carries at least one entry."""
@@ -142,9 +142,9 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_window_chunks: int = 4
     max_snapshot_bytes: int = 64 * 1024 * 1024 * 1024
 
-    max_frame_bytes: int = 16 * 1024 * 1024
-    """Must hold a piece of an archive, which may end with a durable task's record of over 8 MiB."""
-    max_send_buffer_bytes: int = 32 * 1024 * 1024
+    max_frame_bytes: int = 32 * 1024 * 1024
+    """Must hold a piece of an archive, which may end with an execution's record of over 20 MiB."""
+    max_send_buffer_bytes: int = 64 * 1024 * 1024
     """Messages to a peer whose unsent bytes exceed this are dropped; Raft sends again."""
 
     handshake_timeout_s: float = 3.0
@@ -207,6 +207,9 @@ class CommitSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Entries written but not yet applied: one in transit, one being synced, one being applied."""
 
     max_entry_bytes: int = 1024 * 1024
+    """The maximum size of an entry with several operations."""
+    max_operation_bytes: int = 4 * 1024 * 1024
+    """The maximum size of an entry with one: a completion has a result, jobs and steps."""
     entry_weight: int = MAX_ENTRY_WEIGHT
     """The maximum number of items in an entry. A heavier operation gets an entry of its own."""
     catch_up_weight: int = 0

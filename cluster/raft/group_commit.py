@@ -332,7 +332,7 @@ class GroupCommit(Observer):
         self._log_time_ms = max(self._log_time_ms, self._last_log_time(), self._wall_clock_ms())
         waiting = self._new_work.slots
         try:
-            proposals = self._gather()
+            proposals = self._take_large() or self._gather()
             if proposals:
                 self._write(proposals, waiting)
         except BaseException:
@@ -341,6 +341,19 @@ class GroupCommit(Observer):
         finally:
             self._urgent = self._woken or self.pending > 0
             self._schedule()
+
+    def _take_large(self) -> list[Proposal]:
+        """Give the oldest operation an entry of its own, if it needs over half of one.
+
+        It would otherwise wait for as long as there are claims or other work to share an entry.
+        The following entry keeps to the shares.
+        """
+        queue = min(self._in_progress_work, self._new_work, key=lambda queue: queue.oldest)
+        half = self._settings.max_entry_bytes // 2
+        if self._share_exceeded or not queue.proposals or queue.proposals[0].size <= half:
+            return []
+        self._share_exceeded = self._woken = True
+        return self._take(queue, 0, 0, alone=True)[0]
 
     def _gather(self) -> list[Proposal]:
         """Collect the next entry's operations: work in progress, new work, then sources."""
@@ -455,8 +468,8 @@ class GroupCommit(Observer):
             self._return_to_queue(proposals[half:])
             del proposals[half:]
             entry = self._encoded(proposals)
-        if len(entry) > limit:
-            self._fail(proposals, EntryTooLarge(len(entry), limit))
+        if len(entry) > self._settings.max_operation_bytes:
+            self._fail(proposals, EntryTooLarge(len(entry), self._settings.max_operation_bytes))
             return
         term = self._replica.term
         try:

@@ -11,6 +11,8 @@ from typing import Any, Final
 
 import msgspec
 
+from timeball.client.messages import SMALL_VALUE_BYTES
+
 MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40
 MASK: Final = "***"
@@ -120,6 +122,8 @@ def masked_payload(packed: bytes) -> bytes:
 
 def summarize(packed: bytes) -> str:
     """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
+    if len(packed) > SMALL_VALUE_BYTES:  # decoding those of a whole page would stall the node
+        return f"<{len(packed)} bytes>"
     arguments = arguments_of(packed)
     if arguments is None:
         return ""

@@ -55,9 +55,13 @@ LettersMoved = list[ItemResult] | ChangeStatus
 """One result per letter; or `OUTDATED` or one of `NO_ROOM`, which change nothing."""
 
 PART_BYTES: Final = 256 * 1024
-MAX_PARTS: Final = 64
 _STAGED: Final = b"\xc1"
 """Starts a hash. MessagePack never uses this byte, so no record starts with it."""
+
+
+def max_parts(level: int) -> int:
+    """Return how many parts may be staged. They hold the largest record of a feature level."""
+    return 128 if level >= feature_levels.LARGE_VALUES else 64
 
 
 def staging(record: bytes) -> tuple[list[StageLetter], bytes]:
@@ -74,7 +78,8 @@ def _reference_to(record: bytes) -> bytes:
 def stage_letter(store: Store, operation: StageLetter) -> bool:
     """Add a part, if it is the first or the next."""
     number, staged = operation.number, store.staged_letter
-    if number not in (0, len(staged)) or number >= MAX_PARTS or len(operation.part) > PART_BYTES:
+    fits = number < max_parts(store.level) and len(operation.part) <= PART_BYTES
+    if number not in (0, len(staged)) or not fits:
         return False
     store.staged_letter = (*staged[:number], operation.part)
     return True

@@ -317,7 +317,7 @@ async def test_group_commit_encodes_no_more_operations_than_fit_in_an_entry():
 
 @virtual
 async def test_oversized_operation_is_rejected_without_affecting_the_others():
-    bench = Bench(max_entry_bytes=1000, max_in_flight=100)
+    bench = Bench(max_entry_bytes=1000, max_operation_bytes=1500, max_in_flight=100)
     before, large, behind = (bench.commit.propose(op) for op in ("a", "x" * 2000, "b"))
     await asyncio.sleep(0.1)
     with pytest.raises(EntryTooLarge):
@@ -930,6 +930,19 @@ def test_prioritized_reports_do_not_starve_creates_of_any_weight(
             assert any("claim" in name for entry in entries[:4] for name in entry)
 
     run()
+
+
+@virtual
+async def test_report_larger_than_an_entry_is_written_while_claims_keep_coming():
+    bench = Bench(entry_weight=100, max_entry_bytes=1_000, max_in_flight=1)
+    bench.commit.add_source(Source(*[(f"claim{n}", 1) for n in range(1_000)]))
+    for _ in range(2):
+        bench.commit.propose("r" * 2_000, size=2_000)
+    for _ in range(4):
+        bench.commit.wake()
+        await asyncio.sleep(0.1)
+        bench.replica.commit()
+    assert [entry[0][0] for entry in bench.entries()[:4]] == ["r", "c", "r", "c"]
 
 
 @virtual

@@ -21,7 +21,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.reports import (
     MAX_OPERATION_BYTES,
     annotate,
@@ -153,7 +153,8 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     size = _OVERHEAD_BYTES + 4 * len(item.name)
     call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
-        value, drop = pack_value(item.value, "value"), _parse_drop(call, item)
+        value = pack_at_level(call.services.state.level, item.value, "value")
+        drop = _parse_drop(call, item)
         size += len(value) + (_names_bytes("drop", drop) if drop else 0)
         return CheckpointWrite(*head, value, call_hash=call_hash, drop=drop), size
     if kind is CheckpointKind.CALL:
@@ -235,7 +236,7 @@ def _parse_suspension(call: Call, item: messages.Suspension) -> tuple[Suspension
         call.services.require_level(feature_levels.CLEANUP, "a clean-up")
     if item.value is not None and not item.restart:
         raise InvalidRequest.at("value", "allowed only with `restart`")
-    value = pack_value(item.value, "value") if item.restart else None
+    value = pack_at_level(call.services.state.level, item.value, "value") if item.restart else None
     output = pack_output(call, item.output) if item.output else b""
     if item.drop and item.delay_ms is None:
         raise InvalidRequest.at("drop", "allowed only with `delay_ms`")
@@ -320,8 +321,8 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
             return TooLarge.at(
                 "value",
                 f"an execution has at most {durable.MAX_CHECKPOINTS:,} checkpoints, of"
-                f" {durable.MAX_TABLE_BYTES >> 20} MiB in total: store references to large values,"
-                " and restart a long loop",
+                f" {durable.max_table_bytes(state.level) >> 20} MiB in total: store references to"
+                " large values, and restart a long loop",
             )
         case WriteStatus.MAILBOX_FULL:
             return Conflict(

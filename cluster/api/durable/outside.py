@@ -22,7 +22,7 @@ from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
 from timeball.cluster.api.durable.checkpoints import write_error
-from timeball.cluster.api.encoding.payloads import pack_value
+from timeball.cluster.api.encoding.payloads import pack_at_level
 from timeball.cluster.api.endpoints.executions import require_execution
 from timeball.cluster.api.errors import MAY_BE_GONE, conflict_at, require_durable_tasks
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
@@ -67,7 +67,8 @@ async def send_message(call: Call) -> messages.MessageSent:
     services = call.services
     body: messages.NewMessage = call.body()
     require_durable_tasks(services)
-    value, message_id = pack_value(body.value, "value"), body.message_id or uuid.uuid4().hex
+    value = pack_at_level(services.state.level, body.value, "value")
+    message_id = body.message_id or uuid.uuid4().hex
     receipt_id = _receipt_id(call, body)
     if (first := _first_recipient(call, receipt_id)) is not None:
         return _sent(call, first, message_id, duplicate=True)

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_BATCH, MAX_PAYLOAD_BYTES, NAME_RULE, FieldError, NewStep
+from timeball.client.messages import MAX_BATCH, NAME_RULE, SMALL_VALUE_BYTES, FieldError, NewStep
 from timeball.client.messages.validation import MAX_FIELD, explain, explain_json
 from timeball.client.messages.warnings import INSTANT_FIELDS
 from timeball.cluster.api.encoding.payloads import LARGE_BODY_BYTES, MAX_DEPTH
@@ -94,7 +94,7 @@ def syntax_error(body: bytes, form: Format, detail: str) -> InvalidRequest:
     is_text = "utf-8" in detail.lower()
     field = _undecodable_field(body, form) if is_text or form == "json" else ""
     if form == "json":
-        if not field and len(body) <= MAX_PAYLOAD_BYTES:
+        if not field and len(body) <= SMALL_VALUE_BYTES:
             field = _constant_field(body)
         return InvalidRequest.at(field or "body", explain_json(body))
     if is_text:

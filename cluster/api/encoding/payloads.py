@@ -11,8 +11,15 @@ from typing import Any, Final
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, FieldError, ResultTypes
+from timeball.client.messages import (
+    MAX_PAYLOAD_BYTES,
+    SMALL_VALUE_BYTES,
+    TYPES_KEY,
+    FieldError,
+    ResultTypes,
+)
 from timeball.cluster.http.messages import Format
+from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 
 MAX_DEPTH: Final = 64
 """Deepest nesting of lists and maps in a payload or result."""
@@ -30,8 +37,10 @@ _TYPED_PREFIX: Final = b"\x82" + _msgpack.encode(TYPES_KEY)
 _decode_parts: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 _decode_types: Final = msgspec.msgpack.Decoder(ResultTypes).decode
 _SMALL_BYTES: Final = 256
-_MAX_PACKING_GAIN: Final = 9
-"""MessagePack allows nine bytes for an integer that fits in one."""
+_MAX_PACKING_GAIN: Final = 8
+"""MessagePack allows nine bytes for an integer that fits in one. That is tolerated only for the
+first `SMALL_VALUE_BYTES`, because each byte may become an object."""
+_SMALL_VALUE_BYTES: Final[int] = SMALL_VALUE_BYTES
 
 
 class UndecodedValue:
@@ -69,7 +78,7 @@ def decode_value(
         min_bytes = max(data.count(b","), data.count(b"[") + data.count(b"{"))
         if min_bytes > max_bytes:
             raise _too_large(field, f"at least {min_bytes}", max_bytes)
-    elif len(data) > _MAX_PACKING_GAIN * max_bytes:
+    elif len(data) > max_bytes + _MAX_PACKING_GAIN * min(max_bytes, _SMALL_VALUE_BYTES):
         raise _too_large(field, str(len(data)), max_bytes)
     try:
         return msgspec.json.decode(data) if value.form == "json" else msgspec.msgpack.decode(data)
@@ -105,6 +114,18 @@ def pack_value(
         ) from error
     if len(packed) > max_bytes:
         raise _too_large(f"{prefix}{field}", str(len(packed)), max_bytes)
+    return packed
+
+
+def pack_at_level(level: int, value: Any, field: str, prefix: str = "") -> bytes:
+    """Like `pack_value`, but also raises TooLarge for a size that needs a higher feature level."""
+    packed = pack_value(value, field, prefix)
+    if len(packed) > _SMALL_VALUE_BYTES and level < LARGE_VALUES:
+        raise TooLarge.at(
+            f"{prefix}{field}",
+            f"{len(packed)} bytes as MessagePack, but more than {_SMALL_VALUE_BYTES} need feature"
+            f" level {LARGE_VALUES}: upgrade every node",
+        )
     return packed
 
 

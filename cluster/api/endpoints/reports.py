@@ -24,7 +24,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_value
+from timeball.cluster.api.encoding.payloads import EMPTY, UndecodedValue, pack_at_level, pack_value
 from timeball.cluster.api.errors import MAX_ID_SHOWN, no_such_execution
 from timeball.cluster.api.handler import APPLIED, MINIMAL, HandlerResult, prefers_minimal
 from timeball.cluster.api.spec import PREFER_MINIMAL, Endpoints, Reply
@@ -142,11 +142,12 @@ async def _pack_in_slices(call: Call, values: list[Any], max_bytes: int) -> None
 
 def _complete(call: Call, ids: Ids, items: Items, prefix: str) -> PendingVerdicts:
     follow_ups: dict[int, tuple[operations.Success, Any]] = {}
+    level: int = call.services.state.level
 
     def build(job: int, nominal_ms: int, item: Any, place: int) -> operations.Success | None:
         result = EMPTY
         if item.result is not None:
-            result = pack_value(item.result, "result", prefix.format(place))
+            result = pack_at_level(level, item.result, "result", prefix.format(place))
         output = pack_output(call, item.output) if item.output else b""
         success = _Success(job, nominal_ms, item.token, result, item.started_ms or 0, output)
         if item.jobs or item.steps:

@@ -14,7 +14,7 @@ from timeball.client import messages
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.warnings import EPOCH_SECONDS, warnings_for
 from timeball.cluster.api.encoding.codec import extend_checksum, fingerprint
-from timeball.cluster.api.encoding.payloads import decode_value, pack_value
+from timeball.cluster.api.encoding.payloads import decode_value, pack_at_level
 from timeball.cluster.api.parsing.job_options import (
     parse_debounce,
     parse_options,
@@ -146,6 +146,7 @@ class JobParser:
         if checksummed and request_id and services.state.level >= feature_levels.REQUEST_CHECKSUMS:
             self.checksum = extend_checksum(1, key) if key else 1
         self._services: Final = services
+        self._level: Final[int] = services.state.level
         self._key: Final = key
         self._repeatable: Final = bool(request_id)
         self._now_ms: int | None = None
@@ -203,7 +204,7 @@ class JobParser:
             settings = self._parse_settings(spec, source, plan, value, prefix)
             self._settings = settings
         policy = settings.policy
-        payload = pack_value(value, "payload", prefix)
+        payload = pack_at_level(self._level, value, "payload", prefix)
         if self.checksum:
             # The headers of a task's call, such as its trace context, differ between attempts.
             meant = {**value, "headers": None} if called and "headers" in value else value

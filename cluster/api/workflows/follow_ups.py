@@ -32,8 +32,10 @@ from timeball.cluster.state.schema.results import ItemResult
 
 ERROR_TYPE: Final = "FollowUpsRefused"
 """The error type of an attempt whose follow-ups were refused."""
-MAX_JOBS_BYTES: Final = 384 * 1024
+MAX_JOBS_BYTES: Final = 1_408 * 1024
 """With a result and the last part of a graph, the follow-up jobs must fit one log entry."""
+_EARLIER_JOBS_BYTES: Final = 384 * 1024
+"""The same below the feature level `LARGE_VALUES`."""
 _PERMANENT = (InvalidRequest, NotFound, PermissionDenied, TooLarge)
 """Refusals that another attempt would meet again."""
 _FIRST_WAIT_MS: Final = 2_000
@@ -117,8 +119,10 @@ async def _parse_jobs(call: Call, specs: list[messages.NewJob]) -> list[operatio
         jobs.append(parse_one_shot(call, parser, spec, f"jobs[{place}].").job)
         await time_slice.begin()
     size = len(operations.encode_operation(operations.CreateJobs("", jobs)))
-    if size > MAX_JOBS_BYTES:
-        raise TooLarge.at("jobs", f"{size:,} bytes, more than {MAX_JOBS_BYTES:,}: use `steps`")
+    has_level = call.services.state.level >= feature_levels.LARGE_VALUES
+    max_bytes = MAX_JOBS_BYTES if has_level else _EARLIER_JOBS_BYTES
+    if size > max_bytes:
+        raise TooLarge.at("jobs", f"{size:,} bytes, more than {max_bytes:,}: use `steps`")
     return jobs
 
 

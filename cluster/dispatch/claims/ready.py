@@ -9,7 +9,7 @@ from typing import Final
 
 from timeball.cluster.dispatch.claims.key_blocked import KeyBlockedSet
 from timeball.cluster.dispatch.claims.room_blocked import RoomBlocked
-from timeball.cluster.state.model.records import Execution, definition_of
+from timeball.cluster.state.model.records import Execution, definition_of, payload_of
 from timeball.cluster.state.model.sizes import delivery_bytes
 from timeball.cluster.state.schema.defaults import NO_OPTIONS
 from timeball.wheel import (
@@ -23,8 +23,8 @@ from timeball.wheel import (
 
 MAX_CLAIM_BYTES: Final = 1024 * 1024
 """A claim gets no further execution once its payloads and checkpoints have reached this size."""
-_LARGEST_PAYLOAD: Final = 64 * 1024
-"""The largest payload that the API accepts."""
+_USUAL_BYTES: Final = 64 * 1024
+"""Executions without a larger payload and without checkpoints are taken several at a time."""
 _IDLE_QUEUES_KEPT: Final = 256
 """With more queues than this, one that runs empty is dropped."""
 
@@ -36,8 +36,8 @@ class ReadyWork:
         self.without_room = without_room
         self._partitions = partitions
         self._queues: dict[str, ReadySets[Execution]] = {}
-        self._with_tables: set[str] = set()
-        """The queues that have had a durable execution since they were last empty."""
+        self._with_large: set[str] = set()
+        """The queues that have had a table or a large payload since they were last empty."""
         self.blocked = KeyBlockedSet()
         """Due executions whose concurrency key is at its limit."""
 
@@ -57,8 +57,9 @@ class ReadyWork:
                 queue = known
             else:
                 queue = plain[name] = self._queue_named(name).of(())
-            if execution.table is not None:
-                self._with_tables.add(name)
+            payload = job.payload if one_shot else payload_of(execution)
+            if execution.table is not None or len(payload) > _USUAL_BYTES:
+                self._with_large.add(name)
             if not key and job.options is not NO_OPTIONS:
                 key = job.options.concurrency_key  # so that the jobs of one key keep their order
             if not key:
@@ -103,7 +104,7 @@ class ReadyWork:
         if ready is None:
             return []
         taken: list[Execution] = []
-        largest = MAX_CLAIM_BYTES if queue in self._with_tables else _LARGEST_PAYLOAD
+        largest = MAX_CLAIM_BYTES if queue in self._with_large else _USUAL_BYTES
         while len(taken) < limit and max_bytes > 0:
             # Only as many as are sure to fit: putting some back would cost partitions their turn.
             step = min(limit - len(taken), (max_bytes - 1) // largest + 1)
@@ -161,7 +162,7 @@ class ReadyWork:
         return queue
 
     def _drop_if_idle(self, name: str, ready: ReadySets[Execution]) -> None:
-        if self._with_tables and not ready:
-            self._with_tables.discard(name)
+        if self._with_large and not ready:
+            self._with_large.discard(name)
         if len(self._queues) > _IDLE_QUEUES_KEPT and not ready:
             del self._queues[name]

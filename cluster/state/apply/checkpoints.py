@@ -84,7 +84,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
         checkpoint = replace(_received(checkpoint, message), finished_ms=store.log_time_ms)
     size = checkpoint_bytes(checkpoint)
     from_mailbox = 0 if message is None else message_bytes(message)
-    if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not table.fits(size, from_mailbox):
+    fits = table.fits(store.level, size, from_mailbox)
+    if len(table.checkpoints) >= durable.MAX_CHECKPOINTS or not fits:
         return Written(WriteStatus.TABLE_FULL)
     if item.child is not None:
         refusal = room.refusal_of_child(store, execution, item.child)
@@ -236,7 +237,7 @@ def _receiver(
 def _deliver(store: Store, execution: Execution, table: Table, received: Checkpoint) -> Written:
     """A message that an execution waits for is work in progress."""
     size = checkpoint_bytes(received) - checkpoint_bytes(table.checkpoints[received.name])
-    if not table.fits(size):
+    if not table.fits(store.level, size):
         return Written(WriteStatus.TABLE_FULL)
     if not room.take_room(store, execution, size, is_woken=True):
         refusal = budget.refusal(store, execution.job.queue, 0, size) or ChangeStatus.NO_MEMORY

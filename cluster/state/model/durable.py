@@ -16,7 +16,6 @@ from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
     MAX_MAILBOX_BYTES,
-    MAX_TABLE_BYTES,
     MAX_WARNING_CHARS,
     PAST_MESSAGE_IDS,
     WARNINGS_KEPT,
@@ -27,6 +26,7 @@ from timeball.cluster.state.schema.durable import (
     Message,
     Parent,
     TableRecord,
+    max_table_bytes,
 )
 from timeball.cluster.state.schema.layouts import slots
 
@@ -197,14 +197,14 @@ class Table:
         deadlines = [self.checkpoints[name].until_ms or FOREVER_MS for name in names]
         return min(deadlines, default=FOREVER_MS)
 
-    def fits(self, size: int, from_mailbox: int = 0) -> bool:
+    def fits(self, level: int, size: int, from_mailbox: int = 0) -> bool:
         """Return whether the checkpoints may grow by `size` bytes, some of which are a message's.
 
         The total is limited too, because a replay may return more messages than a mailbox accepts.
         """
-        grown = self.checkpoint_bytes + size
+        grown, limit = self.checkpoint_bytes + size, max_table_bytes(level)
         total = grown + self.mailbox_bytes - from_mailbox
-        return grown <= MAX_TABLE_BYTES and total <= MAX_TABLE_BYTES + MAX_MAILBOX_BYTES
+        return grown <= limit and total <= limit + MAX_MAILBOX_BYTES
 
     def put(self, checkpoint: Checkpoint) -> None:
         """Add a checkpoint, or replace the one that has its name."""

@@ -12,10 +12,11 @@ import msgspec
 
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
+from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
 
 MAX_CHECKPOINTS: Final = 10_000
-MAX_TABLE_BYTES: Final = 4 * 1024 * 1024
+MAX_TABLE_BYTES: Final = 16 * 1024 * 1024
 """The names, values and errors of one execution's checkpoints."""
 MAX_VALUE_BYTES: Final = MAX_RESULT_BYTES
 """The value of one checkpoint or message."""
@@ -32,6 +33,11 @@ FOREVER_MS: Final = MAX_TIME_MS
 """The due time of a suspended execution that waits without a deadline."""
 RESTART_NAME: Final = "$restart"
 """The checkpoint that holds the value with which an execution restarted."""
+
+
+def max_table_bytes(level: int) -> int:
+    """`MAX_TABLE_BYTES` at a feature level."""
+    return MAX_TABLE_BYTES if level >= LARGE_VALUES else 4 * 1024 * 1024
 
 
 class CheckpointKind(enum.IntEnum):

@@ -34,7 +34,7 @@ from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema import limits
 from timeball.cluster.state.schema.api_keys import ApiKey
 from timeball.cluster.state.schema.create_result import Created
-from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL
+from timeball.cluster.state.schema.feature_levels import FIRST_LEVEL, LARGE_VALUES
 from timeball.cluster.state.schema.notifications import NotificationRule
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.schema.settings import DEFAULT_QUEUE_SETTINGS
@@ -56,6 +56,7 @@ from timeball.cluster.state.snapshot.format import (
 )
 from timeball.cluster.state.snapshot.job_loader import JobLoader, refuse
 from timeball.cluster.state.snapshot.workflows import WorkflowLoader, dismantle_workflows
+from timeball.cluster.state.snapshot.writer import CHUNK_HEAD
 from timeball.cluster.state.store import NO_EXECUTIONS, EndedJob, Store
 
 _DISMANTLED_AT_ONCE: Final = 500
@@ -75,6 +76,7 @@ class SnapshotLoader(JobLoader):
         self._replace_store = replace_store
         self._supported_level = supported_level
         self._kind = -1
+        self._pieces: list[bytes] = []
         self._counts: dict[int, int] = {}
         self._last_key = (0, -1)
         self._last_death_ms = 0
@@ -88,6 +90,15 @@ class SnapshotLoader(JobLoader):
         Raises `ValueError` if it is corrupt, out of order or invalid, and `LevelTooHigh` if the
         snapshot needs a newer release.
         """
+        start = CHUNK_HEAD.size
+        if len(chunk) > start and chunk[1] == sections.PIECE:
+            if self._store.level < LARGE_VALUES or self._kind == sections.END:
+                refuse("a piece of a chunk is out of place")
+            self._pieces.append(chunk[start:])
+            return
+        if self._pieces:
+            chunk = b"".join([chunk[:start], *self._pieces, chunk[start:]])
+            self._pieces = []
         try:
             self._chunk(chunk)
         except (msgspec.DecodeError, RecursionError) as error:

@@ -29,6 +29,9 @@ STAGED_LETTER = 19
 DECLARED_QUEUES = 20
 SERVED_QUEUES = 21
 
+PIECE = 127
+"""No kind of record: leading bytes of the records of the next other chunk (see `writer`)."""
+
 LEVELS: Final[dict[int, int]] = {
     **dict.fromkeys(range(QUEUES, END), feature_levels.FIRST_LEVEL),
     RECEIPTS: feature_levels.RECEIPTS,

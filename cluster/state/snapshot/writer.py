@@ -5,6 +5,9 @@ MessagePack array ``[kind, content]``. It contains everything that later behavio
 the same order on every node, so equal states give equal bytes. Indexes are left out; `loader`
 rebuilds them.
 
+One record can have over 20 MiB. From the feature level `LARGE_VALUES`, the leading bytes of a large
+chunk's records therefore precede it in pieces, which are checksummed and written one at a time.
+
 Jobs are read in id order, a bounded number per chunk, and entries may be applied between chunks.
 The store therefore notifies the writer before it changes a job or an execution, and the writer
 saves a copy of the record unless it has already been written or is newer than the snapshot. The
@@ -33,6 +36,7 @@ from timeball.cluster.state.indexes.idempotency_keys import (
 )
 from timeball.cluster.state.indexes.workflows import WorkflowsView
 from timeball.cluster.state.model.records import Execution, Job
+from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.operations import NUMBERED_PER_ENTRY
 from timeball.cluster.state.snapshot import sections
 from timeball.cluster.state.snapshot.format import (
@@ -48,14 +52,15 @@ from timeball.cluster.state.store import NO_EXECUTIONS, ChangeListener, EndedJob
 RECORDS_PER_CHUNK = 250
 BYTES_PER_CHUNK = 262_144
 """A chunk ends when it reaches either limit. A node pauses for one chunk at a time."""
+BYTES_PER_PIECE = 1_048_576
 _encode = msgspec.msgpack.Encoder().encode
 _ABSENT: Final = b""
 """Saved in place of the record of a job that was put back after the snapshot began."""
 _Sections: TypeAlias = dict[int, Iterable[object]]
 """The fields of the records of each kind, as they were when the snapshot began."""
-_CHUNK_HEAD: Final = Layout(">BBBI")
-_PAIR, _ARRAY_32 = 0x92, 0xDD
-"""MessagePack's marks of an array of two, and of one whose length follows in four bytes."""
+CHUNK_HEAD: Final = Layout(">BBBI")
+_PAIR, _ARRAY_32, _BINARY_32 = 0x92, 0xDD, 0xC6
+"""MessagePack's marks of an array of two, and of an array or bytes with a length in four bytes."""
 
 
 def _execution_record(execution: Execution) -> bytes:
@@ -272,8 +277,12 @@ class SnapshotWriter(ChangeListener):
         for batch in _batches(self._sections()):
             for kind, records in batch.items():
                 counts[kind] += len(records)
-                head = _CHUNK_HEAD.pack(_PAIR, kind, _ARRAY_32, len(records))
-                yield head + b"".join(records)
+                data, at = b"".join(records), 0
+                while len(data) - at > BYTES_PER_PIECE and self._level >= LARGE_VALUES:
+                    head = CHUNK_HEAD.pack(_PAIR, sections.PIECE, _BINARY_32, BYTES_PER_PIECE)
+                    yield head + data[at : at + BYTES_PER_PIECE]
+                    at += BYTES_PER_PIECE
+                yield CHUNK_HEAD.pack(_PAIR, kind, _ARRAY_32, len(records)) + data[at:]
         yield _encode((sections.END, list(counts.values())))
 
     def _sections(self) -> Iterator[tuple[int, bytes]]:

@@ -114,7 +114,11 @@ def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
         (HEAD + 'every = "1m"\nuser = "root"', ":6: bad: user: allowed only together with"),
         (HEAD + 'every = "1m"\ncommand = " "', ":6: bad: command: the command must not be empty"),
         (HEAD + 'every = "1m"\npayload = nan', ":6: bad: payload: nan is not a number"),
-        (HEAD + f'every = "1m"\npayload = "{"x" * 70_000}"', ":6: bad: payload: 70005 bytes"),
+        pytest.param(
+            HEAD + f'every = "1m"\npayload = "{"x" * 1_100_000}"',
+            ":6: bad: payload: 1100005 bytes",
+            id="large",
+        ),
         (HEAD + f'every = "1m"\npayload = {2**70}', ":4: bad: "),
         (HEAD + 'every = "1m"\nstart = 2030-01-01T09:00:00', ":6: bad: start: "),
         (HEAD + 'every = "1m"\n[schedules.bad.retry]\nmax = "1ms"', ":7: bad: retry.max: must be"),

@@ -26,10 +26,6 @@ from timeball.cluster.state.store import Store
 _STOPPED: Final = (ExecutionState.CANCELLED, ExecutionState.SKIPPED)
 _SUMMARY_BYTES: Final = 100
 """Of an error's type and of its message. A failure is stored even if the table is full."""
-_TOO_LARGE: Final = AttemptError(
-    durable.CHILD_RESULT_TOO_LARGE,
-    f"with this result, the checkpoints would exceed {durable.MAX_TABLE_BYTES} bytes",
-)
 
 
 def execution_ended(store: Store, execution: Execution) -> None:
@@ -63,22 +59,27 @@ def settle_call(store: Store, parent: Execution, name: str, child: Execution) ->
     table = parent.table
     assert table is not None
     table.note_end(child.job.id, child.job.queue)
-    call = call_outcome(table, name, child, has_memory=may_grow(store, parent.job.queue, 0))
+    has_memory = may_grow(store, parent.job.queue, 0)
+    call = call_outcome(store.level, table, name, child, has_memory=has_memory)
     return settle(store, parent, call)
 
 
-def call_outcome(table: Table, name: str, child: Execution, *, has_memory: bool) -> Checkpoint:
+def call_outcome(
+    level: int, table: Table, name: str, child: Execution, *, has_memory: bool
+) -> Checkpoint:
     """Return a pending call as it is once its child has ended."""
     # The nominal time changes if the child is rescheduled.
     call = replace(table.checkpoints[name], child=(child.job.id, child.nominal_ms))
     if child.state is not ExecutionState.SUCCEEDED:
         error = _error_of(child)
-    elif table.fits(len(child.result)):
+    elif table.fits(level, len(child.result)):
         return replace(call, status=CheckpointStatus.DONE, value=child.result)
     else:
-        error = _TOO_LARGE
+        limit = durable.max_table_bytes(level)
+        detail = f"with this result, the checkpoints would exceed {limit} bytes"
+        error = AttemptError(durable.CHILD_RESULT_TOO_LARGE, detail)
     failed = replace(call, status=CheckpointStatus.FAILED, error=error)
-    if has_memory and table.fits(checkpoint_bytes(failed)):
+    if has_memory and table.fits(level, checkpoint_bytes(failed)):
         return failed
     summary = AttemptError(_start_of(error.error_type), _start_of(error.message))
     return replace(failed, error=summary)

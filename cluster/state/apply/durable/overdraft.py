@@ -15,12 +15,20 @@ from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
 from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.store import Store
 
-OVERDRAFT_BYTES: Final = 18 * 1024 * 1024
+OVERDRAFT_BYTES: Final = 42 * 1024 * 1024
 """How far all debts may exceed the budget. Half of it holds the largest table."""
+_EARLIER_BYTES: Final = 18 * 1024 * 1024
+"""The same below the feature level `LARGE_VALUES`."""
 SMALL_BYTES: Final = 4_096
 """Growth up to this size has a second margin, so that large values cannot block a last step."""
+
+
+def limit_bytes(store: Store) -> int:
+    """Return `OVERDRAFT_BYTES` at the state's feature level."""
+    return OVERDRAFT_BYTES if store.level >= LARGE_VALUES else min(OVERDRAFT_BYTES, _EARLIER_BYTES)
 
 
 def writes_left(store: Store, queue: str, size: int, *, to_start: bool = False) -> int:
@@ -33,7 +41,7 @@ def writes_left(store: Store, queue: str, size: int, *, to_start: bool = False) 
     margin -= store.durable.debts.get(queue, 0)
     for holder in store.durable.holders:
         margin += table_of(store, holder).debt if holder.job.queue == queue else 0
-    margin = min(margin, _left_in_cluster(store, OVERDRAFT_BYTES // 2))
+    margin = min(margin, _left_in_cluster(store, limit_bytes(store) // 2))
     return max(budget.free_bytes(store, queue), 0) // size + max(margin, 0) // size
 
 
@@ -58,11 +66,11 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
     elif held is not execution and held in parents.values():
         return False  # one child at a time
     debt = size + sum(one.table.debt for one in line if one.table is not None)
-    if debt > OVERDRAFT_BYTES // 2 + budget.quota_bytes(store, line[-1].job.queue):
+    if debt > limit_bytes(store) // 2 + budget.quota_bytes(store, line[-1].job.queue):
         return False  # an endless recursion
     oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
     is_first = oldest is None or oldest in line
-    return size <= _left_in_cluster(store, OVERDRAFT_BYTES // (1 if is_first else 2))
+    return size <= _left_in_cluster(store, limit_bytes(store) // (1 if is_first else 2))
 
 
 def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> None:

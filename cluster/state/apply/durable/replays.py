@@ -89,7 +89,8 @@ def accept_result(store: Store, call: Parent, child_id: int, result: bytes) -> N
     if call.checkpoint not in table.recent_failures:
         return
     failed = table.checkpoints[call.checkpoint]
-    if failed.child is not None and failed.child[0] == child_id and table.fits(len(result)):
+    is_its_child = failed.child is not None and failed.child[0] == child_id
+    if is_its_child and table.fits(store.level, len(result)):
         size_before = table.size
         table.put(replace(failed, status=CheckpointStatus.DONE, value=result, error=None))
         table.recent_failures.remove(call.checkpoint)

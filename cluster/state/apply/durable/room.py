@@ -21,12 +21,13 @@ from timeball.cluster.state.model.records import Execution
 from timeball.cluster.state.model.sizes import new_job_bytes
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.definitions import NewJob
-from timeball.cluster.state.schema.durable import MAX_TABLE_BYTES
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
 from timeball.cluster.state.store import Store
 
 AMPLE: Final = 64
 """A queue with room for this many more values of a size is not short of room."""
+_OLDEST_WORKFLOW_BYTES: Final = 4 * 1024 * 1024
+"""How far the oldest workflow of a queue may exceed the quota on its own."""
 
 
 def take_room(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> bool:
@@ -54,9 +55,9 @@ def _fits_budget(store: Store, execution: Execution, size: int) -> bool:
         return True
     holders = store.durable.holders
     if execution in holders:
-        return store.memory.fits(size - overdraft.OVERDRAFT_BYTES)
+        return store.memory.fits(size - overdraft.limit_bytes(store))
     is_free = all(holder.suspended for holder in holders)
-    return is_free and store.memory.fits(size - overdraft.OVERDRAFT_BYTES // 2)
+    return is_free and store.memory.fits(size - overdraft.limit_bytes(store) // 2)
 
 
 def _take_from_budget(store: Store, execution: Execution, size: int) -> bool:
@@ -140,7 +141,7 @@ def _step_verdict(store: Store, execution: Execution, size: int) -> ItemResult:
         is_awaited = not fits_budget and execution in store.durable.holders
         return ItemResult.RESULT_REFUSED if is_awaited else ItemResult.NO_ROOM
     quota = budget.quota_bytes(store, queue)
-    fits = fits_budget and workflow.usage[queue].size + size <= quota + MAX_TABLE_BYTES
+    fits = fits_budget and workflow.usage[queue].size + size <= quota + _OLDEST_WORKFLOW_BYTES
     return ItemResult.ACCEPTED if fits else ItemResult.RESULT_REFUSED
 
 

@@ -140,7 +140,7 @@ class Contract(unittest.IsolatedAsyncioTestCase):
             with transaction.atomic():
                 dropped = task.enqueue()
                 transaction.set_rollback(True)
-            raises(InvalidRequest, task.enqueue, "x" * 70_000)
+            raises(InvalidRequest, task.enqueue, "x" * 1_100_000)
             raises(exceptions.TaskResultDoesNotExist, task.get_result, kept.id)
             stored_id = kept.id
         assert value(task.get_result(stored_id)) == stored_id

@@ -228,7 +228,7 @@ def test_jobs_of_a_batch_that_a_proxy_rejects_are_sent_alone(kit):
 REJECT = Idempotency(on_duplicate="reject")
 ODD_JOBS = [
     {"priority": 99},
-    {"payload": "x" * 70_000},
+    {"payload": "x" * 1_100_000},
     {"queue": "no spaces"},
     {"queue": "draining"},
     {"idempotency_key": "key", "idempotency": REJECT},

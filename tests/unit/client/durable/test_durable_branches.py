@@ -216,7 +216,7 @@ async def unannotated(run):
 
 
 async def too_large(run):
-    await run.checkpoint("text", str, "x" * 100_000)
+    await run.checkpoint("text", str, "x" * 1_100_000)
 
 
 async def first_completed(run):

@@ -69,7 +69,7 @@ async def run_once(cluster, one, payload=None, **worker_options):
         (raising(SystemExit()), "SystemExit", 2),
         (raising(NonRetryable()), "NonRetryable", 1),
         (raising(KeyError()), "KeyError", 1),
-        (lambda: "x" * 70_000, "ResultNotStored", 1),
+        (lambda: "x" * 1_100_000, "ResultNotStored", 1),
     ],
 )
 async def test_on_failure_runs_once_and_only_for_the_last_attempt(

@@ -73,7 +73,7 @@ def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop):
     with pytest.raises(InvalidRequest, match="number"):
         bound.enqueue("seven")
     with pytest.raises(InvalidRequest, match="payload"):
-        bound.enqueue_many([(1,), (2, "x" * 70_000)])
+        bound.enqueue_many([(1,), (2, "x" * 1_100_000)])
     assert shop.states() == []
     with pytest.raises(TypeError, match="connection or session"):
         shop.send.using(shop.outbox)

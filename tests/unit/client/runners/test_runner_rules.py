@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from timeball.client.handlers.attempt_output import Tail
-from timeball.client.messages import MAX_PAYLOAD_BYTES, Delivery, StepContext
+from timeball.client.messages import SMALL_VALUE_BYTES, Delivery, StepContext
 from timeball.client.runners import attempt, http_status
 from timeball.client.runners.attempt import (
     MAX_OUTPUT_BYTES,
@@ -117,7 +117,7 @@ def test_long_output_keeps_its_end_and_is_marked_as_truncated(output) -> None:
     for start in range(0, len(output), 997):
         tail.add(output[start : start + 997])
     result = result_of(tail.kept, tail.dropped)
-    assert len(msgspec.msgpack.encode(result)) <= MAX_PAYLOAD_BYTES
+    assert len(msgspec.msgpack.encode(result)) <= SMALL_VALUE_BYTES
     assert isinstance(result, str)
     assert result.startswith("[")
     assert "bytes left out] " in result

@@ -170,7 +170,7 @@ def test_failure_report_includes_where_the_error_was_raised(kit) -> None:
     kit.run(scenario())
 
 
-@pytest.mark.parametrize("result", [object(), "x" * 70_000])
+@pytest.mark.parametrize("result", [object(), "x" * 1_100_000], ids=["object", "large"])
 def test_unstorable_result_is_reported_as_a_failed_attempt(kit, result) -> None:
     async def scenario() -> None:
         async def handler(context):

@@ -27,7 +27,11 @@ async def nothing(context):
 @pytest.mark.parametrize("run_in", ["loop", "thread"])
 @pytest.mark.parametrize(
     ("result", "cause"),
-    [(object(), "object"), ("x" * 70_000, "70005 bytes"), ({"a": float("nan")}, "rejected")],
+    [
+        (object(), "object"),
+        pytest.param("x" * 1_100_000, "1100005 bytes", id="large"),
+        ({"a": float("nan")}, "rejected"),
+    ],
     ids=["object", "large", "nan"],
 )
 async def test_job_whose_result_cannot_be_stored_is_not_retried(

@@ -138,7 +138,7 @@ def test_batch_over_the_item_limit_gets_413(form: Format) -> None:
 
 
 def test_payload_size_limit_is_measured_in_msgpack_bytes() -> None:
-    fits = "x" * (messages.MAX_PAYLOAD_BYTES - 3)
+    fits = "x" * (messages.MAX_PAYLOAD_BYTES - 5)
     assert len(values.pack_value(fits, "payload")) == messages.MAX_PAYLOAD_BYTES
     with pytest.raises(TooLarge) as caught:
         values.pack_value(fits + "x", "payload")

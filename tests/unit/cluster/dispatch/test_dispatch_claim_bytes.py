@@ -24,6 +24,11 @@ async def test_large_payloads_are_spread_over_claims_in_order(world, limit):
     assert delivered == [job for job, _ in holds]
 
 
+async def test_claim_gets_one_payload_of_the_largest_size(world):
+    await world.create(*[NewJob("q", bytes(2**20))] * 3)
+    assert [len(await world.claim(n=500)) for _ in range(3)] == [1, 1, 1]
+
+
 async def test_small_payloads_fill_a_claim_up_to_its_count_limit(world):
     await world.create(*[NewJob("q", bytes(1_000))] * 1_000)
     assert len(await world.claim(n=1_000)) == 1_000

@@ -91,6 +91,7 @@ def test_invalid_write_changes_nothing(driver, fields):
 def test_checkpoints_and_messages_are_limited_in_number_and_bytes(driver, monkeypatch):
     monkeypatch.setattr(durable, "MAX_CHECKPOINTS", 5)
     monkeypatch.setattr(durable, "MAX_UNREAD_MESSAGES", 5)
+    monkeypatch.setattr(durable, "MAX_TABLE_BYTES", 4 * durable.MAX_VALUE_BYTES)
     run, large = driver.submit(), bytes(durable.MAX_VALUE_BYTES)
     assert driver.write(run, "a", value=large + b"x").status is WriteStatus.TOO_LARGE
     assert driver.send(run, "a", large + b"x").status is WriteStatus.TOO_LARGE

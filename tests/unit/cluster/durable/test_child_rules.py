@@ -86,8 +86,8 @@ def test_rescheduled_child_still_settles_its_call(driver):
 
 def test_result_that_does_not_fit_the_parents_table_fails_the_call(driver):
     parent, large = driver.submit(), bytes(durable.MAX_VALUE_BYTES)
-    for name in "xyz":
-        driver.write(parent, name, value=large)
+    for number in range(15):
+        driver.write(parent, f"v{number}", value=large)
     driver.complete(waiting_parent(driver, parent)[1], large)
     assert parent.table.checkpoints["a"].error.error_type == durable.CHILD_RESULT_TOO_LARGE
 

@@ -103,7 +103,7 @@ async def test_chained_step_gets_its_parent_result_in_the_delivery():
         ({"a": {"idempotency_key": "k"}}, 400, "steps.a.idempotency_key", "workflow"),
         ({"a": {"schedule": {"type": "every", "interval_ms": 999}}}, 400, "steps.a.schedule", "at"),
         ({"a": {"queue": "no spaces"}}, 400, "steps.a.queue", "no spaces"),
-        ({"a": {"payload": "x" * 70_000}}, 413, "steps.a.payload", "reference"),
+        ({"a": {"payload": "x" * 1_100_000}}, 413, "steps.a.payload", "reference"),
         ({f"s{n}": {} for n in range(20_001)}, 413, "steps", "20,001 steps"),
         ({f"s{n}": {"queue": f"q{n}"} for n in range(257)}, 413, "steps", "257 queues"),
         ({"a": {}, "b": {"after": ["a"] * 200_001}}, 413, "steps", "200,001 names"),

@@ -27,13 +27,13 @@ async def test_a_full_table_and_mailbox_fit_in_one_frame(history_nodes, monkeypa
     client = await nodes.ready()
     for _ in range(12):  # they share the piece
         await (await Run.start(client)).complete(rng.randbytes(65_000))
-    run = await Run.start(client, payload=rng.randbytes(60_000))
-    for number in range(64):
-        assert (await run.write(f"c{number}", value=rng.randbytes(65_000))).verdict == "accepted"
+    run = await Run.start(client, payload=rng.randbytes(1_048_000))
+    for number in range(16):
+        assert (await run.write(f"c{number}", value=rng.randbytes(1_048_000))).verdict == "accepted"
     with contextlib.suppress(Conflict):
         while True:
             await client.send_message(run.id, "m", [rng.getrandbits(63) for _ in range(7_200)])
-    await run.complete(rng.randbytes(60_000))
+    await run.complete(rng.randbytes(1_048_000))
     await nodes.run(20)
     await nodes.compact()
     wiped = nodes.others(await nodes.serving())[0]
@@ -42,5 +42,5 @@ async def test_a_full_table_and_mailbox_fit_in_one_frame(history_nodes, monkeypa
     await asyncio.sleep(10)
 
     copied = await nodes.client(wiped).execution(run.id)
-    assert (copied.checkpoints, copied.unread_messages) == (64, 64)
-    assert 8 * 1024 * 1024 < max(sizes) < RaftSettings().max_frame_bytes
+    assert (copied.checkpoints, copied.unread_messages) == (16, 64)
+    assert 20 * 1024 * 1024 < max(sizes) < RaftSettings().max_frame_bytes
