@@ -178,7 +178,7 @@ class Client(
         """Create one job. Concurrent calls for one-time jobs may share a request.
 
         Args:
-            payload: JSON-compatible data for the handler, at most 64 KiB.
+            payload: JSON-compatible data for the handler, at most 1 MiB.
             queue: The queue that workers claim it from.
             schedule: `At`, `After`, `Every`, `Cron` or `Union`. Default: run now.
             priority: 0 to 9; higher runs first.

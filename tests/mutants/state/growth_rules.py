@@ -6,8 +6,33 @@ OFFERS = "cluster/dispatch/claims/offers.py::OfferIndex"
 PLAIN_LISTS = "test_tag_matching_of_claims_and_jobs_agrees_with_a_list_model"
 
 BUDGET = "cluster/state/apply/budget.py"
+LOWER_LEVEL = "test_cluster_at_a_lower_level_keeps_its_limits_and_asks_for_an_upgrade"
 
 RULES = (
+    Mutant(
+        "large-values-at-a-lower-level",
+        "A value above 64 KiB is refused until every node can handle it.",
+        "cluster/api/encoding/payloads.py::pack_at_level",
+        "level < LARGE_VALUES",
+        "False",
+        [LOWER_LEVEL],
+    ),
+    Mutant(
+        "large-tables-at-a-lower-level",
+        "Nodes of different releases refuse the same checkpoints.",
+        "cluster/state/schema/durable.py::max_table_bytes",
+        "level >= LARGE_VALUES",
+        "True",
+        [LOWER_LEVEL],
+    ),
+    Mutant(
+        "large-operation-starves",
+        "An operation that needs an entry of its own is written while claims keep coming.",
+        "cluster/raft/group_commit.py::GroupCommit._flush",
+        "self._take_large() or self._gather()",
+        "self._gather()",
+        ["test_report_larger_than_an_entry_is_written_while_claims_keep_coming"],
+    ),
     Mutant(
         "new-work-beyond-the-budget",
         "New work is refused when the memory budget has no room for it.",
