@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from timeball.client.messages import SMALL_VALUE_BYTES
-
 MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40
+_MAX_SUMMARIZED_BYTES: Final = 64 * 1024
+"""Decoding larger payloads for a whole page would stall the node."""
 MASK: Final = "***"
 """Shown in place of a sensitive value."""
 _INPUTS: Final = "$inputs"
@@ -122,7 +122,7 @@ def masked_payload(packed: bytes) -> bytes:
 
 def summarize(packed: bytes) -> str:
     """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
-    if len(packed) > SMALL_VALUE_BYTES:  # decoding those of a whole page would stall the node
+    if len(packed) > _MAX_SUMMARIZED_BYTES:
         return f"<{len(packed)} bytes>"
     arguments = arguments_of(packed)
     if arguments is None:
