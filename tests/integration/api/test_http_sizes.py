@@ -62,7 +62,7 @@ async def test_payload_is_accepted_at_the_size_limit_and_rejected_above_it(
         (MAX_PAYLOAD_BYTES - 1, 201),
         (MAX_PAYLOAD_BYTES, 201),
         (MAX_PAYLOAD_BYTES + 1, 413),
-        (MIB, 413),
+        (2 * MIB, 413),
     ]:
         text = b"x" * (size - (HEADER_BYTES if size - HEADER_BYTES > 0xFFFF else 3))
         body = b'{"queue": "sizes", "payload": "%s", %s}' % (text, LATER)
@@ -184,7 +184,7 @@ async def test_results_have_the_payload_size_limit_and_long_errors_are_truncated
     assert (await ask(f"{path}/fail", failure))[0] == 200
 
     (held,) = (await ask("/v1/claims", claim))[1]["executions"]
-    for size, status in [(MIB, 413), (MAX_PAYLOAD_BYTES + 1, 413), (MAX_PAYLOAD_BYTES, 200)]:
+    for size, status in [(2 * MIB, 413), (MAX_PAYLOAD_BYTES + 1, 413), (MAX_PAYLOAD_BYTES, 200)]:
         result = "x" * (size - (HEADER_BYTES if size - HEADER_BYTES > 0xFFFF else 3))
         found, answer = await ask(f"{path}/complete", {"token": held["token"], "result": result})
         assert found == status

@@ -159,7 +159,7 @@ async def test_a_wait_lets_a_background_checkpoint_finish(running, tmp_path):
         ("sleep pause 3", "unit"),
         ("sleep pause --until 2030-01-01T09:00", "needs an offset"),
         ("checkpoint outer -- timeball durable snooze 1s", "inside the command of a checkpoint"),
-        ("checkpoint large -- head -c 70000 /dev/zero", "has run, but its output exceeds"),
+        ("checkpoint large -- head -c 1100000 /dev/zero", "has run, but its output exceeds"),
     ],
 )
 async def test_an_invalid_call_stops_the_script_and_is_reported(running, tmp_path, call, problem):

@@ -74,6 +74,8 @@ class Plan(msgspec.Struct, frozen=True):
     scheduled_workflow: bool = False
     directors: int = 0
     """How many clients run durable executions."""
+    huge_values: bool = False
+    """Whether real tasks store values of hundreds of kilobytes. They need faster links."""
     real_worker: bool = False
     """Whether the client library's `Worker` runs durable tasks."""
     debouncer: bool = False
@@ -120,6 +122,7 @@ def plan(
         seed, length_ms, only, changes="members" in on, leaps=leaps
     )
     most = 3 if cost < 12 else 2
+    huge_values = "real_worker" in on and random.Random(f"{seed}/huge").random() < 0.1
     return Plan(
         seed=seed,
         nodes=nodes,
@@ -130,7 +133,8 @@ def plan(
         skews_ms=skews_ms,
         faults=faults,
         limits=limits,
-        bytes_per_s=rng.choice(BYTES_PER_S),
+        bytes_per_s=max(rng.choice(BYTES_PER_S), 12_500_000 * huge_values),
+        huge_values=huge_values,
         tasks="tasks" in on,
         queue_limits="queue_limits" in on,
         timekeepers=rng.choice([2, 4]) * ("recurring" in on),

@@ -32,7 +32,7 @@ from support.sim.clients.members import MembersOperator
 from support.sim.clients.notifications import Subscriber
 from support.sim.clients.outbox import RELEASED_KEPT, Relays
 from support.sim.clients.reader import Reader
-from support.sim.clients.tasks import TaskWorkload, has_huge_values
+from support.sim.clients.tasks import TaskWorkload
 from support.sim.clients.timekeeper import Closing, EarlyPauser, Timekeeper
 from support.sim.clients.workflows import (
     Composer,
@@ -147,7 +147,7 @@ class Simulation:
             limits=plan.limits,
         )
         self.durable = DurableWorkload(self._around, plan)
-        self.tasks = TaskWorkload(self._around, plan.seed, self.places.values())
+        self.tasks = TaskWorkload(self._around, plan, self.places.values())
         self._workers: dict[str, Worker] = {}
         self._worker_number = 0
         self._submitters: list[Any] = []
@@ -167,7 +167,7 @@ class Simulation:
         names, first = node_names(len(plan.skews_ms)), node_names(plan.nodes)
         settings = settings_for(first, plan.limits)
         entry_bytes = 2**20 if plan.real_worker else 65_536  # a batch of large checkpoints
-        scale = 100 if plan.real_worker and has_huge_values(plan.seed) else 1
+        scale = 100 if plan.huge_values else 1
         raft = RaftSettings(
             cluster=settings.name,
             tick_s=0.04,

@@ -18,6 +18,7 @@ from support.sim.clients.base import Environment
 from support.sim.clients.real_client import deterministic_workers, real_client
 from support.sim.loop import Process
 from support.sim.node import InOrder, Place
+from support.sim.plans import Plan
 from timeball.client import Worker
 from timeball.client.errors import (
     Conflict,
@@ -41,16 +42,11 @@ WAVES = (programs.filling_program, programs.filling_program, programs.aligned_pr
 LARGE_BYTES = (4_000, 8_000, 8_000, 20_000, 60_000)
 """Each run has one of these as the size of its large values."""
 HUGE_BYTES = 600_000
-"""Their size in one run of ten. Such a value gets an entry of its own, and two split a chunk."""
+"""Their size with `Plan.huge_values`. One gets an entry of its own, and two split a chunk."""
 SMALL_BYTES = 20_000
 """More than a program stores beside its large values."""
 _PLAIN_PROGRAM = [("nothing", 0)]
 _TEMPORARY = (Overloaded, OutcomeUnknown, StorageFull, Unavailable)
-
-
-def has_huge_values(seed: int) -> bool:
-    """Return whether the large values of a run have `HUGE_BYTES`."""
-    return random.Random(f"{seed}/huge").random() < 0.1
 
 
 class TaskWorkload:
@@ -58,13 +54,13 @@ class TaskWorkload:
 
     name = "tasks"
 
-    def __init__(self, around: Environment, seed: int, places: Iterable[Place]) -> None:
+    def __init__(self, around: Environment, plan: Plan, places: Iterable[Place]) -> None:
         self.around = around
         self.urls = urls = [f"http://{one.settings.node(one.name).http}" for one in places]
-        self.rng = rng = random.Random(f"{seed}/tasks")
+        self.rng = rng = random.Random(f"{plan.seed}/tasks")
         self.ended = asyncio.Event()
         self._large_bytes = rng.choice(LARGE_BYTES)
-        if has_huge_values(seed):
+        if plan.huge_values:
             self._large_bytes = HUGE_BYTES
         self._table_bytes = programs.LARGE_VALUES * self._large_bytes + SMALL_BYTES
         self._overdraft_bytes = 2 * self._table_bytes

@@ -420,14 +420,17 @@ def test_worker_keeps_running_through_a_cluster_outage(kit) -> None:
     kit.run(scenario())
 
 
+@pytest.mark.parametrize(
+    ("limit", "size"), [("MAX_UNACKNOWLEDGED", 0), ("MAX_LARGE_RESULTS", 70_000)]
+)
 def test_reports_are_retried_through_an_outage_and_their_backlog_stops_claims(
-    kit, monkeypatch
+    kit, monkeypatch, limit, size
 ) -> None:
-    monkeypatch.setattr("timeball.client.worker.reporter.MAX_UNACKNOWLEDGED", 3)
+    monkeypatch.setattr(f"timeball.client.worker.reporter.{limit}", 3)
 
     async def scenario() -> None:
         async def handler(context):
-            return None
+            return "x" * size
 
         grants = [kit.granted(kit.delivery(n)) for n in range(4)]
         unavailable = kit.Answer(503, kit.problem("no-leader", 503, retry_after_ms=1_000))

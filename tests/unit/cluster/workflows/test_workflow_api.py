@@ -269,7 +269,7 @@ async def test_workflows_are_listed_and_filtered():
     [
         ({"steps": {"a": {"after": ["a"]}}}, "cycle", "dead"),
         ({"jobs": [{}] * 1_001}, "1,001 jobs", "dead"),
-        ({"jobs": [{"payload": "x" * 60_000}] * 7}, "bytes", "dead"),
+        ({"jobs": [{"payload": "x" * 60_000}] * 25}, "bytes", "dead"),
         ({"jobs": [{}, {"queue": "closed"}]}, "'closed' is draining", "retry"),
     ],
     ids=["cycle", "many", "large", "draining"],

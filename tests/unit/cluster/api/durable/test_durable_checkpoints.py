@@ -30,7 +30,7 @@ async def test_invalid_items_are_refused_without_affecting_their_batch(history_n
     await run.write("taken", value=1)
     invalid = [
         ({"value": float("nan")}, 400, "value"),
-        ({"value": LARGE * 2}, 413, "value"),
+        ({"value": LARGE * 18}, 413, "value"),
         ({"delay_ms": 1}, 400, "delay_ms"),
         ({"kind": "sleep"}, 400, "delay_ms"),
         ({"kind": "sleep", "delay_ms": 1, "until_ms": 1}, 400, "delay_ms"),
