@@ -88,8 +88,8 @@ async def test_responses_stay_bounded_when_checkpoints_are_large(history_nodes):
     [delivery] = (await client.claim(worker="w", queue="mail", max_executions=2)).executions
     assert len(delivery.durable.checkpoints) == 40
     full = [
-        CheckpointWrite(delivery.execution_id, delivery.token, f"d{n}", value=LARGE)
-        for n in range(40)
+        CheckpointWrite(delivery.execution_id, delivery.token, f"d{n}", value=LARGE * 17)
+        for n in range(15)
     ]
     assert "restart a long loop" in (await client.write_checkpoints(full))[-1].problem.detail
 
