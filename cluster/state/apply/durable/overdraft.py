@@ -14,7 +14,7 @@ from timeball.cluster.state.apply import budget
 from timeball.cluster.state.apply.durable.tables import table_of
 from timeball.cluster.state.model.records import Execution, ExecutionState
 from timeball.cluster.state.model.transitions import TERMINAL
-from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus
+from timeball.cluster.state.schema.durable import CheckpointKind, CheckpointStatus, max_table_bytes
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.store import Store
 
@@ -66,11 +66,19 @@ def may_hold(store: Store, execution: Execution, size: int, *, is_woken: bool = 
     elif held is not execution and held in parents.values():
         return False  # one child at a time
     debt = size + sum(one.table.debt for one in line if one.table is not None)
-    if debt > limit_bytes(store) // 2 + budget.quota_bytes(store, line[-1].job.queue):
+    if debt > _chain_bytes(store, line, size) + budget.quota_bytes(store, line[-1].job.queue):
         return False  # an endless recursion
     oldest = min(roots, key=lambda root: (root.job.id, root.nominal_ms), default=None)
     is_first = oldest is None or oldest in line
     return size <= _left_in_cluster(store, limit_bytes(store) // (1 if is_first else 2))
+
+
+def _chain_bytes(store: Store, line: list[Execution], size: int) -> int:
+    """How far a chain of calls may overdraw its quota. Only a large table earns the full amount."""
+    tables = [0 if one.table is None else one.table.checkpoint_bytes for one in line]
+    tables[0] += size
+    beyond = max(max(tables) - max_table_bytes(LARGE_VALUES - 1), 0)
+    return min(_EARLIER_BYTES // 2 + beyond, limit_bytes(store) // 2)
 
 
 def charge(store: Store, execution: Execution, size: int, *, is_woken: bool = False) -> None:
