@@ -49,6 +49,7 @@ from timeball.client.messages import DeadGroups as DeadGroups
 from timeball.client.messages import DeadReason as DeadReason
 from timeball.client.messages import Debounce as Debounce
 from timeball.client.messages import Delivery as Delivery
+from timeball.client.messages import Discard as Discard
 from timeball.client.messages import Event as Event
 from timeball.client.messages import EventType as EventType
 from timeball.client.messages import Every as Every
@@ -93,6 +94,7 @@ from timeball.client.messages import SnapshotBegun as SnapshotBegun
 from timeball.client.messages import Statistics as Statistics
 from timeball.client.messages import StepContext as StepContext
 from timeball.client.messages import StepView as StepView
+from timeball.client.messages import StreamEntry as StreamEntry
 from timeball.client.messages import Success as Success
 from timeball.client.messages import TimeRepaired as TimeRepaired
 from timeball.client.messages import Timetable as Timetable
@@ -150,6 +152,8 @@ if TYPE_CHECKING:
     from timeball.client.tasks import TaskJob as TaskJob
     from timeball.client.tasks import UnknownTask as UnknownTask
     from timeball.client.tasks import task as task
+    from timeball.client.tasks.streams import StreamReader as StreamReader
+    from timeball.client.tasks.streams import SyncStreamReader as SyncStreamReader
     from timeball.client.times import ScheduleWarning as ScheduleWarning
     from timeball.client.transport.failover import Backoff as Backoff
     from timeball.client.worker import Worker as Worker
@@ -183,6 +187,7 @@ _LAZY = {
     "outbox.outbox": "Outbox OutboxStatus",
     "outbox.table": "StoredRow",
     "tasks": "App Envelope InvalidArguments SyncTaskJob Task TaskFailed TaskJob UnknownTask task",
+    "tasks.streams": "StreamReader SyncStreamReader",
     "times": "ScheduleWarning",
     "transport.failover": "Backoff",
     "worker": "Worker WorkerStartError on_shutdown on_startup run_worker",

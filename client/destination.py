@@ -24,7 +24,7 @@ from timeball.client.outbox.errors import RowPending as RowPending
 from timeball.client.outbox.errors import RowRefused as RowRefused
 from timeball.client.outbox.errors import Unsent as Unsent
 from timeball.client.outbox.outbox import django_outboxes
-from timeball.client.outbox.waiting import ID_PREFIX
+from timeball.client.outbox.waiting import ID_PREFIX as ID_PREFIX
 from timeball.client.outbox.writer import Writer
 
 _HANDLE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9:-]{0,63}")

@@ -64,16 +64,18 @@ def lacks_route(error: TimeballError) -> bool:
 
 
 @contextmanager
-def needing_durable_tasks() -> Iterator[None]:
+def needing_durable_tasks(what: str = "durable tasks") -> Iterator[None]:
     """Replace the error for an unknown route or field, which would look like a mistake."""
     try:
         yield
     except (NotFound, MethodNotAllowed, InvalidRequest) as error:
         no_route = isinstance(error, MethodNotAllowed) or error.detail.startswith("no route")
         if no_route or messages.FieldError("from_checkpoint", "unknown field") in error.errors:
-            raise Conflict("this cluster is too old for durable tasks: upgrade it") from error
+            raise Conflict(f"this cluster is too old for {what}: upgrade it") from error
         if any(x.field.endswith("].drop") and x.detail == "unknown field" for x in error.errors):
             raise InvalidRequest.at("drop", "this cluster is too old for it: upgrade it") from error
+        if any(x.field.endswith("].append") and x.detail == "unknown field" for x in error.errors):
+            raise InvalidRequest("this cluster is too old for streams: upgrade it") from error
         raise
 
 

@@ -19,13 +19,14 @@ from timeball.bench.durable.shop import hibernate, work
 from timeball.bench.harness.console import keep_option
 from timeball.bench.harness.probes import Usage, read_family_usage
 from timeball.bench.harness.runner import STEP_LIMIT_S, Report, Runner, run_trial
-from timeball.client import Client, Worker, current_execution, task
+from timeball.client import Client, Discard, Worker, current_execution, task
 from timeball.client.cli.options import option
 from timeball.client.messages import MAX_BATCH
 from timeball.cluster.dev.time_limits import in_time
 
 STEPS = 10
 SLEEP_S = 2
+STREAM_ITEMS = 200
 MAX_COST_RATIO = 15
 WAIT_MS = 120_000
 
@@ -38,6 +39,8 @@ class Speed(msgspec.Struct):
     steps_per_s: int
     sleep_late_ms: tuple[float, float]
     message_ms: float
+    stream_items_per_s: int
+    stream_ms: float
     early_sleeps: int
 
     @property
@@ -88,6 +91,32 @@ async def listen() -> float:
     return await run.checkpoint("now", _now)
 
 
+async def _write_clock(count: int, pause_s: float) -> None:
+    for _ in range(count):
+        current_execution().write("clock", repr(time.time()))
+        await asyncio.sleep(pause_s)
+
+
+@task
+async def writer(count: int, pause_s: float) -> None:
+    """Write the clock to a stream, from a checkpoint."""
+    await current_execution().checkpoint("write", _write_clock, count, pause_s)
+
+
+async def _stream_delays(client: Client, count: int, pause_s: float) -> list[float]:
+    """Return the time from each write to its reader, in seconds."""
+    job = await writer.submit(client, count, pause_s)
+    delays: list[float] = []
+    async for item in job.stream("clock", str):
+        if isinstance(item, Discard):
+            del delays[item.keep :]
+        else:
+            delays.append(time.time() - float(item))
+    await job.result(wait_ms=WAIT_MS)
+    assert len(delays) == count, f"the reader has {len(delays)} of {count} items"
+    return delays
+
+
 async def measure_speed(runs: int, runner: Runner) -> Speed:
     """Measure `runs` concurrent runs. The other counts are in proportion to it."""
     client = await _start_working(runner, runs)
@@ -109,12 +138,19 @@ async def measure_speed(runs: int, runner: Runner) -> Speed:
         sent = time.time()
         await job.send_message("message", 1)
         messages.append(await job.result(wait_ms=WAIT_MS) - sent)
+    runner.show("Timing streams")
+    delays, writers = await _stream_delays(client, max(runs // 2, 1), 0.02), max(runs // 10, 1)
+    streaming = await _timed(
+        asyncio.gather(*(_stream_delays(client, STREAM_ITEMS, 0) for _ in range(writers)))
+    )
     return Speed(
         peer="timeball",
         step_ms=_ms(median(lone) / STEPS),
         steps_per_s=round(runs * STEPS / together),
         sleep_late_ms=(_ms(median(late)), _ms(max(late))),
         message_ms=_ms(median(messages)),
+        stream_items_per_s=round(writers * STREAM_ITEMS / streaming),
+        stream_ms=_ms(median(delays)),
         early_sleeps=sum(each <= -0.001 for each in late),  # log time has whole milliseconds
     )
 
@@ -132,7 +168,7 @@ async def measure_length(checkpoints: int, runner: Runner) -> Length:
 
 async def _start_working(runner: Runner, concurrency: int) -> Client:
     client = await runner.client((await runner.cluster()).urls)
-    worker = Worker(client, tasks=[steps, nap, listen], concurrency=concurrency)
+    worker = Worker(client, tasks=[steps, nap, listen, writer], concurrency=concurrency)
     await runner.enter_async_context(worker)
     return client
 
@@ -248,10 +284,10 @@ _MAX_COUNTS = {"speed": 10_000, "length": 10_000, "sleepers": 1_000_000, "faults
 def durable(mode: str, count: int | None, seconds: float, keep: Path | None) -> None:
     """Measure durable tasks on three nodes.
 
-    `speed` times checkpoints, alone and in 200 concurrent runs, and sleeps and messages. `length`
-    compares a run of 1,000 checkpoints with one of a tenth. `sleepers` measures the CPU time of
-    100,000 sleeping executions. `faults` checks 1,000 runs while workers and leaders are killed and
-    the code is redeployed.
+    `speed` times checkpoints, alone and in 200 concurrent runs, sleeps, messages and streams.
+    `length` compares a run of 1,000 checkpoints with one of a tenth. `sleepers` measures the CPU
+    time of 100,000 sleeping executions. `faults` checks 1,000 runs while workers and leaders are
+    killed and the code is redeployed.
 
     Prints one JSON object. Exits with 1 if it lists violations.
     """

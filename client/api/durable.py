@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from timeball.client.messages.durable import RANDOM_ID_PREFIX
 from timeball.client.older_servers import needing_durable_tasks
 from timeball.client.times import Duration
 from timeball.client.transport.flow import Call, Repeat, encode_batches, encode_request
+from timeball.client.transport.sse import follow_stream
 
 _PAGE_TYPES: dict[str, Any] = {
     "checkpoints": messages.CheckpointList,
@@ -119,6 +121,33 @@ class DurableCalls(LeaseCalls, ExecutionCalls):
         """Iterate over the messages that an execution has not received. Raises `NotFound`."""
         async for one in self._items(execution_id, "messages", page_size, consistency, min_index):
             yield one
+
+    async def stream(
+        self, execution_id: str, name: str, *, after: str = "", follow: bool = True
+    ) -> AsyncGenerator[messages.StreamEntry, None]:
+        """Iterate over a stream of an execution, until that ends. `job.stream` adds the types.
+
+        If a node fails, the stream continues on another. To leave early, close the iterator.
+
+        Args:
+            execution_id: The execution, which may be in the archive.
+            name: The name that the task passes to `write`. It need not have done so yet.
+            after: The `position` of an earlier entry. Default: the start.
+            follow: If False, stop after the latest item instead of waiting for more.
+
+        Raises:
+            NotFound: There is no such execution or position.
+        """
+        execution = segment(await self._execution_id(execution_id))
+        path = f"/v1/executions/{execution}/streams/{segment(name)}"
+        query = {"after": after, "follow": "true" if follow else "false", "encoding": "msgpack"}
+        if self.read_your_writes and self.seen_index:
+            query["min_index"] = str(self.seen_index)
+        following = follow_stream(self._transport, self._policy, path, query, self.timeout_ms)
+        with needing_durable_tasks("streams"):
+            async with aclosing(following) as entries:
+                async for entry in entries:
+                    yield entry
 
     async def _items(
         self, execution_id: str, what: str, limit: int, consistency: Consistency, min_index: int

@@ -261,6 +261,7 @@ class SyncClient:
     end_sleep = blocking(Client.end_sleep)
     checkpoints = iterating(Client.checkpoints)
     unread_messages = iterating(Client.unread_messages)
+    stream = iterating(Client.stream)
 
     events = iterating(Client.events)
 

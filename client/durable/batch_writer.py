@@ -122,7 +122,8 @@ class CheckpointWriter:
         refused, why = [], ""
         for write, result in zip(batch, results, strict=True):
             if result.verdict in ("stale", "finished", "unknown"):
-                self._lose(write, f"a checkpoint's write returned {result.verdict!r}")
+                lost = f"a checkpoint's write returned {result.verdict!r}"
+                self._lose(write, result.problem.detail if result.problem else lost)
             elif result.problem and result.status >= 500 and write.item.kind != "call":
                 refused.append(write)
                 why = result.problem.detail

@@ -19,7 +19,7 @@ from timeball.client.durable.errors import CheckpointError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.durable_methods import Snooze, Suspended
 from timeball.client.handlers.enqueue_log import ENQUEUED
-from timeball.client.messages import Suspension
+from timeball.client.messages import STREAMS_CHECKPOINT, Suspension
 
 log = logging.getLogger("timeball.worker")
 
@@ -36,6 +36,8 @@ class Decision:
         self.on_change: Callable[[], None] = lambda: None
         self.stored: Collection[str] = ()
         """The names of the checkpoints."""
+        self.has_written = False
+        """Whether the task has added to a stream outside its checkpoints."""
         self._context = context
         self._suspension: Suspension | None = None
         self._snoozes: list[Snooze] = []
@@ -60,8 +62,9 @@ class Decision:
         return Suspension(self._context.execution_id, self._context.token, **fields)
 
     def _snoozing(self, snooze: Snooze) -> Suspension:
-        """The next run begins afresh, so it enqueues again."""
+        """The next run begins afresh, so it enqueues and writes again."""
         drop = [name for name in list(self.stored) if name.startswith(ENQUEUED)]
+        drop += [STREAMS_CHECKPOINT] if self.has_written else []
         return self.report(delay_ms=snooze.delay_ms, drop=drop or None)
 
     def expect(self, snooze: Snooze) -> None:

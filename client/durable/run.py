@@ -121,6 +121,7 @@ class DurableRun:
                 self._changes.note_call(call)
             except (CheckpointError, CheckpointMismatch) as error:
                 self._decision.fail(error)
+        self._table.streams.note_call(call.name)
         self._raised.note_call(branch)
         self._reactions.note_call(call.name)
         self._cleanup.note_call(call, blocking, self._has_stored_end)
@@ -166,6 +167,12 @@ class DurableRun:
             self._decision.fail(
                 f"run.{method} is async; in a plain function, write run.sync.{method}"
             )
+
+    def write(self, stream: str, value: Any, value_type: Any) -> None:
+        """Append to a stream."""
+        inside = INSIDE.get()
+        checkpoint = inside[1] if inside is not None and inside[0] is self else ""
+        self._table.streams.write(stream, value, value_type, checkpoint)
 
     def key_of(self, name: str) -> str:
         """Return the idempotency key of a checkpoint."""
@@ -241,14 +248,17 @@ class DurableRun:
         self._interruptions.fire(timer, action)
 
     async def drain(self) -> None:
-        """Let the checkpoints that the handler has left in flight be stored."""
+        """Let the checkpoints and items that the handler has left in flight be stored."""
         self._decision.end()
         await self._waits.drain()
+        with suppress(Exception):  # `end` looks at what is left
+            await self._table.streams.flush(False)
 
-    def end(self, outcome: T) -> T | BaseException:
+    def end(self, outcome: T | BaseException) -> T | BaseException:
         """Return the outcome to report, given the handler's. A suspension is a `Suspended`."""
         self._decision.end()
         self._interruptions.close()
+        outcome = self._table.streams.end(outcome)
         if isinstance(outcome, Snooze):
             self._decision.expect(outcome)
         elif not isinstance(outcome, BaseException) or isinstance(
@@ -277,6 +287,7 @@ class DurableRun:
         """Number names from the start, because middleware calls the handler again."""
         self._begin()
         self._interruptions.rewind()
+        self._table.streams.rewind()
         self._waits.replayed_ms = 0
         self._context.started_work = Enqueues(self.execution_id, self._table.stored.values())
 
@@ -539,6 +550,7 @@ class DurableRun:
         return sys.exception() is None and not (blocking and django_transactions())
 
     async def _create(self, call: DurableCall, blocking: bool) -> Fields:
+        self._table.streams.begin(call.repeats or call.name, call.name)
         outer = INSIDE.set((self, call.repeats or call.name))
         try:
             fields = await call.create(blocking)

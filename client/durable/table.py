@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from timeball.client.durable.calls import DurableCall, Fields
 from timeball.client.durable.decision import Decision
+from timeball.client.durable.streams import StreamWriter
 from timeball.client.durable.writers import Writer
 from timeball.client.errors import (
     Conflict,
@@ -51,6 +52,7 @@ class Table:
         """Whether the cluster has asked the run to suspend before it computes a further value."""
         self.is_refused = False
         """Whether the cluster has had no room for a write."""
+        self.streams = StreamWriter(writer, context, decision)
         self._writer = writer
         self._context = context
         self._decision = decision
@@ -70,7 +72,9 @@ class Table:
         return unstored.pop(self._key_of_value(call), None) if unstored else None
 
     def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
-        """Keep a function's value for `take_unstored`."""
+        """Keep a function's value for `take_unstored`, unless its items may be gone by then."""
+        if self.streams.has_items(call.repeats or call.name):
+            return
         if (unstored := self._writer.unstored) is not None:
             copy = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
             unstored[self._key_of_value(call)] = copy
@@ -88,6 +92,7 @@ class Table:
         """Return the stored checkpoint; None if there is no room for it yet."""
         context = self._context
         context.raise_if_lost()
+        await self.streams.flush(blocking)
         head = context.execution_id, context.token, call.name, call.kind
         item = CheckpointWrite(*head, call_hash=call.call_hash, **fields)
         try:
@@ -105,6 +110,8 @@ class Table:
             for name in item.drop or ():
                 self.stored.pop(name, None)
             self.stored[call.name] = stored
+            if result.verdict == "accepted":
+                self.streams.keep()
             self.is_short = result.suspend if result.verdict == "accepted" else self.is_short
             return stored
         if result.problem is None or result.verdict != "refused":

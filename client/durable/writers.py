@@ -6,10 +6,12 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
 from timeball.client.api.proxy import ProxyTarget, Request
+from timeball.client.errors import TimeballError
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import CheckpointResult, CheckpointWrite
 
@@ -30,21 +32,43 @@ class Writer(NamedTuple):
     clock: Callable[[], float] = time.monotonic
     unstored: OrderedDict[str, Any] | None = None
     """The values for which the cluster had no room, by checkpoint key, until their runs resume."""
+    background: Callable[[CheckpointWrite], Future[CheckpointResult]] | None = None
+    """Writes without blocking its caller, in any thread. A test's inline worker has none."""
+
+    def start(self, item: CheckpointWrite) -> Future[CheckpointResult]:
+        """Begin a write. The future gets any error."""
+        future: Future[CheckpointResult] = Future()
+        try:
+            if self.background is not None:
+                return self.background(item)
+            future.set_result(self.blocking(item))
+        except (TimeballError, RuntimeError) as error:
+            future.set_exception(error)
+        return future
 
 
 def writer_of(target: ProxyTarget) -> Writer:
     """Return the writer for handlers in a worker's own process."""
 
+    def start(item: CheckpointWrite) -> Future[CheckpointResult]:
+        return target.start(Request("checkpoint", "", (item,)))
+
     async def write(item: CheckpointWrite) -> CheckpointResult:
         if asyncio.get_running_loop() is target.loop and target.write_checkpoint is not None:
             written = target.write_checkpoint(item)
         else:  # a plain handler runs a loop of its own
-            written = asyncio.wrap_future(target.start(Request("checkpoint", "", (item,))))
+            written = asyncio.wrap_future(start(item))
         result: CheckpointResult = await written
         return result
 
     blocking = partial(_write_through, target.perform)
-    return Writer(write, blocking, is_handing_over=target.is_handing_over, unstored=OrderedDict())
+    return Writer(
+        write,
+        blocking,
+        is_handing_over=target.is_handing_over,
+        unstored=OrderedDict(),
+        background=start,
+    )
 
 
 def writer_over(perform: Callable[[Request], Any]) -> Writer:
@@ -52,7 +76,10 @@ def writer_over(perform: Callable[[Request], Any]) -> Writer:
     write = partial(_write_through, perform)
     ask = partial(perform, Request("handing_over", ""))
     awaited = partial(asyncio.to_thread, write)
-    return Writer(awaited, write, is_handing_over=ask, unstored=_UNSTORED_IN_PROCESS)
+    background = partial(ThreadPoolExecutor(1, "timeball-stream").submit, write)
+    return Writer(
+        awaited, write, is_handing_over=ask, unstored=_UNSTORED_IN_PROCESS, background=background
+    )
 
 
 def _write_through(perform: Callable[[Request], Any], item: CheckpointWrite) -> CheckpointResult:

@@ -74,6 +74,7 @@ class Durable(Protocol):
     def start(self, kind: CheckpointKind, blocking: bool, name: str, *args: Any) -> Any: ...
     def first(self, waits: Sequence[object], blocking: bool) -> Any: ...
     def fire(self, timer: Any, action: Callable[[], object]) -> None: ...
+    def write(self, stream: str, value: Any, value_type: Any) -> None: ...
     def key_of(self, name: str) -> str: ...
     def restart(self, value: Any, value_type: Any) -> NoReturn: ...
     def restart_value(self, value_type: Any, default: Any) -> Any: ...
@@ -191,6 +192,24 @@ class DurableMethods:
         """
         winner: Coroutine[Any, Any, tuple[str, Any]] = self.start_durable().first(waits, False)
         return winner
+
+    def write(self, stream: str, value: Any, /, *, value_type: Any = None) -> None:
+        """Append an item to a stream, which `job.stream` reads. It needs no `await`.
+
+        Call it in the task or in a checkpoint's function, from any thread. The item is stored
+        before the next checkpoint or outcome, and a replay does not repeat it. If the attempt or
+        the function that wrote it runs again, readers get a `Discard`.
+
+        Args:
+            stream: Up to 100 letters, digits and characters of `_.:-`.
+            value: Anything that a message can be, of at most 64 KiB.
+            value_type: As in `Client.send_message`.
+
+        Raises:
+            InvalidRequest: The value would not arrive as it is, or is too large.
+            CheckpointError: The execution's streams are full, or the cluster is too old for them.
+        """
+        self.start_durable().write(stream, value, value_type)
 
     def unchecked(self) -> AbstractContextManager[None]:
         """In a `with` block, calls get their stored outcome even if their arguments differ."""

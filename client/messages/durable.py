@@ -19,6 +19,7 @@ from timeball.client.messages.base import (
     Token,
 )
 from timeball.client.messages.jobs import NewJob
+from timeball.client.messages.streams import StreamAppend
 
 MAX_CHECKPOINTS = 10_000
 """Maximum number of checkpoints of one execution."""
@@ -58,6 +59,9 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
 
     `call_hash` identifies the call, and is returned with its checkpoint. A new `value` removes the
     checkpoints named in `drop`: their messages are unread again, and their children are cancelled.
+
+    A write with `append` and the name "$streams" adds to streams, and creates no checkpoint. If
+    there is no room for its items, the cluster releases the lease, and the verdict is `stale`.
     """
 
     execution_id: str
@@ -73,6 +77,7 @@ class CheckpointWrite(Request, frozen=True, omit_defaults=True):
     call_hash: Annotated[int, Meta(ge=0, le=2**53 - 1)] = 0
     drop: _Names | None = None
     inherit: bool = False
+    append: StreamAppend | None = None
 
 
 class CheckpointWrites(Request, frozen=True):
@@ -128,6 +133,8 @@ class Durable(Answer, frozen=True):
     """Those that the execution already has, which a worker need not log again."""
     cancelled: bool = False
     """It resumes only to clean up. Its waits have failed with the error type `INTERRUPTED`."""
+    written: tuple[tuple[str, str, int], ...] = ()
+    """How many items its streams have of each source: (source, stream, count)."""
 
 
 class CheckpointResult(Answer, frozen=True, omit_defaults=True):

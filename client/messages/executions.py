@@ -137,6 +137,8 @@ class ExecutionView(Answer, frozen=True):
     """What its worker or the cluster has noticed that is probably a mistake, oldest first."""
     cleanup_until_at: str | None = None
     """Set while it is cancelled but may still clean up: the deadline for that."""
+    streams: dict[str, int] | None = None
+    """The number of items in each of its streams, if it has any."""
 
     @property
     def progress(self) -> Any:

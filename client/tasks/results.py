@@ -14,7 +14,15 @@ from timeball.client.api.base import job_id_of
 from timeball.client.api.client import Client
 from timeball.client.api.sync_client import SyncClient, invoke, run_sync
 from timeball.client.celery_names import JOB_ATTRIBUTES, explain_attributes
-from timeball.client.destination import RowPending, RowRefused, Unsent, finding_client, wait_limit
+from timeball.client.destination import (
+    ID_PREFIX,
+    RowPending,
+    RowRefused,
+    Unsent,
+    finding_client,
+    reading_client,
+    wait_limit,
+)
 from timeball.client.errors import NotFound, from_problem
 from timeball.client.messages import (
     ENDED,
@@ -23,8 +31,12 @@ from timeball.client.messages import (
     MessageSent,
     ResultTypes,
 )
+from timeball.client.tasks.streams import StreamReader, SyncStreamReader
 from timeball.client.times import Duration
 
+_RELAY_WAIT_MS = 100
+
+T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 J = TypeVar("J", bound=JobCreated)
 
@@ -158,6 +170,16 @@ class _BoundJob(JobCreated, frozen=True, gc=True, dict=True):
                 raise
             return False
 
+    async def _locate(self) -> tuple[Any, str]:
+        """Return a client that reads streams, and the execution. An outbox's row must be sent."""
+        client = vars(self).get("client")
+        if self.problem is None and client is not None and not self.id.startswith(ID_PREFIX):
+            return client, self.id
+        while True:
+            with suppress(RowPending):
+                found = (await self._call("wait", wait_ms=_RELAY_WAIT_MS)).execution_id
+                return reading_client(found, None, isinstance(client, SyncClient)), found
+
     async def _send(self, **message: Any) -> MessageSent:
         sent: MessageSent = await self._call("send_message", **message)
         return sent
@@ -189,6 +211,29 @@ class SyncTaskJob(_BoundJob, Generic[T_co], frozen=True):
         """
         value: T_co = self._read(wait_limit(wait_ms, wait))
         return value
+
+    @overload
+    def stream(
+        self, name: str, item_type: type[T], /, *, after: str = "", follow: bool = True
+    ) -> SyncStreamReader[T]: ...
+    @overload
+    def stream(
+        self, name: str, item_type: Any = ..., /, *, after: str = "", follow: bool = True
+    ) -> SyncStreamReader[Any]: ...
+    def stream(
+        self, name: str, item_type: Any = Any, /, *, after: str = "", follow: bool = True
+    ) -> SyncStreamReader[Any]:
+        """Iterate over what the task passes to `write`, until the job ends in any state.
+
+        A `Discard` among the items takes back those of an attempt or checkpoint that runs again.
+
+        Args:
+            name: The stream. The task need not have written to it yet.
+            item_type: The annotation of an item. One that does not fit raises TypeError.
+            after: The `position` of an earlier reader. Default: the start.
+            follow: If False, stop after the latest item instead of waiting for more.
+        """
+        return SyncStreamReader(self._locate, name, item_type, after, follow)
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the job, and interrupt it if it is running. Return False if it had already ended.
@@ -228,6 +273,20 @@ class TaskJob(_BoundJob, Generic[T_co], frozen=True):
         """Like `SyncTaskJob.result`."""
         value: T_co = await self._read(wait_limit(wait_ms, wait))
         return value
+
+    @overload
+    def stream(
+        self, name: str, item_type: type[T], /, *, after: str = "", follow: bool = True
+    ) -> StreamReader[T]: ...
+    @overload
+    def stream(
+        self, name: str, item_type: Any = ..., /, *, after: str = "", follow: bool = True
+    ) -> StreamReader[Any]: ...
+    def stream(
+        self, name: str, item_type: Any = Any, /, *, after: str = "", follow: bool = True
+    ) -> StreamReader[Any]:
+        """Like `SyncTaskJob.stream`, for ``async for``."""
+        return StreamReader(self._locate, name, item_type, after, follow)
 
     async def cancel(self, *, force: bool = False) -> bool:
         """Like `SyncTaskJob.cancel`."""

@@ -299,6 +299,12 @@ class InlineTransport:
 
     async def open(self, send: Send) -> DirectStream | Reply | NoReply:
         """Send a request for a stream; anything but a success is read whole."""
+        execution, is_stream, rest = send.path.partition("/streams/")
+        if is_stream and "follow=false" not in rest:  # no job can run while the test reads
+            headers = {"Accept": "application/msgpack", "Prefer": f"wait={_MAX_WAIT_S}"}
+            wait = send._replace(path=execution, headers={**send.headers, **headers})
+            while not has_ended(await self._worker.send(wait, self._blocking)):
+                pass
         return await self._step(self._node.cluster.way.open(send, self._step))
 
     async def close(self) -> None:

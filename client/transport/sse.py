@@ -6,13 +6,14 @@ been sent. After any interruption, the next node continues after the last frame.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import AsyncGenerator, Iterator
 from typing import Protocol, TypeVar
 
 import msgspec
 
 from timeball.client import errors
-from timeball.client.messages import Event
+from timeball.client.messages import Discard, Event, StreamEntry
 from timeball.client.transport.failover import Attempts, FailureKind
 from timeball.client.transport.flow import (
     NoReply,
@@ -74,15 +75,19 @@ class FrameParser:
 
     def feed(self, data: bytes) -> Iterator[Event]:
         """Yield the events that are now complete. Raises `InternalError` for malformed data."""
-        *frames, self._rest = (self._rest + data).split(b"\n\n")
-        if len(self._rest) > MAX_FRAME_BYTES:
-            raise errors.InternalError(f"an event stream frame exceeds {MAX_FRAME_BYTES} bytes")
-        for frame in frames:
-            found = dict(line.split(b": ", 1) for line in frame.split(b"\n") if b": " in line)
+        for found in self.split(data):
             event = self._event(found[b"data"]) if b"data" in found else None
             self.last_id = found.get(b"id", self.last_id.encode()).decode("ascii", "replace")
             if event is not None:
                 yield event
+
+    def split(self, data: bytes) -> Iterator[dict[bytes, bytes]]:
+        """Yield the fields of each frame that is now complete."""
+        *frames, self._rest = (self._rest + data).split(b"\n\n")
+        if len(self._rest) > MAX_FRAME_BYTES:
+            raise errors.InternalError(f"an event stream frame exceeds {MAX_FRAME_BYTES} bytes")
+        for frame in frames:
+            yield dict(line.split(b": ", 1) for line in frame.split(b"\n") if b": " in line)
 
     def _event(self, data: bytes) -> Event:
         try:
@@ -116,10 +121,55 @@ async def follow_events(
                 query["after"] = frames.last_id or query["after"]
         finally:
             await opened.close()
-        policy.nodes.failed(url, "")
         empty_streams += 1
-        if empty_streams > 1:  # do not spin on a node that breaks every stream
-            await transport.drive(pausing(policy.backoff.draw_ms(empty_streams, policy.rng)))
+        await _leave(transport, policy, url, empty_streams)
+
+
+async def follow_stream(
+    transport: StreamTransport, policy: Policy, path: str, query: dict[str, str], timeout_ms: int
+) -> AsyncGenerator[StreamEntry, None]:
+    """Yield the entries of an execution's stream across reconnects, until it ends."""
+    empty_streams = 0
+    while True:
+        request = stream_request("GET", target(path, query), EVENT_STREAM)
+        opened = await open_stream(transport, policy, request, timeout_ms)
+        url, frames = policy.nodes.preferred, FrameParser()
+        try:
+            while not isinstance(part := await opened.read(), NoReply) and part:
+                for frame in frames.split(part):
+                    if frame.get(b"event") == b"end":
+                        await opened.read()  # the end of the response, which frees its connection
+                        return
+                    if (entry := _entry(frame)) is not None:
+                        query["after"], empty_streams = entry.position, 0
+                        yield entry
+            if part == b"" and query["follow"] == "false" and not frames.is_partial:
+                return
+        finally:
+            await opened.close()
+        empty_streams += 1
+        await _leave(transport, policy, url, empty_streams)
+
+
+def _entry(frame: dict[bytes, bytes]) -> StreamEntry | None:
+    if b"data" not in frame or frame.get(b"event") not in (None, b"discard"):
+        return None
+    try:
+        position, data = frame[b"id"].decode(), frame[b"data"]
+        if b"event" in frame:
+            return StreamEntry(position, discard=msgspec.json.decode(data, type=Discard))
+        return StreamEntry(position, msgspec.msgpack.decode(base64.b64decode(data)))
+    except (KeyError, ValueError) as error:
+        raise errors.InternalError(
+            "the stream holds data that is not an item: check that the URL leads to a Timeball node"
+        ) from error
+
+
+async def _leave(transport: StreamTransport, policy: Policy, url: str, empty_streams: int) -> None:
+    """Prefer another node to one whose stream has broken."""
+    policy.nodes.failed(url, "")
+    if empty_streams > 1:  # do not spin on a node that breaks every stream
+        await transport.drive(pausing(policy.backoff.draw_ms(empty_streams, policy.rng)))
 
 
 async def open_stream(

@@ -10,7 +10,7 @@ from timeball.cluster.api.call import BoundHandler
 from timeball.cluster.api.consistency import confirming_not_found
 from timeball.cluster.api.declarations import endpoint as declarations
 from timeball.cluster.api.declarations import queues as declared_queues
-from timeball.cluster.api.durable import checkpoints, outside
+from timeball.cluster.api.durable import checkpoints, outside, streams
 from timeball.cluster.api.encoding.codec import BodyDecoder
 from timeball.cluster.api.endpoints import (
     api_keys,
@@ -60,6 +60,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *reports.endpoints,
     *checkpoints.endpoints,
     *outside.endpoints,
+    *streams.endpoints,
     *workers.endpoints,
     *queues.endpoints,
     *declared_queues.endpoints,

@@ -40,6 +40,7 @@ PATHS = {
     parameter.name: parameter
     for parameter in (
         Parameter("job_id", Identifier, "The job id, as returned when it was created.", "path"),
+        Parameter("stream", messages.StreamName, "The name of a stream.", "path"),
         Parameter("execution_id", Identifier, "The execution id, from a create or claim.", "path"),
         Parameter("workflow_id", Identifier, "The workflow id, from its creation.", "path"),
         Parameter("bulk_id", Identifier, "The bulk action's id, from its start.", "path"),

@@ -22,6 +22,7 @@ MAX_WAITING = 4_096
 _RECENT_CANCELLATIONS = 10_000
 _WHOLE = -1
 """Takes the place of the nominal time in the key of a workflow."""
+_ITEMS = "items"
 _GONE = frozenset({EventKind.WITHDRAWN, EventKind.PURGED})
 
 
@@ -33,7 +34,10 @@ class _Limited(Waiters):
 
 
 class CompletionWaiters(_Limited):
-    """The requests that wait for an end, by job id and nominal time."""
+    """The requests that wait for an end, by job id and nominal time, or for a stream's items."""
+
+    readers = 0
+    """How many clients are reading a stream."""
 
     def on_entry(self, index: int, applied: ApplyResult) -> None:  # noqa: ARG002
         """Wake the waiters whose execution has ended or was deleted."""
@@ -42,6 +46,10 @@ class CompletionWaiters(_Limited):
         for what, state, _, job, nominal_ms, *_ in applied.events:
             if what < EventKind.JOB_CREATED and (state in TERMINAL or what in _GONE):
                 self._wake(self._waiting.get((job, nominal_ms), ()))
+                if self.readers:
+                    self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
+        for job, nominal_ms in applied.events.streamed:
+            self._wake(self._waiting.get((job, nominal_ms, _ITEMS), ()))
         for workflow in applied.workflows:
             self._wake(self._waiting.get((workflow.id, _WHOLE), ()))
 
@@ -49,6 +57,10 @@ class CompletionWaiters(_Limited):
         """Return when the execution has ended or may have, or after `seconds`."""
         if execution.state not in TERMINAL:
             await self._wait((execution.job.id, execution.nominal_ms), seconds)
+
+    async def wait_for_items(self, execution: Execution, seconds: float) -> None:
+        """Return when the execution's streams may have changed or ended, or after `seconds`."""
+        await self._wait((execution.job.id, execution.nominal_ms, _ITEMS), seconds)
 
     async def wait_for_workflow(self, workflow: Workflow, seconds: int) -> None:
         """Return when the workflow has ended or may have, or after `seconds`."""

@@ -40,7 +40,8 @@ PAGES = {
     "durable": Page(
         "Durable tasks",
         {
-            CLIENT: "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
+            CLIENT: "StreamReader SyncStreamReader "
+            "BlockingCalls Snooze Suspended ChildFailed ReceiveTimeout CheckpointError "
             "CheckpointMismatch"
         },
     ),

@@ -17,6 +17,7 @@ from mutants.api import (
     rerun_rules,
     schedule_file_rules,
     scope_rules,
+    stream_rules,
     testing_rules,
 )
 from mutants.dispatch import (
@@ -74,6 +75,7 @@ MUTANTS = (
     *https_rules.RULES,
     *durable_api_rules.RULES,
     *durable_run_rules.RULES,
+    *stream_rules.RULES,
     *durable_script_rules.RULES,
     *member_rules.RULES,
     *testing_rules.RULES,

@@ -48,6 +48,7 @@ from timeball.cluster.state.schema.operations import (
     encode_entry,
 )
 from timeball.cluster.state.schema.settings import Budget, QueueChange, QueueSettings, RateLimit
+from timeball.cluster.state.schema.streams import Append, Items
 from timeball.cluster.state.snapshot.loader import LevelTooHigh
 
 pytestmark = pytest.mark.slow
@@ -368,6 +369,11 @@ def durable_state():
         driver.receive(run, "second")
         driver.sleep(run, "sleep", until_ms=driver.now_ms + 1_000)
         driver.call(run, "pending")
+        for sequence, source in enumerate("ab", 1):
+            append = Append(sequence, (Items("s", source, 1, b"\x01"),) * (1 + dies))
+            driver.apply(
+                WriteCheckpoints([CheckpointWrite(*driver.lease(run), "$", append=append)])
+            )
         driver.fail(driver.call(run, "failed"))
         if dies:
             driver.fail(run)

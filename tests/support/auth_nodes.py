@@ -133,4 +133,5 @@ def sample(endpoint, ids):
     body = matching[0] if matching else {} if endpoint.body else None
     path = re.sub(r"{(\w+)}", lambda found: ids.get(found[1], "x"), endpoint.path)
     query = "?after=oldest&follow=false" if endpoint.id == "followEvents" else ""
+    query = "?follow=false" if endpoint.id == "readStream" else query
     return endpoint.method, path + query, body

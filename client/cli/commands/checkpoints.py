@@ -1,17 +1,27 @@
-"""Durable tasks in `timeball execution`: shows their checkpoints, sends messages, ends sleeps."""
+"""Durable tasks in `timeball execution`: their checkpoints, messages, sleeps and streams."""
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from typing import Any, NamedTuple
 
 import click
+import msgspec
 
 from timeball.client.api.client import Client
 from timeball.client.cli import output
 from timeball.client.cli.context import CliContext, with_client
 from timeball.client.cli.options import flag, option
 from timeball.client.cli.options.documents import read_json
-from timeball.client.messages import MAX_BATCH, CheckpointView, ExecutionView, MessageView
+from timeball.client.logs import printable
+from timeball.client.messages import (
+    MAX_BATCH,
+    CheckpointView,
+    ExecutionView,
+    MessageView,
+    StreamEntry,
+    split_result,
+)
 
 _MAX_ROWS = 100
 """The text form shows only the latest checkpoints, and the oldest unread messages."""
@@ -115,3 +125,39 @@ def end_sleep(cli: CliContext, /, execution_id: str, name: str | None) -> None:
         lambda client: client.end_sleep(execution_id, name),
         lambda ended: f"ended the sleep of {ended.execution_id}",
     )
+
+
+@click.command()
+@click.argument("execution_id")
+@click.argument("name")
+@flag("--follow", "Keep printing new items until the execution ends.")
+@option("--after", "Start after this position, which --json shows.")
+@with_client
+def stream(
+    cli: CliContext, /, execution_id: str, name: str, follow: bool, after: str | None
+) -> None:
+    """Print the items of an execution's stream NAME (with --json, one object per line).
+
+    Strings are joined, and any other item is a line of JSON. If an attempt or a checkpoint runs
+    again, a note on standard error says which items no longer count.
+    """
+
+    async def print_items(client: Client) -> None:
+        reading = client.stream(execution_id, name, after=after or "", follow=follow)
+        async with aclosing(reading) as entries:
+            async for entry in entries:
+                _print_entry(entry, cli.as_json)
+
+    cli.call(print_items)
+
+
+def _print_entry(entry: StreamEntry, as_json: bool) -> None:
+    value = split_result(entry.value)[0]
+    if as_json:
+        click.echo(msgspec.json.encode(StreamEntry(entry.position, value, entry.discard)))
+    elif entry.discard is not None:
+        click.echo(f"\n[runs again: only the first {entry.discard.keep} items count]", err=True)
+    elif isinstance(value, str):
+        click.echo("\n".join(map(printable, value.split("\n"))), nl=False)
+    else:
+        click.echo(printable(output.compact(value)))

@@ -38,6 +38,7 @@ execution.add_command(search)
 execution.add_command(export)
 execution.add_command(checkpoints.send)
 execution.add_command(checkpoints.end_sleep)
+execution.add_command(checkpoints.stream)
 
 
 @execution.command()

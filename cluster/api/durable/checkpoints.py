@@ -7,9 +7,11 @@ invalid item is refused on its own, because a batch mixes the items of unrelated
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, TypeVar
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from timeball.client import messages
 from timeball.client.errors import (
@@ -21,7 +23,7 @@ from timeball.client.errors import (
 )
 from timeball.cluster.api.auth import permissions
 from timeball.cluster.api.call import Call
-from timeball.cluster.api.encoding.payloads import pack_at_level
+from timeball.cluster.api.encoding.payloads import pack_at_level, pack_value
 from timeball.cluster.api.endpoints.reports import (
     MAX_OPERATION_BYTES,
     annotate,
@@ -54,6 +56,7 @@ from timeball.cluster.state.schema.durable import (
     WriteStatus,
 )
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult, Written
+from timeball.cluster.state.schema.streams import Append, Items
 from timeball.cluster.state.schema.workflows import WorkflowResult
 from timeball.cluster.wire.query import count_fitting
 
@@ -151,6 +154,9 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
     kind = _KINDS[item.kind]
     head = (*call.identity(item.execution_id), item.token, item.name, kind)
     size = _OVERHEAD_BYTES + 4 * len(item.name)
+    if item.append is not None:
+        append, size = _parse_append(call, item, item.append)
+        return CheckpointWrite(*head, append=append), size
     call_hash = item.call_hash if _has_facts(call) else 0
     if kind is CheckpointKind.VALUE:
         value = pack_at_level(call.services.state.level, item.value, "value")
@@ -180,6 +186,23 @@ def _parse_write(call: Call, item: messages.CheckpointWrite) -> tuple[Checkpoint
         call_hash=call_hash,
     )
     return write, size + 4 * len(message)
+
+
+def _parse_append(
+    call: Call, item: messages.CheckpointWrite, given: messages.StreamAppend
+) -> tuple[Append, int]:
+    call.services.require_level(feature_levels.STREAMS, "a stream")
+    head = item.execution_id, item.token, messages.STREAMS_CHECKPOINT
+    if astuple(item) != astuple(messages.CheckpointWrite(*head, append=given)):
+        raise InvalidRequest.at("append", f"needs the name {head[2]!r}, and no other field")
+    items, size = [], _OVERHEAD_BYTES + 4 * sum(map(len, given.discard))
+    for (stream, source), group in groupby(given.items, attrgetter("stream", "source")):
+        values = [pack_value(one.value, "value", "", messages.MAX_ITEM_BYTES) for one in group]
+        items.append(Items(stream, source, len(values), b"".join(values)))
+        size += 16 + len(stream) + 4 * len(source) + len(items[-1].data)
+        if size > 2 * MAX_OPERATION_BYTES:
+            raise TooLarge.at("append", "more than 512 KiB: send fewer items at once")
+    return Append(given.sequence, tuple(items), tuple(given.discard)), size
 
 
 def _has_facts(call: Call) -> bool:
@@ -264,6 +287,9 @@ def _render_write(
 ) -> messages.CheckpointResult:
     shown_id = item.execution_id[:MAX_ID_SHOWN]
     execution = None
+    if item.append is not None and isinstance(outcome, Written) and outcome.refusal is not None:
+        problem = write_error(call.services.state, outcome, _queue_of(call, item)).problem()
+        return messages.CheckpointResult(shown_id, "stale", 409, problem=problem)
     if isinstance(outcome, Written) and outcome.status not in _VERDICTS:
         outcome = write_error(call.services.state, outcome, _queue_of(call, item))
     elif isinstance(outcome, Written) and outcome.checkpoint and outcome.checkpoint.child:
@@ -324,6 +350,8 @@ def write_error(state: StateMachine, written: Written, queue: str) -> TimeballEr
                 f" {durable.max_table_bytes(state.level) >> 20} MiB in total: store references to"
                 " large values, and restart a long loop",
             )
+        case WriteStatus.STREAMS_FULL:
+            return TooLarge.at("append", messages.STREAM_LIMITS)
         case WriteStatus.MAILBOX_FULL:
             return Conflict(
                 f"the execution has reached its limit of {durable.MAX_UNREAD_MESSAGES:,} unread"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Annotated, Any, cast, get_args
 
 import msgspec
@@ -200,19 +200,23 @@ def _is_number(text: str, digits: int) -> bool:
     problems=(NotAcceptable, EventsGone, NotCaughtUp),
 )
 async def follow_events(call: Call) -> Response:
+    return await open_stream(call, _open)
+
+
+async def open_stream(call: Call, start: Callable[[Call, bool], Awaitable[Stream]]) -> Response:
+    """Respond with Server-Sent Events. `start` gets the parameter `follow`."""
     request = call.request
     if not {EVENT_STREAM, "text/*", "*/*"} & _accepted_ranges(request):
         raise NotAcceptable(f"events are only available as {EVENT_STREAM}: add it to Accept")
-    wanted = parse_event_filter(call.query)
-    call.require_access(wanted.queue)
     follow = call.query.choice("follow", ("true", "false")) != "false"
     request.long_poll = follow
     try:
-        return _open(call, await _start_position(call), wanted, follow)
+        stream = await start(call, follow)
     except (Overloaded, Unavailable, consensus.NotCaughtUp, consensus.TooManyReads) as error:
         if not follow or _accepted_ranges(request) != {EVENT_STREAM}:
             raise
         return _reconnect_later(call, as_timeball_error(error))
+    return Response(200, content_type=EVENT_STREAM, headers=_headers(call.services), stream=stream)
 
 
 def _accepted_ranges(request: Request) -> set[str]:
@@ -255,8 +259,10 @@ async def _start_position(call: Call) -> Position:
     return position
 
 
-def _open(call: Call, position: Position, wanted: EventFilter, follow: bool) -> Response:
-    services = call.services
+async def _open(call: Call, follow: bool) -> Stream:
+    wanted = parse_event_filter(call.query)
+    call.require_access(wanted.queue)
+    services, position = call.services, await _start_position(call)
     limit = services.settings.process.event_streams
     if services.event_log.counts.open >= limit:
         raise Overloaded(
@@ -265,8 +271,7 @@ def _open(call: Call, position: Position, wanted: EventFilter, follow: bool) -> 
             retry_after_ms=RETRY_MS,
         )
     subscription = _Subscription(call, position, wanted)
-    stream = Stream(subscription.parts(follow), subscription.count_cut_off)
-    return Response(200, content_type=EVENT_STREAM, headers=_headers(services), stream=stream)
+    return Stream(subscription.parts(follow), subscription.count_cut_off)
 
 
 class _Subscription:

@@ -53,7 +53,16 @@ def delivered_table(
         for one in table.checkpoints.values()
         if caller is None or caller.may_resume(execution, one)
     ]
-    return messages.Durable(table.generation, checkpoints, table.warnings, execution.cleans_up)
+    written = () if table.streams is None else tuple(table.streams.written())
+    return messages.Durable(
+        table.generation, checkpoints, table.warnings, execution.cleans_up, written
+    )
+
+
+def stream_lengths(table: Table) -> dict[str, int] | None:
+    """Return the number of items in each stream; None if there is none."""
+    streams = table.streams
+    return None if streams is None else {name: x.length for name, x in streams.by_name.items()}
 
 
 def worker_checkpoint(

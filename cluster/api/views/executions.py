@@ -14,6 +14,7 @@ from timeball.cluster.api.views.durable import (
     cleanup_deadline,
     delivered_table,
     parent_id,
+    stream_lengths,
     waits_of,
     warnings_of,
 )
@@ -133,6 +134,7 @@ def execution_view(
         parent_id=None if table is None else parent_id(caller, table),
         warnings=() if table is None else warnings_of(execution),
         cleanup_until_at=None if table is None else cleanup_deadline(execution),
+        streams=None if table is None else stream_lengths(table),
     )
 
 

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from timeball.cluster.state.apply import budget, children
-from timeball.cluster.state.apply.durable import overdraft, room, tables
+from timeball.cluster.state.apply import budget, children, leases
+from timeball.cluster.state.apply.durable import overdraft, room, streams, tables
 from timeball.cluster.state.apply.durable.endings import abandon
 from timeball.cluster.state.apply.receipts import find_receipt
 from timeball.cluster.state.indexes.dedup import Receipt
@@ -35,8 +35,9 @@ from timeball.cluster.state.schema.durable import (
     Message,
     WriteStatus,
 )
-from timeball.cluster.state.schema.operations import SendMessage, WriteCheckpoints
+from timeball.cluster.state.schema.operations import Release, SendMessage, WriteCheckpoints
 from timeball.cluster.state.schema.results import ChangeStatus, Recorded, Written
+from timeball.cluster.state.schema.streams import Append
 from timeball.cluster.state.store import Store
 
 _NO_TABLE: Final = Table()
@@ -52,12 +53,22 @@ def _write(store: Store, item: CheckpointWrite) -> Written:
     execution = store.held(item.job, item.nominal_ms, item.token)
     if execution is None:
         return Written(_why_not_held(store, item))
+    if item.append is not None:
+        return _append(store, execution, item.append)
     known = (execution.table or _NO_TABLE).checkpoints.get(item.name)
     if known is None:
         return _create(store, execution, item)
     if known.kind is not item.kind or known.message != item.message:
         return _written(store, WriteStatus.OTHER_KIND, known)
     return _written(store, WriteStatus.DUPLICATE, tables.settle_if_due(store, execution, known))
+
+
+def _append(store: Store, execution: Execution, batch: Append) -> Written:
+    """Nothing waits for room with a lease, and a run cannot suspend in the middle of a stream."""
+    written = streams.append(store, execution, batch)
+    if written.status is WriteStatus.NO_ROOM:
+        leases.release(store, Release([(execution.job.id, execution.nominal_ms, execution.token)]))
+    return written
 
 
 def _why_not_held(store: Store, item: CheckpointWrite) -> WriteStatus:
@@ -108,6 +119,8 @@ def _create(store: Store, execution: Execution, item: CheckpointWrite) -> Writte
     else:
         tables.add(store, execution, checkpoint)
         checkpoint = tables.settle_if_due(store, execution, checkpoint)
+    if table.streams is not None:
+        table.streams.keep()
     remaining_ms = checkpoint.remaining_ms(store.log_time_ms)
     suspend = room.should_suspend(store, execution, size) or _is_about_to_clean_up(execution)
     renewed = _renew_attempts(store, execution, item.name)

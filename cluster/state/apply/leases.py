@@ -23,7 +23,7 @@ from msgspec.structs import astuple, replace
 
 from timeball.cluster.state.apply import cleanup
 from timeball.cluster.state.apply.budget import shed_details
-from timeball.cluster.state.apply.durable import room
+from timeball.cluster.state.apply.durable import room, streams
 from timeball.cluster.state.apply.durable.tables import set_progress
 from timeball.cluster.state.apply.executions import (
     CLEANUP_FAILED,
@@ -175,6 +175,8 @@ def _lease(
             attempt.progress = execution.latest.progress
         execution.tries = (*_attempts_to_keep(execution), attempt)
         store.recharge(execution)
+        if execution.table is not None:
+            streams.discard_unkept(store, execution)
     job, due_ms = execution.job, execution.due_ms
     store.events.add(
         _LEASED_EVENT, 1, job.queue, job_id, nominal_ms, token, number, due_ms, worker, ""

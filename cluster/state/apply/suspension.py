@@ -17,6 +17,7 @@ from timeball.cluster.state.apply.queues import has_limited_key
 from timeball.cluster.state.model.durable import TABLE_BYTES
 from timeball.cluster.state.model.expiry import expires_ms
 from timeball.cluster.state.model.records import Execution, Outcome
+from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.model.transitions import TERMINAL, TransitionEvent
 from timeball.cluster.state.schema import feature_levels, limits
 from timeball.cluster.state.schema.durable import (
@@ -29,6 +30,7 @@ from timeball.cluster.state.schema.durable import (
 )
 from timeball.cluster.state.schema.operations import EndSleep, Suspend
 from timeball.cluster.state.schema.results import ChangeStatus, ItemResult
+from timeball.cluster.state.schema.streams import SNOOZED
 from timeball.cluster.state.store import Store
 
 _KEY_LAPSES = (
@@ -75,6 +77,8 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         return
     table = tables.table_of(store, execution)
     table.has_suspended = True
+    if table.streams is not None:
+        _keep_items(store, execution, table.streams, item)
     if item.restart is not None:
         _restart(store, execution, item.restart)
     if item.waiting_for:
@@ -92,6 +96,15 @@ def _wait(store: Store, execution: Execution, item: Suspension) -> None:
         tables.begin_suspension(store, execution, item.waiting_for)
         deadlocks.fail_deadlocked_calls(store, execution)
     shed_details(store, execution)
+
+
+def _keep_items(store: Store, execution: Execution, streams: Streams, item: Suspension) -> None:
+    if item.restart is not None:
+        streams.restart()
+    elif SNOOZED in item.drop:
+        streams.snooze()
+    streams.keep()
+    store.recharge(execution)
 
 
 def _loses_key_unawares(store: Store, execution: Execution) -> bool:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
+from timeball.cluster.state.model.streams import Streams
 from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.durable import (
     FOREVER_MS,
@@ -35,7 +36,7 @@ TABLE_BYTES: Final = 1_500
 RECORD_BYTES: Final = 400
 """A checkpoint or message without its texts and value. Includes its place in the indexes."""
 _ID_BYTES: Final = 120
-_LEVEL_7_FIELDS, _LEVEL_9_FIELDS = 11, 14
+_LEVEL_7_FIELDS, _LEVEL_9_FIELDS, _LEVEL_10_FIELDS = 11, 14, 20
 _PENDING: Final = CheckpointStatus.PENDING
 
 
@@ -98,6 +99,7 @@ class Table:
         """The nearest ancestor that holds the same key while it waits, as (job, nominal time)."""
         self.failure_reported = False
         """It is dead, and its parent was still there to handle that."""
+        self.streams: Streams | None = None
 
     def stored(self) -> TableRecord:
         """Return the stored form. Later changes do not affect it."""
@@ -122,6 +124,7 @@ class Table:
             self.holds_key,
             self.key_lender,
             self.failure_reported,
+            None if self.streams is None else self.streams.stored(),
         )
 
     def stored_fields(self) -> tuple[object, ...]:
@@ -129,8 +132,10 @@ class Table:
         generation, checkpoints, *rest = astuple(self.stored())
         checkpoints = [one if one.call_hash else astuple(one)[:-1] for one in checkpoints]
         fields = (generation, checkpoints, *rest)
-        if any(fields[_LEVEL_9_FIELDS:]):
+        if self.streams is not None:
             return fields
+        if any(fields[_LEVEL_9_FIELDS:]):
+            return fields[:_LEVEL_10_FIELDS]
         is_level_9 = self.debt or self.queues or self.scope
         return fields[: _LEVEL_9_FIELDS if is_level_9 else _LEVEL_7_FIELDS]
 
@@ -154,6 +159,7 @@ class Table:
         table.cleanup, table.skips_cleanup = record.cleanup, record.skips_cleanup
         table.holds_key, table.key_lender = record.holds_key, record.key_lender
         table.failure_reported = record.failure_reported
+        table.streams = None if record.streams is None else Streams(record.streams)
         return table
 
     def rewind(self, now_ms: int) -> None:
@@ -168,8 +174,13 @@ class Table:
     def size(self) -> int:
         """The bytes that it is charged for."""
         records = RECORD_BYTES * (len(self.checkpoints) + self.unread)
-        texts = self._past_bytes + self.warning_bytes
+        texts = self._past_bytes + self.warning_bytes + self.stream_bytes
         return TABLE_BYTES + records + self.checkpoint_bytes + self.mailbox_bytes + texts
+
+    @property
+    def stream_bytes(self) -> int:
+        """The size of its streams, which counts toward `MAX_TABLE_BYTES`."""
+        return 0 if self.streams is None else self.streams.size
 
     @property
     def messages(self) -> list[Message]:
@@ -202,7 +213,7 @@ class Table:
 
         The total is limited too, because a replay may return more messages than a mailbox accepts.
         """
-        grown, limit = self.checkpoint_bytes + size, max_table_bytes(level)
+        grown, limit = self.checkpoint_bytes + self.stream_bytes + size, max_table_bytes(level)
         total = grown + self.mailbox_bytes - from_mailbox
         return grown <= limit and total <= limit + MAX_MAILBOX_BYTES
 

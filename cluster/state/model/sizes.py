@@ -204,6 +204,7 @@ def delivery_bytes(execution: Execution) -> int:
     size, table = len(payload_of(execution)), execution.table
     if table is None:
         return size
+    size += table.stream_bytes  # more than the list of their sources
     return size + table.checkpoint_bytes + RECORD_BYTES * len(table.checkpoints)
 
 

@@ -14,6 +14,7 @@ from timeball.cluster.state.schema.api_keys import Scope
 from timeball.cluster.state.schema.definitions import AttemptError, NewJob
 from timeball.cluster.state.schema.feature_levels import LARGE_VALUES
 from timeball.cluster.state.schema.limits import MAX_RESULT_BYTES, MAX_TIME_MS
+from timeball.cluster.state.schema.streams import Append, StreamsRecord
 
 MAX_CHECKPOINTS: Final = 10_000
 MAX_TABLE_BYTES: Final = 16 * 1024 * 1024
@@ -162,6 +163,7 @@ class TableRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     holds_key: bool = False
     key_lender: tuple[int, int] | None = None
     failure_reported: bool = False
+    streams: StreamsRecord | None = None  # feature level 12
 
 
 class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -172,6 +174,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     none). A `CALL` has `child`, a one-shot job without an idempotency key or debounce.
 
     Creating a `VALUE` removes the checkpoints named in `drop`; see `apply.checkpoints`.
+    With `append`, it adds to streams instead, and creates no checkpoint.
     """
 
     job: int
@@ -186,6 +189,7 @@ class CheckpointWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     child: NewJob | None = None
     call_hash: int = 0  # feature level 10, like the next
     drop: tuple[str, ...] = ()
+    append: Append | None = None  # feature level 12
 
 
 class Suspension(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -244,3 +248,5 @@ class WriteStatus(enum.IntEnum):
     """The execution has reached `MAX_UNREAD_MESSAGES` or `MAX_MAILBOX_BYTES`."""
     NO_ROOM = 10
     """The cluster or a queue has no room at the moment. The request may be repeated."""
+    STREAMS_FULL = 11
+    """The execution has reached a limit of `schema.streams`, or `MAX_TABLE_BYTES`."""

@@ -75,3 +75,4 @@ DECLARED_QUEUES: Final = 11  # their limits are in code
 SERVED_QUEUES: Final = 11  # those that have ever had a worker
 
 LARGE_VALUES: Final = 12  # of up to 1 MiB, and 16 MiB in the table of an execution
+STREAMS: Final = 12

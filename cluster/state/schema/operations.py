@@ -859,6 +859,8 @@ class WriteCheckpoints(Operation, frozen=True, tag=61):
         children = [item.child for item in self.items if item.child is not None]
         has_facts = any(item.call_hash or item.drop for item in self.items)
         level = feature_levels.REPLAY_FACTS if has_facts else self.LEVEL
+        if any(item.append is not None for item in self.items):
+            level = feature_levels.STREAMS
         return max([level, *(child.required_level() for child in children)])
 
 

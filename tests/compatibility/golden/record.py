@@ -21,7 +21,14 @@ from timeball.cluster.state.archived_letters import letters_moved
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.events import EventKind
 from timeball.cluster.state.model.records import ExecutionRecord, Job, JobRecord
-from timeball.cluster.state.schema import bulk, durable, feature_levels, notifications, operations
+from timeball.cluster.state.schema import (
+    bulk,
+    durable,
+    feature_levels,
+    notifications,
+    operations,
+    streams,
+)
 from timeball.cluster.state.schema.api_keys import ROLES, ApiKey
 from timeball.cluster.state.schema.declarations import Declaration
 from timeball.cluster.state.schema.definitions import (
@@ -348,9 +355,19 @@ class Recorder:
             {"message": rng.choice("xy"), **rng.choice([{}, deadline])},
             {"child": msgspec.structs.replace(self.job(), idempotency_key="", key_rule=None)},
         ]
+        if self.machine.level >= feature_levels.STREAMS and rng.random() < 0.4:
+            return durable.CheckpointWrite(*hold, "$streams", append=self.append())
         name = f"{rng.choice([0, *[int(kind)] * 9])}{rng.choice('abc')}"
         facts = {"call_hash": rng.choice([0, 2**47]), "drop": () if kind else self.unwanted()}
         return durable.CheckpointWrite(*hold, name, kind, **parts[kind], **facts)
+
+    def append(self) -> streams.Append:
+        rng, sources = self.rng, ["$", "$0a", "0a", "0b"]
+        items = [
+            streams.Items(rng.choice("st"), rng.choice(sources), 2, b"\x01\x02") for _ in "123"
+        ]
+        discard = tuple(rng.sample(sources, rng.choice([0, 1])))
+        return streams.Append(rng.choice([1, 1, 2, 2, 3]), tuple(items), discard)
 
     def unwanted(self) -> tuple[str, ...]:
         names = [kind + letter for kind in "0123" for letter in "abc"]

@@ -273,6 +273,8 @@ class Fuzzed:
             for part, name in ((query, "after"), (case.headers, "Last-Event-ID")):
                 if part and re.match(r"\d{1,16}(-|\Z)", str(part.get(name))):
                     part[name] = "oldest"
+        if "/streams/" in case.path:
+            case.query = query = {"follow": "false", **query}
         if query.get("follow") == "true":
             query["follow"] = "false"  # such a stream has no end
         wait = case.body.get("wait_ms") if isinstance(case.body, dict) else None

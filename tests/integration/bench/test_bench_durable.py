@@ -27,4 +27,5 @@ def test_runs_end_with_the_right_results_despite_faults():
 def test_speed_is_measured():
     report = bench("--count 4")
     assert min(report["step_ms"], report["steps_per_s"], report["message_ms"]) > 0
+    assert min(report["stream_items_per_s"], report["stream_ms"]) > 0
     assert report["early_sleeps"] == 0

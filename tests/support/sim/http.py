@@ -82,19 +82,26 @@ class Web:
         self, place: str, process: Process, target: str, request: bytes, timeout_s: float
     ) -> Answer:
         """Send a request and wait for its response. Raises Refused or Lost."""
-        self._numbers += 1
-        stream = Stream(self, self._numbers, place, process, target)
-        asking = self._asking.setdefault(process, {})
-        asking[stream.number] = stream
-        stream.connect(request)
+        stream = self.open(place, process, target, request)
         try:
             async with asyncio.timeout(timeout_s):
                 return await stream.answered
         except TimeoutError:
             raise Lost("no answer in time") from None
         finally:
-            asking.pop(stream.number, None)
-            stream.close()
+            self.close(process, stream)
+
+    def open(self, place: str, process: Process, target: str, request: bytes) -> Stream:
+        """Send a request on a new stream, which the caller passes to `close`."""
+        self._numbers += 1
+        stream = Stream(self, self._numbers, place, process, target)
+        self._asking.setdefault(process, {})[stream.number] = stream
+        stream.connect(request)
+        return stream
+
+    def close(self, process: Process, stream: Stream) -> None:
+        self._asking.get(process, {}).pop(stream.number, None)
+        stream.close()
 
 
 class Stream:
@@ -105,6 +112,9 @@ class Stream:
         self.number = number
         self.target = target
         self.answered: asyncio.Future[Answer] = web.loop.create_future()
+        self.parts: asyncio.Queue[bytes | Exception] = asyncio.Queue()
+        """The chunks of a chunked response, which is `answered` by its head."""
+        self._is_chunked = False
         self._place = place
         self._process = process
         self._host: Host | None = None
@@ -182,9 +192,24 @@ class Stream:
             self._to_node(self._on_reset)
             return
         self._received += data
+        head, has_head, rest = self._received.partition(b"\r\n\r\n")
+        if has_head and not self.answered.done() and b"transfer-encoding: chunked" in head.lower():
+            self._is_chunked, self._received = True, rest
+            self.answered.set_result(Answer(200, {}, b""))
+        if self._is_chunked:
+            self._take_chunks()
+            return
         answer = parse_answer(bytes(self._received))
         if answer is not None and not self.answered.done():
             self.answered.set_result(answer)
+
+    def _take_chunks(self) -> None:
+        while True:
+            size, has_size, rest = self._received.partition(b"\r\n")
+            if not has_size or len(rest) < (length := int(size, 16)) + 2:
+                return
+            self.parts.put_nowait(bytes(rest[:length]))
+            self._received = rest[length + 2 :]
 
     def break_for_client(self, error: Exception | None = None) -> None:
         """Notify the client that the connection has broken."""
@@ -198,6 +223,7 @@ class Stream:
     def _fail(self, error: Exception) -> None:
         if self._client_open:
             self._client_open = False
+            self.parts.put_nowait(error)
             if not self.answered.done():
                 self.answered.set_exception(error)
 

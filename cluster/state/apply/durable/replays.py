@@ -24,6 +24,7 @@ from timeball.cluster.state.schema.definitions import AttemptError
 from timeball.cluster.state.schema.durable import (
     CHILD_RESULT_TOO_LARGE,
     CHILD_UNKNOWN,
+    OWN_PREFIX,
     Checkpoint,
     CheckpointStatus,
     Parent,
@@ -103,6 +104,8 @@ def _drop_from(store: Store, execution: Execution, name: str) -> None:
     dropped = set(dropwhile(lambda other: other != name, table.checkpoints))
     unwanted = [job_id for call, job_id in table.children.items() if call in dropped]
     abandon(store, unwanted, store.scope)
+    if table.streams is not None:
+        table.streams.discard(lambda source: source.removeprefix(OWN_PREFIX) in dropped)
     table.drop(dropped)
     table.generation += 1
 

@@ -63,6 +63,18 @@ export function queryString(query) {
 }
 
 /**
+ * @param {string} accept
+ * @param {string | null | undefined} key
+ */
+function headersFor(accept, key) {
+  return {
+    Accept: accept,
+    "Timeball-Page-Origin": location.origin,
+    ...(key && { Authorization: `Bearer ${key}` }),
+  };
+}
+
+/**
  * @param {string} target
  * @param {RequestInit & {headers?: Record<string, string>}} options
  */
@@ -70,12 +82,7 @@ async function request(target, options, parse = parseJson) {
   const key = apiKey();
   // A browser would remove such a segment, and so call another endpoint.
   if (/\/\.\.?(\/|\?|$)/.test(target)) throw new ApiError(400, "a name cannot be only dots");
-  const headers = {
-    Accept: "application/json",
-    "Timeball-Page-Origin": location.origin,
-    ...(key && { Authorization: `Bearer ${key}` }),
-    ...options.headers,
-  };
+  const headers = { ...headersFor("application/json", key), ...options.headers };
   let response;
   let text;
   try {
@@ -103,6 +110,29 @@ async function request(target, options, parse = parseJson) {
  */
 export function get(target, query = {}) {
   return request(target + queryString(query), {});
+}
+
+/**
+ * Yields the frames of server-sent events as they arrive. An EventSource could not send the key.
+ * @param {string} target
+ * @param {Query} query
+ * @param {AbortSignal} signal
+ * @returns {AsyncGenerator<Record<string, string>[]>}
+ */
+export async function* frames(target, query, signal) {
+  const headers = headersFor("text/event-stream, application/problem+json", apiKey());
+  const response = await fetch(BASE_URL + target + queryString(query), { headers, signal });
+  if (!response.ok || !response.body)
+    throw new ApiError(response.status, parseJson(await response.text()).detail);
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let part = await reader.read(); !part.done; part = await reader.read()) {
+    const texts = (rest + part.value).split("\n\n");
+    rest = texts.pop() ?? "";
+    yield texts.map((text) =>
+      Object.fromEntries(text.split("\n").map((line) => line.split(/: (.*)/s, 2))),
+    );
+  }
 }
 
 /**

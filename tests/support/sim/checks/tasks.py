@@ -97,7 +97,7 @@ class TasksChecker:
         self._overdraft_bytes = overdraft_bytes
         self._index = 0
         self._runs: Counter[tuple[str, str]] = Counter()
-        self._stored: dict[tuple[str, str], int] = {}
+        self.stored_tokens: dict[tuple[str, str], int] = {}
         self._reached: dict[str, int] = {}
         self._over_quota: set[str] = set()
 
@@ -124,7 +124,7 @@ class TasksChecker:
 
     def returned(self, execution_id: str, name: str, token: int) -> None:
         """A checkpoint has returned the value that its function computed under this token."""
-        first = self._stored.setdefault((execution_id, name), token)
+        first = self.stored_tokens.setdefault((execution_id, name), token)
         if first != token:
             self._violated(f"task_checkpoint: {name!r} of {execution_id} has had two values")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import random
 from collections.abc import Iterator, Sequence
@@ -10,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 from support.sim.clients.base import Environment
-from support.sim.http import Lost, Refused, node_at, render_request
+from support.sim.http import Lost, Refused, Stream, node_at, render_request
 from support.sim.loop import Process, SimLoop
 from timeball.client import Client
 from timeball.client.api.base import Surroundings
@@ -19,6 +20,7 @@ from timeball.client.transport import scopes
 from timeball.client.transport.failover import FailureKind
 from timeball.client.transport.flow import NoReply, Reply, Send, Steps
 from timeball.client.transport.http import drive
+from timeball.client.transport.sse import SILENCE_MS
 from timeball.client.worker import registration
 
 
@@ -54,6 +56,22 @@ class _Transport:
     async def close(self) -> None:
         return
 
+    async def open(self, send: Send) -> _Body | Reply | NoReply:
+        request = render_request(send.method, send.path, b"", dict(send.headers))
+        stream = self._around.web.open(self._place, self._process, node_at(send.url), request)
+        body = _Body(stream, self._process)
+        try:
+            answer = await asyncio.wait_for(stream.answered, send.timeout_ms / 1000)
+        except (Refused, Lost, TimeoutError) as error:
+            await body.close()
+            return NoReply(FailureKind.BROKEN, str(error))
+        if answer.status == 200:
+            return body
+        await body.close()
+        if answer.status == 500:
+            self._around.broken(f"{send.path} was answered with 500: {answer.body[:200]!r}")
+        return Reply(answer.status, answer.headers.get("Content-Type", ""), answer.body)
+
     async def _send(self, send: Send) -> Reply | NoReply:
         around, place, node = self._around, self._place, node_at(send.url)
         request = render_request(send.method, send.path, send.body or b"", dict(send.headers))
@@ -80,6 +98,24 @@ class _Transport:
             idempotent="Timeball-Idempotent" in answer.headers,
             leader=header("Timeball-Leader", ""),
         )
+
+
+class _Body:
+    """A response that arrives in parts."""
+
+    def __init__(self, stream: Stream, process: Process) -> None:
+        self._stream = stream
+        self._process = process
+
+    async def read(self) -> bytes | NoReply:
+        try:
+            part = await asyncio.wait_for(self._stream.parts.get(), SILENCE_MS / 1000)
+        except TimeoutError:
+            return NoReply(FailureKind.TIMED_OUT, "the stream is silent")
+        return part if isinstance(part, bytes) else NoReply(FailureKind.BROKEN, str(part))
+
+    async def close(self) -> None:
+        self._stream.web.close(self._process, self._stream)
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import NamedTuple
 
+from support.sim.checks.streams import ITEMS, STREAM, is_streaming
 from support.sim.checks.tasks import (
     CHILD_PROGRAMS,
     FAILED,
@@ -60,8 +61,14 @@ async def _interpret(program: list[tuple[str, int]]) -> str:
     outcomes = []
     for position, (kind, amount) in enumerate(program):
         WORLD.get().checker.reached(current_execution().execution_id, position)
+        _write(f"{kind} {position}")
         outcomes.append(await _perform(f"{kind} {position}", kind, amount))
     return result_of(outcomes)
+
+
+def _write(item: object) -> None:
+    if is_streaming(current_execution().execution_id):
+        current_execution().write(STREAM, item)
 
 
 async def _perform(name: str, kind: str, amount: int) -> object:
@@ -94,7 +101,9 @@ async def _perform(name: str, kind: str, amount: int) -> object:
 async def _compute(name: str, size: int, fails_once: bool) -> tuple[int, str]:
     run = current_execution()
     runs = WORLD.get().checker.ran(run.execution_id, name, run.token)
-    await asyncio.sleep(0.02)
+    for number in range(ITEMS):
+        await asyncio.sleep(0.02 if number == 1 else 0)
+        _write([name, run.token, number])
     if fails_once and runs == 1:
         raise RuntimeError("the first run fails")
     return run.token, value_of(name, size)

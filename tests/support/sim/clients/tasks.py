@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from unittest import mock
 
+from support.sim.checks.streams import STREAM, StreamChecker, is_streaming
 from support.sim.checks.tasks import HELPERS, MAIN, PLAIN, Step, TasksChecker, message_of
 from support.sim.clients import task_programs as programs
 from support.sim.clients.base import Environment
@@ -71,6 +72,7 @@ class TaskWorkload:
         self._requested: set[tuple[str, str]] = set()
         self._acknowledged: list[str] = []
         self._hosts: list[WorkerHost] = []
+        self._reading: list[str] = []
 
     @contextlib.contextmanager
     def patches(self) -> Iterator[None]:
@@ -99,6 +101,7 @@ class TaskWorkload:
         probe.cancel()
         if has_drained:
             await self._check_recovery()
+            await self._wait_for_readers()
         self.ended.set()
 
     # --- submitting ----------------------------------------------------------------------------
@@ -133,6 +136,28 @@ class TaskWorkload:
         with contextlib.suppress(*_TEMPORARY):
             jobs = await programs.main.submit_many(self._client, calls)
             self._acknowledged += [job.execution_id for job in jobs if job.status != "refused"]
+            for job, program in zip(jobs, batch, strict=True):
+                if job.status != "refused" and is_streaming(job.execution_id):
+                    self._reading.append(job.execution_id)
+                    self._process.start(self._read(job.execution_id, program))
+
+    async def _read(self, execution_id: str, program: list[Step]) -> None:
+        """Follow a stream to its end, through whatever happens to the nodes."""
+        reader = StreamChecker(self.checker, execution_id, program)
+        while execution_id in self._reading:
+            try:
+                async for entry in self._client.stream(execution_id, STREAM, after=reader.position):
+                    reader.received(entry)
+                mistake = reader.mistake()
+            except _TEMPORARY:
+                continue
+            except NotFound as error:  # retention may have removed the execution, and no more
+                self.checker.counts["streams gone"] += 1
+                is_gone = execution_id in self.checker.ended and "position" not in error.detail
+                mistake = "" if is_gone else f"task_stream: {execution_id}: {error}"
+            if mistake:
+                self.around.violated(mistake)
+            self._reading.remove(execution_id)
 
     def _request_message(self, execution_id: str, name: str, delay_ms: int) -> None:
         if (execution_id, name) not in self._requested:
@@ -193,6 +218,13 @@ class TaskWorkload:
             if execution_id not in checker.ended:
                 around.violated(f"task_lost: {execution_id} was acknowledged, and never ended")
         return True
+
+    async def _wait_for_readers(self) -> None:
+        ends_s = self.around.loop.time() + STALL_S
+        while self._reading and self.around.loop.time() < ends_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        if self._reading:
+            self.around.violated(f"task_stream: the readers of {self._reading[:5]} do not end")
 
     async def _check_recovery(self) -> None:
         """The room of the ended tasks is free again, unless other clients can fill the limits."""

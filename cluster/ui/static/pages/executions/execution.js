@@ -16,6 +16,7 @@ import { payloadDetails } from "../tasks/arguments.js";
 import { attemptDetails, attemptSummary, attemptTimeline } from "./attempts.js";
 import { Checkpoints, UnreadMessages } from "./checkpoints.js";
 import { executionControls } from "./controls.js";
+import { Streams } from "./streams.js";
 import { shownState, waitList } from "./waits.js";
 
 /** @import {Route} from "../../lib/router.js" */
@@ -59,6 +60,7 @@ function details(execution, job) {
     ${execution.warnings?.map((text) => notice("warning", text))}
     ${waits && html`<${Waiting} execution=${execution} />`}
     <div class="card body">${summary(execution, job.data)}</div>
+    ${execution.streams && html`<${Streams} key="streams ${id}" execution=${execution} />`}
     ${checkpoints > 0 && html`<${Checkpoints} key="checkpoints ${id}" execution=${execution} />`}
     ${unread_messages > 0 && html`<${UnreadMessages} key="messages ${id}" execution=${execution} />`}
     <${Card} title=${attempts.some((one) => one.resumption) ? "Attempts and resumptions" : "Attempts"}>

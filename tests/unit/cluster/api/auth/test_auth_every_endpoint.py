@@ -19,7 +19,7 @@ GRANTED = {
     "submit": "(apply|declare)Schedules|(create|get|cancel|retry)Workflow|getWorkflowGraph|"
     "declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
-    "|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
+    "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
     "|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
@@ -29,7 +29,7 @@ GRANTED = {
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
     "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
-    "|(preview|list|get)Bulk|listNotificationRules|listMembers"
+    "|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
     "admin": ".*",
 }

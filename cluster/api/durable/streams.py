@@ -1,0 +1,224 @@
+"""The endpoint that reads a stream of an execution, as Server-Sent Events.
+
+Every node serves it from its own state or archive, under the same positions. As in the event
+stream, nothing is queued for a client: it gets the next part when it has received the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+from collections.abc import AsyncGenerator, Callable
+from itertools import accumulate, takewhile
+from typing import Annotated, Any, Final, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from timeball.client import messages
+from timeball.client.errors import (
+    InvalidRequest,
+    NotAcceptable,
+    NotCaughtUp,
+    NotFound,
+    Overloaded,
+    TimeballError,
+)
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.auth.revocation import CHECK_INTERVAL_S
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.consistency import CONSISTENCY
+from timeball.cluster.api.encoding.payloads import render_result
+from timeball.cluster.api.endpoints import events
+from timeball.cluster.api.endpoints.executions import require_execution
+from timeball.cluster.api.problems import RETRY_MS
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
+from timeball.cluster.http.messages import Response, StreamBroken
+from timeball.cluster.http.messages import Stream as Body
+from timeball.cluster.state.model.records import Execution
+from timeball.cluster.state.model.streams import Stream, chunk_bytes
+from timeball.cluster.state.model.transitions import TERMINAL
+from timeball.cluster.state.schema.streams import Chunk
+from timeball.cluster.wire.ids import execution_state
+from timeball.cluster.wire.query import Parameter
+
+endpoints = Endpoints("durable tasks")
+
+MAX_READERS: Final = 1_024
+_WINDOW_BYTES: Final = 8 * 1024 * 1024
+"""Divided among the readers: the chunks that they hold, perhaps from the archive, while sending."""
+_MAX_WINDOW_CHUNKS: Final = 1_000
+_POSITION: Final = r"(?:([0-9]{1,16})-([0-9]{1,9}))?"
+_Position = Annotated[str, Meta(pattern=rf"\A{_POSITION}\Z")]
+_NO_STREAM: Final = Stream()
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+
+
+class Position(NamedTuple):
+    """A reader has seen all changes up to an id, and holds this many items."""
+
+    last_id: int
+    length: int
+
+
+@endpoints.get(
+    "/v1/executions/{execution_id}/streams/{stream}",
+    summary="Read a stream of an execution as Server-Sent Events",
+    permission=permissions.READ_OR_SUBMIT,
+    kind="plain",
+    parameters=(
+        Parameter("after", _Position, "Start after the frame with this id."),
+        Parameter(
+            "Last-Event-ID",
+            _Position,
+            "The same as `after`, and takes precedence over it unless empty.",
+            "header",
+        ),
+        boolean("follow", "`false`: close after the items that exist now.", default="true"),
+        Parameter(
+            "encoding",
+            Literal["json", "msgpack"],
+            "`msgpack`: each item is Base64 of the MessagePack that was stored.",
+            default="json",
+        ),
+        *CONSISTENCY,
+    ),
+    replies={
+        200: Reply(
+            None,
+            "One item per frame, and the events `discard` and `end`.",
+            media_type=events.EVENT_STREAM,
+        )
+    },
+    problems=(NotFound, NotAcceptable, NotCaughtUp),
+)
+async def read_stream(call: Call) -> Response:
+    return await events.open_stream(call, _open)
+
+
+async def _open(call: Call, follow: bool) -> Body:
+    if not re.fullmatch(messages.STREAM_NAME, call.request.parameters["stream"]):
+        raise NotFound.at("stream", "a name has 1 to 100 letters, digits and characters of `_.:-`")
+    last = call.request.headers.get(events.LAST_EVENT_ID, "")
+    field, text = (events.LAST_EVENT_ID, last) if last else ("after", call.query.get("after", ""))
+    if (found := re.fullmatch(_POSITION, text)) is None:
+        raise InvalidRequest.at(field, f"expected the id of a frame, got {text[:50]!r}")
+    is_packed = call.query.choice("encoding", ("json", "msgpack")) == "msgpack"
+    position = Position(int(found[1] or 0), int(found[2] or 0))
+    reader = _Reader(call, position, base64.b64encode if is_packed else _as_json)
+    await call.wait_until_fresh()
+    try:
+        await reader.check_position(field)
+    except NotFound:  # this node may be behind the one that the client has read from
+        await call.services.confirm_current()
+        await reader.check_position(field)
+    if call.services.completion_waiters.readers >= MAX_READERS:
+        detail = f"this node has reached its limit of {MAX_READERS:,} stream readers: use another"
+        raise Overloaded(detail, retry_after_ms=RETRY_MS)
+    return Body(reader.parts(follow), lambda: None)
+
+
+class _Reader:
+    """One client's position in a stream."""
+
+    def __init__(self, call: Call, position: Position, encode: Callable[[Any], bytes]) -> None:
+        self._call = call
+        self._position = position
+        self._encode = encode
+
+    async def _find(self) -> tuple[Execution, Stream]:
+        parameters = self._call.request.parameters
+        execution = await require_execution(self._call, parameters["execution_id"])
+        streams = None if execution.table is None else execution.table.streams
+        by_name = {} if streams is None else streams.by_name
+        return execution, by_name.get(parameters["stream"], _NO_STREAM)
+
+    async def check_position(self, field: str) -> None:
+        """Raise NotFound unless this node has the execution, and the stream has come this far."""
+        _, stream = await self._find()
+        last_id, length = self._position
+        if last_id > stream.last_id or length < stream.length_at(last_id):
+            raise NotFound.at(field, "this stream has no such position: read it from the start")
+
+    async def parts(self, follow: bool) -> AsyncGenerator[bytes, None]:
+        """Yield the stream in parts of bounded size, each produced in bounded time."""
+        services = self._call.services
+        waiters, clock = services.completion_waiters, asyncio.get_running_loop().time
+        idle_s = events.KEEP_ALIVE_S if self._call.principal is None else CHECK_INTERVAL_S
+        sent_s, has_waited = -events.KEEP_ALIVE_S, False
+        waiters.readers += 1
+        try:
+            while True:
+                execution, stream = await self._find_again()
+                discard, chunks = self._discard(stream), self._window(stream, waiters.readers)
+                if discard or chunks:
+                    del execution, stream  # a slow client must not keep a whole archived record
+                    async for part in self._frames(discard, chunks):
+                        yield part
+                    sent_s = clock()
+                elif execution.state in TERMINAL:
+                    end = msgspec.json.encode(messages.StreamEnd(execution_state(execution)))
+                    del execution, stream
+                    yield b"event: end\ndata: %b\n\n" % end
+                    return
+                elif not follow:
+                    return
+                elif waiters.closed or (has_waited and not services.ready()):
+                    raise StreamBroken  # the client goes on with a node that is up to date
+                elif clock() - sent_s >= events.KEEP_ALIVE_S:
+                    sent_s = clock()
+                    yield b":\n\n"
+                else:
+                    await waiters.wait_for_items(execution, idle_s)
+                    has_waited = True
+        finally:
+            waiters.readers -= 1
+
+    async def _find_again(self) -> tuple[Execution, Stream]:
+        """Cut the client off if it may read no further. A reconnect then learns the reason."""
+        try:
+            if self._call.principal is not None:
+                self._call.principal.revalidate()
+            return await self._find()
+        except TimeballError as error:
+            raise StreamBroken from error
+
+    def _discard(self, stream: Stream) -> bytes:
+        """Return the frame that takes back the client's items that are gone, if any are."""
+        keep = stream.length_at(self._position.last_id)
+        if keep >= self._position.length:
+            return b""
+        # The position must include the removal, so that a node that lacks it sees that it lags.
+        last_id = stream.last_id
+        if (place := stream.place_after(self._position.last_id)) < len(stream.chunks):
+            last_id = stream.chunks[place].last_id - stream.chunks[place].count
+        self._position = Position(last_id, keep)
+        data = msgspec.json.encode(messages.Discard(keep))
+        return b"id: %d-%d\nevent: discard\ndata: %b\n\n" % (last_id, keep, data)
+
+    def _window(self, stream: Stream, readers: int) -> list[Chunk]:
+        """Return the next chunks, at least one if there is any."""
+        place, limit = stream.place_after(self._position.last_id), _WINDOW_BYTES // max(readers, 8)
+        chunks = stream.chunks[place : place + _MAX_WINDOW_CHUNKS]
+        sizes = takewhile(lambda size: size < limit, accumulate(map(chunk_bytes, chunks)))
+        return chunks[: 1 + len(list(sizes))]
+
+    async def _frames(self, discard: bytes, chunks: list[Chunk]) -> AsyncGenerator[bytes, None]:
+        if discard:
+            yield discard
+        for chunk in chunks:
+            await self._call.services.time_slice.begin()
+            values = _split(b"\xdd" + chunk.count.to_bytes(4) + chunk.data)  # as an array
+            first, offset = self._position.length + 1, chunk.last_id - chunk.end
+            frames = [
+                b"id: %d-%d\ndata: %b\n\n" % (offset + length, length, self._encode(value))
+                for length, value in enumerate(values[first - chunk.end - 1 :], first)
+            ]
+            self._position = Position(chunk.last_id, chunk.end)
+            yield b"".join(frames)
+
+
+def _as_json(packed: msgspec.Raw) -> bytes:
+    value, _ = render_result(bytes(packed), "msgpack")  # without the types of a Python task
+    return msgspec.json.encode(msgspec.msgpack.decode(value))

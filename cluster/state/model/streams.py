@@ -1,0 +1,163 @@
+"""The streams of one execution: lists that only grow, or are cut back and grow again.
+
+Ids are never reused, and the items behind a removed one get new ids. A reader that knows its last
+id therefore finds how many of its items are left, however much it has missed (decision 0045).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from timeball.cluster.state.schema.durable import OWN_PREFIX
+from timeball.cluster.state.schema.streams import Chunk, Items, StreamRecord, StreamsRecord
+
+STREAM_BYTES: Final = 500
+"""An empty stream, with its name."""
+CHUNK_BYTES: Final = 280
+"""A chunk without its data and the characters of its source."""
+_MERGED_BYTES: Final = 2_048
+"""A chunk takes further items up to this size, so that a lone item costs only its own bytes."""
+
+
+class Stream:
+    """The items of one name."""
+
+    __slots__ = ("chunks", "kept", "last_id", "size")
+
+    def __init__(self, record: StreamRecord | None = None) -> None:
+        self.chunks = list(record.chunks) if record else []
+        self.kept = record.kept if record else 0
+        """The number of chunks that a checkpoint or suspension follows. Others end with a lease."""
+        self.last_id = record.last_id if record else 0
+        """Each item takes the next id, and so does each removal."""
+        self.size = STREAM_BYTES + sum(map(chunk_bytes, self.chunks))
+
+    @property
+    def length(self) -> int:
+        """The number of items."""
+        return self.chunks[-1].end if self.chunks else 0
+
+    def place_after(self, item_id: int) -> int:
+        """Return the place of the first chunk that has an item with a higher id."""
+        return bisect_left(self.chunks, item_id + 1, key=attrgetter("last_id"))
+
+    def length_at(self, item_id: int) -> int:
+        """Return how many of the items have an id up to this one."""
+        if (place := self.place_after(item_id)) == len(self.chunks):
+            return self.length
+        chunk = self.chunks[place]
+        return chunk.end - min(chunk.last_id - item_id, chunk.count)
+
+    def append(self, items: Items) -> None:
+        """Add items at the end."""
+        last = self.chunks[-1] if len(self.chunks) > self.kept else None
+        if (
+            last is None
+            or (last.source, last.last_id) != (items.source, self.last_id)
+            or len(last.data) + len(items.data) > _MERGED_BYTES
+        ):
+            self._add(items.source, items.count, items.data)
+            return
+        self.last_id += items.count
+        self.size += len(items.data)
+        count, end = last.count + items.count, last.end + items.count
+        self.chunks[-1] = Chunk(last.source, count, last.data + items.data, self.last_id, end)
+
+    def _add(self, source: str, count: int, data: bytes) -> None:
+        self.last_id += count
+        self.chunks.append(Chunk(source, count, data, self.last_id, self.length + count))
+        self.size += chunk_bytes(self.chunks[-1])
+
+    def cut(self, place: int) -> list[Chunk]:
+        """Remove and return the chunks from this place on."""
+        removed = self.chunks[place:]
+        del self.chunks[place:]
+        self.kept = min(self.kept, place)
+        self.last_id += bool(removed)
+        self.size -= sum(map(chunk_bytes, removed))
+        return removed
+
+    def discard(self, is_discarded: Callable[[str], bool]) -> None:
+        """Remove the items of some sources."""
+        places = (place for place, one in enumerate(self.chunks) if is_discarded(one.source))
+        first, kept = next(places, len(self.chunks)), self.kept
+        for place, chunk in enumerate(self.cut(first), first):
+            if not is_discarded(chunk.source):
+                self._add(chunk.source, chunk.count, chunk.data)
+                self.kept += place < kept
+
+    def forget_sources(self, start: int, prefix: str) -> None:
+        """Leave the items of sources with this prefix to none, so that no run repeats them."""
+        for place, chunk in enumerate(self.chunks[start:], start):
+            if chunk.source and chunk.source.startswith(prefix):
+                self.chunks[place] = replace(chunk, source="")
+                self.size += chunk_bytes(self.chunks[place]) - chunk_bytes(chunk)
+
+
+class Streams:
+    """`Table.streams`, which is None until the execution writes an item."""
+
+    __slots__ = ("by_name", "last_append")
+
+    def __init__(self, record: StreamsRecord | None = None) -> None:
+        stored = record.by_name if record else {}
+        self.by_name = {name: Stream(one) for name, one in stored.items()}
+        self.last_append = record.last_append if record else (0, 0)
+        """Its token and sequence number."""
+
+    def stored(self) -> StreamsRecord:
+        """Return the stored form. Later changes do not affect it."""
+        by_name = {
+            name: StreamRecord(list(one.chunks), one.kept, one.last_id)
+            for name, one in self.by_name.items()
+        }
+        return StreamsRecord(by_name, self.last_append)
+
+    @property
+    def size(self) -> int:
+        """The bytes that they are charged for."""
+        return sum(one.size for one in self.by_name.values())
+
+    def written(self) -> list[tuple[str, str, int]]:
+        """Return how many items each source has in each stream: (source, stream, count)."""
+        counts: Counter[tuple[str, str]] = Counter()
+        for name, stream in self.by_name.items():
+            for chunk in stream.chunks:
+                counts[chunk.source, name] += chunk.count
+        return [(source, name, count) for (source, name), count in counts.items() if source]
+
+    def append(self, items: Items) -> None:
+        """Add items at the end of their stream."""
+        self.by_name.setdefault(items.stream, Stream()).append(items)
+
+    def discard(self, is_discarded: Callable[[str], bool]) -> None:
+        """Remove the items of some sources."""
+        for stream in self.by_name.values():
+            stream.discard(is_discarded)
+
+    def keep(self) -> None:
+        """Let the items so far outlast their lease."""
+        for stream in self.by_name.values():
+            stream.kept = len(stream.chunks)
+
+    def snooze(self) -> None:
+        """The next run adds to what the task itself has written since its last checkpoint."""
+        for stream in self.by_name.values():
+            stream.forget_sources(stream.kept, OWN_PREFIX)
+
+    def restart(self) -> None:
+        """The next generation adds to all items, although it uses the same names."""
+        for stream in self.by_name.values():
+            stream.forget_sources(0, "")
+
+
+def chunk_bytes(chunk: Chunk | Items) -> int:
+    """Return what a chunk is charged for."""
+    source = chunk.source
+    return CHUNK_BYTES + len(source) * (1 if source.isascii() else 4) + len(chunk.data)

@@ -1,0 +1,63 @@
+"""The streams of an execution, as the log and snapshots store them.
+
+An item's *source* is the name of the checkpoint whose function wrote it. The task itself writes
+under "$" and the name of its latest durable call. All structs are positional.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+MAX_STREAMS: Final = 100
+MAX_ITEMS: Final = 100_000
+MAX_BYTES: Final = 8 * 1024 * 1024
+"""These three limit the streams of one execution together."""
+SNOOZED: Final = "$streams"
+"""In the `drop` of a suspension: the next run writes the items since the last checkpoint anew."""
+
+
+class Items(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive items of one stream and source. `data` is their MessagePack, concatenated."""
+
+    stream: str
+    source: str
+    count: int
+    data: bytes
+
+
+class Append(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Remove the items of the sources in `discard`, and then add `items`.
+
+    A lease numbers its appends from 1, so that a repeat is recognised.
+    """
+
+    sequence: int
+    items: tuple[Items, ...] = ()
+    discard: tuple[str, ...] = ()
+
+
+class Chunk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Stored items with consecutive ids. `end` is the length of the stream up to the last one."""
+
+    source: str
+    count: int
+    data: bytes
+    last_id: int
+    end: int
+
+
+class StreamRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored fields of a `model.streams.Stream`, which explains them."""
+
+    chunks: list[Chunk]
+    kept: int
+    last_id: int
+
+
+class StreamsRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The stored fields of a `model.streams.Streams`."""
+
+    by_name: dict[str, StreamRecord]
+    last_append: tuple[int, int]

@@ -1,0 +1,92 @@
+"""Rules of streams: a reader gets each surviving item once and in order."""
+
+from mutants.mutant import Mutant
+
+WRITER = "client/durable/streams.py::StreamWriter"
+APPEND = "cluster/state/apply/durable/streams.py::append"
+READER = "cluster/api/durable/streams.py::_Reader"
+ORDER = ["test_items_are_stored_before_the_checkpoint_and_the_completion_that_follow"]
+AWAY = ["test_a_reader_that_was_away_learns_of_a_discard_from_another_node"]
+
+RULES = (
+    Mutant(
+        "stream-stores-a-repeated-append",
+        "An append that is sent twice is stored once.",
+        APPEND,
+        "batch.sequence != expected",
+        "batch.sequence > expected",
+        ["test_an_append_is_stored_once_in_order_and_only_under_the_open_lease"],
+    ),
+    Mutant(
+        "stream-ignores-the-quota",
+        "Items count against the limit of their queue.",
+        APPEND,
+        "not room.take_room(store, execution, size)",
+        "False",
+        ["test_writers_that_exceed_their_quota_together_all_end_in_one_attempt"],
+    ),
+    Mutant(
+        "stream-keeps-a-failed-attempt",
+        "A new lease discards the items that no checkpoint follows.",
+        "cluster/state/apply/leases.py::_lease",
+        "streams.discard_unkept(store, execution)",
+        "pass",
+        ["test_the_items_of_a_failed_attempt_are_discarded_even_if_the_next_writes_none"],
+    ),
+    Mutant(
+        "stream-loses-a-stored-checkpoint",
+        "A checkpoint keeps the items before it.",
+        "cluster/state/apply/checkpoints.py::_create",
+        "table.streams.keep()",
+        "pass",
+        ["test_a_retry_keeps_the_items_before_its_last_checkpoint"],
+    ),
+    Mutant(
+        "stream-is-repeated-by-a-replay",
+        "A replay skips the writes that are stored.",
+        f"{WRITER}.write",
+        "reached[stream] <= stored[stream]",
+        "False",
+        ["test_a_replay_does_not_repeat_items"],
+    ),
+    Mutant(
+        "stream-keeps-a-failed-checkpoint",
+        "A function that runs again discards its earlier items.",
+        f"{WRITER}.begin",
+        "self._discard(checkpoint)",
+        "pass",
+        ["test_a_checkpoint_that_is_tried_again_in_a_loop_discards_its_items"],
+    ),
+    Mutant(
+        "stream-is-overtaken-by-a-checkpoint",
+        "Items are stored before the checkpoint that follows them.",
+        "client/durable/table.py::Table.write",
+        "await self.streams.flush(blocking)",
+        "pass",
+        ORDER,
+    ),
+    Mutant(
+        "stream-is-overtaken-by-the-completion",
+        "Items are stored before the completion that follows them.",
+        f"{WRITER}.end",
+        "not self.is_flushed and current_loop() is None",
+        "False",
+        ["test_a_plain_task_writes_from_its_thread_or_process"],
+    ),
+    Mutant(
+        "stream-hides-a-discard",
+        "A reader is told when items that it holds are gone.",
+        f"{READER}._discard",
+        "keep >= self._position.length",
+        "True",
+        AWAY,
+    ),
+    Mutant(
+        "stream-outlives-its-api-key",
+        "A reader whose key is revoked is cut off.",
+        f"{READER}._find_again",
+        "self._call.principal.revalidate()",
+        "pass",
+        ["test_a_node_limits_its_readers_and_cuts_off_a_revoked_key"],
+    ),
+)

@@ -1,0 +1,146 @@
+"""Streams over HTTP: fencing, positions, failover, the archive and API keys."""
+
+import asyncio
+
+import pytest
+
+from support.archive.durable_runs import Run
+from support.auth_nodes import ADMIN, AuthNodes, read_stream
+from support.raft_harness import virtual
+from timeball.client.messages import StreamAppend, StreamItem
+from timeball.cluster.api.durable import streams
+from timeball.cluster.http.messages import StreamBroken
+from timeball.cluster.state.machine import StateMachine
+
+
+async def claim(nodes):
+    body = {"queue": "q", "worker": "w", "lease_ms": 600_000, "wait_ms": 5_000}
+    (delivery,) = (await nodes.admin("POST", "/v1/claims", body))["executions"]
+    return {"execution_id": delivery["execution_id"], "token": delivery["token"]}
+
+
+async def start(names="a"):
+    nodes = await AuthNodes(names).start()
+    await nodes.admin("POST", "/v1/jobs", {"queue": "q"})
+    hold = await claim(nodes)
+    return nodes, hold, f"/v1/executions/{hold['execution_id']}/streams/out"
+
+
+async def append(nodes, hold, sequence, *values):
+    batch = {"sequence": sequence, "items": [{"stream": "out", "value": one} for one in values]}
+    body = {"items": [{**hold, "name": "$streams", "append": batch}]}
+    return (await nodes.admin("POST", "/v1/executions/checkpoint", body))["results"][0]["verdict"]
+
+
+async def report(nodes, hold, how):
+    await nodes.admin("POST", f"/v1/executions/{how}", {"items": [hold]})
+
+
+async def read(nodes, target, **options):
+    return (await read_stream(await nodes.ask(ADMIN, "GET", target, **options))).decode()
+
+
+@virtual
+async def test_an_append_is_stored_once_in_order_and_only_under_the_open_lease():
+    nodes, hold, path = await start()
+    verdicts = [await append(nodes, hold, number, number) for number in (1, 1, 3, 2, 1)]
+    assert verdicts == ["accepted", "duplicate", "refused", "accepted", "duplicate"]
+    await report(nodes, hold, "release")
+    assert await append(nodes, hold, 3, "late") == "stale"
+    assert await read(nodes, f"{path}?follow=false") == "id: 1-1\ndata: 1\n\nid: 2-2\ndata: 2\n\n"
+
+
+@virtual
+async def test_a_reader_that_was_away_learns_of_a_discard_from_another_node():
+    nodes, hold, path = await start("abc")
+    await append(nodes, hold, 1, "x", "y")
+    await report(nodes, hold, "release")
+    hold = await claim(nodes)
+    await append(nodes, hold, 1, "a")
+    nodes.kill((await nodes.serving()).group.services.me.name)
+    await append(nodes, hold, 2, {"b": 1})
+    await report(nodes, hold, "complete")
+    assert await read(nodes, f"{path}?after=1-1", last_event_id="2-2") == (
+        'id: 3-0\nevent: discard\ndata: {"keep":0}\n\n'
+        'id: 4-1\ndata: "a"\n\nid: 5-2\ndata: {"b":1}\n\n'
+        'event: end\ndata: {"state":"succeeded"}\n\n'
+    )
+
+
+@virtual
+async def test_a_client_goes_on_after_its_node_has_stopped():
+    nodes, hold, _ = await start("abc")
+    entries = nodes.client().stream(hold["execution_id"], "out")
+    await append(nodes, hold, 1, "a")
+    assert (await anext(entries)).value == "a"
+    leader = await nodes.serving()
+    leader.group.completion_waiters.close()
+    nodes.kill(leader.group.services.me.name)
+    await append(nodes, hold, 2, "b")
+    await report(nodes, hold, "complete")
+    assert [entry.value async for entry in entries] == ["b"]
+
+
+@virtual
+async def test_a_reader_is_woken_by_an_item_and_by_the_end():
+    nodes, hold, _ = await start()
+    entries, clock = nodes.client().stream(hold["execution_id"], "out"), asyncio.get_running_loop()
+    for change in (append(nodes, hold, 1, "a"), report(nodes, hold, "complete")):
+        waiting = asyncio.ensure_future(anext(entries, None))
+        await asyncio.sleep(0.1)
+        await change
+        changed_s = clock.time()
+        await waiting
+        assert clock.time() - changed_s < 0.01
+
+
+@virtual
+async def test_a_snapshot_keeps_the_streams_and_their_size():
+    nodes, hold, _ = await start()
+    await append(nodes, hold, 1, "a", "b")
+    await append(nodes, hold, 2, "c")
+    state, copy = (await nodes.serving()).group.state, StateMachine()
+    copy.load(list(state.dump()))
+    tables = [one.leased[hold["token"]].table for one in (state, copy)]
+    assert tables[0].stored() == tables[1].stored()
+    assert tables[0].stream_bytes == tables[1].stream_bytes > 0
+
+
+@pytest.mark.parametrize(
+    ("rest", "status"),
+    [("?after=soon", 400), ("?after=9-1", 404), ("?after=1-0", 404), ("%20x", 404)],
+)
+@virtual
+async def test_a_bad_position_or_name_is_rejected(rest, status):
+    nodes, hold, path = await start()
+    await append(nodes, hold, 1, "a")
+    assert (await nodes.ask(ADMIN, "GET", path + rest)).status == status
+
+
+@virtual
+async def test_a_node_limits_its_readers_and_cuts_off_a_revoked_key(monkeypatch):
+    monkeypatch.setattr(streams, "MAX_READERS", 1)
+    nodes, _, path = await start()
+    key = await nodes.create_key("reader", "submit")
+    reading = asyncio.ensure_future(read_stream(await nodes.ask(key, "GET", path)))
+    await asyncio.sleep(0.1)
+    assert "1 stream readers" in (await nodes.ask(ADMIN, "GET", path)).body["detail"]
+    await nodes.revoke("reader")
+    with pytest.raises(StreamBroken):
+        await asyncio.wait_for(reading, 10)
+    assert (await nodes.ask(ADMIN, "GET", f"{path}?follow=false")).status == 200
+
+
+@virtual
+async def test_a_stream_is_read_from_the_archive(history_nodes):
+    nodes = history_nodes("a")
+    client = await nodes.ready()
+    run, values = await Run.start(client), [f"{number:0200}" for number in range(8_000)]
+    for sequence, start in enumerate(range(0, len(values), 1_000), 1):
+        items = [StreamItem("out", value) for value in values[start : start + 1_000]]
+        await run.write("$streams", append=StreamAppend(sequence, items))
+    await run.complete(None)
+    await nodes.run(20)
+    assert (await nodes.serving()).group.state.job(int(run.id.partition("-")[0])) is None
+    assert [entry.value async for entry in client.stream(run.id, "out")] == values
+    assert len([entry async for entry in client.stream(run.id, "out", after="7990-7990")]) == 10
