@@ -128,12 +128,15 @@ async def follow_events(
 async def follow_stream(
     transport: StreamTransport, policy: Policy, path: str, query: dict[str, str], timeout_ms: int
 ) -> AsyncGenerator[StreamEntry, None]:
-    """Yield the entries of an execution's stream across reconnects, until it ends."""
+    """Yield the entries of an execution's stream across reconnects, until it ends.
+
+    It prefers the leader, because a follower learns of a commit only with the next message.
+    """
     empty_streams = 0
     while True:
         request = stream_request("GET", target(path, query), EVENT_STREAM)
-        opened = await open_stream(transport, policy, request, timeout_ms)
-        url, frames = policy.nodes.preferred, FrameParser()
+        opened = await open_stream(transport, policy, request, timeout_ms, direct=True)
+        url, frames = policy.nodes.leader or policy.nodes.preferred, FrameParser()
         try:
             while not isinstance(part := await opened.read(), NoReply) and part:
                 for frame in frames.split(part):
@@ -148,6 +151,7 @@ async def follow_stream(
         finally:
             await opened.close()
         empty_streams += 1
+        policy.nodes.avoid(url, policy.now_ms(), briefly=True)
         await _leave(transport, policy, url, empty_streams)
 
 
@@ -173,15 +177,21 @@ async def _leave(transport: StreamTransport, policy: Policy, url: str, empty_str
 
 
 async def open_stream(
-    transport: StreamTransport, policy: Policy, request: Send, timeout_ms: int
+    transport: StreamTransport,
+    policy: Policy,
+    request: Send,
+    timeout_ms: int,
+    *,
+    direct: bool = False,
 ) -> ResponseStream:
     """Send `request` to one node after another, within `timeout_ms`, until a stream opens.
 
     That node becomes the preferred one. Raises `EventsGone` only if all that respond do.
+    With `direct`, the leader is tried first if it is known.
     """
     nodes, now_ms = policy.nodes, policy.now_ms
     deadline_ms = now_ms() + timeout_ms
-    attempts = Attempts(nodes, policy.backoff, policy.rng, deadline_ms)
+    attempts = Attempts(nodes, policy.backoff, policy.rng, deadline_ms, direct=direct)
     if policy.authorization is not None:
         request.headers["Authorization"] = policy.authorization
     gone: dict[str, errors.EventsGone] = {}
