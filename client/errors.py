@@ -14,6 +14,7 @@
     │   ├── LeaseLost           409      the fencing token is not the latest
     │   ├── DuplicateJob        409      a job with this idempotency key exists
     │   └── QueueDraining       409      the queue accepts no new jobs
+    ├── StoredValueLost         410      the object store lacks a value, or none is configured
     ├── EventsGone              410      the requested events are no longer retained
     ├── PreconditionFailed      412      If-Match or If-None-Match failed
     ├── Overloaded              429/503  a limit was reached; retry after `retry_after_ms`
@@ -256,6 +257,14 @@ class EventsGone(TimeballError):
     def problem(self) -> Problem:
         """Render as a problem document."""
         return msgspec.structs.replace(super().problem(), oldest_index=self.oldest_index)
+
+
+class StoredValueLost(TimeballError):
+    """A large value is missing from the object store or is damaged, or no store is configured."""
+
+    status = 410
+    code = "stored-value-lost"
+    title = "Stored value lost"
 
 
 class PreconditionFailed(TimeballError):

@@ -19,7 +19,7 @@ import uvloop
 from msgspec.structs import replace
 
 from timeball.client.logs import LogFormat, log_format_option, log_to_stderr
-from timeball.cluster.config import Settings, load_settings
+from timeball.cluster.config import DEVELOPMENT_STORE, Settings, load_settings
 from timeball.cluster.dev.local_cluster import Companion, LocalCluster, NodeFailed, write_config
 from timeball.cluster.exit_codes import (
     EXIT_CONFIG,
@@ -186,6 +186,7 @@ def dev(worker_arguments: tuple[str, ...], data: Path | None, sample: bool, base
     try:
         if not config.exists():
             write_config(config, http_ports=http_ports, raft_ports=raft_ports, names=NODES)
+        (data / DEVELOPMENT_STORE).mkdir(exist_ok=True)
         cluster = LocalCluster(config, check_host=True)
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", EXIT_CONFIG) from error

@@ -110,9 +110,6 @@ class Client(
         ValueError: A URL, the key, a file or a limit is invalid, or there is a key but no URL.
     """
 
-    is_transactional: bool = False
-    """Whether its creates write to an outbox (for the worker)."""
-
     def __init__(
         self,
         urls: Urls = None,
@@ -178,7 +175,7 @@ class Client(
         """Create one job. Concurrent calls for one-time jobs may share a request.
 
         Args:
-            payload: JSON-compatible data for the handler, at most 1 MiB.
+            payload: JSON-compatible data for the handler: at most 1 MiB without an object store.
             queue: The queue that workers claim it from.
             schedule: `At`, `After`, `Every`, `Cron` or `Union`. Default: run now.
             priority: 0 to 9; higher runs first.

@@ -227,6 +227,11 @@ def _warn_if_unencrypted(bases: Sequence[str]) -> None:
         )
 
 
+def is_local(urls: Sequence[str]) -> bool:
+    """Return whether all nodes are on this machine."""
+    return all(_is_loopback(URL(base).host) for base in urls)
+
+
 def _is_loopback(host: str | None) -> bool:
     try:
         return ipaddress.ip_address(host or "").is_loopback

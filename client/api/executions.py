@@ -8,8 +8,9 @@ from typing import Any, TypedDict, TypeVar, Unpack
 import msgspec
 
 from timeball.client import messages
-from timeball.client.api.base import JOB_ID, BaseClient, job_id_of, read_call, segment
+from timeball.client.api.base import JOB_ID, job_id_of, read_call, segment
 from timeball.client.api.job_keywords import shows_keywords
+from timeball.client.api.stored_values import StoreCalls
 from timeball.client.errors import Conflict, InvalidRequest, NotFound
 from timeball.client.messages import Consistency, SearchState, StatisticsGroup
 from timeball.client.times import Duration, Time, duration_ms
@@ -78,7 +79,7 @@ def _quoted(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-class ExecutionCalls(BaseClient):
+class ExecutionCalls(StoreCalls):
     """The execution methods of `Client`."""
 
     async def execution(
@@ -87,6 +88,7 @@ class ExecutionCalls(BaseClient):
         """Return an execution with its attempts. Raises `NotFound`.
 
         If a change of its job's schedule has withdrawn it, this returns the one in its place.
+        A `result` that is in the object store is a reference; see `load`.
         """
         fresh = self._freshness(consistency, min_index)
         return await self._following(
@@ -110,7 +112,7 @@ class ExecutionCalls(BaseClient):
                 path, messages.ExecutionView, {}, lambda view: view.state in messages.ENDED, left_ms
             )
 
-        return await self._following(execution_id, poll)
+        return await self._load_result(await self._following(execution_id, poll))
 
     async def _following(self, given: str, read: Callable[[str], Awaitable[T]]) -> T:
         """Read an execution's path, or that of the execution that the id stands for."""

@@ -15,6 +15,7 @@ from timeball.client.api.executions import ExecutionCalls
 from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.headers import has_context
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, Consistency, NewStep
+from timeball.client.store.references import movable_bytes
 from timeball.client.times import Duration
 from timeball.client.transport.flow import Call, encode_request
 
@@ -45,7 +46,7 @@ class WorkflowCalls(ExecutionCalls):
             KeyReused: The idempotency key was used for a different request.
         """
         fields: dict[str, object] = {
-            "steps": encode_steps(steps),
+            "steps": (encoded := encode_steps(steps)),
             "name": name,
             "idempotency_key": idempotency_key,
         }
@@ -54,10 +55,10 @@ class WorkflowCalls(ExecutionCalls):
         ):
             fields["ignore_headers"] = True
         body = encode_request(fields)
-        if len(body) > MAX_BODY_BYTES:
+        if (size := len(body) - movable_bytes(encoded.values())) > MAX_BODY_BYTES:
             raise TooLarge.at(
                 "steps",
-                f"{len(body)} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
+                f"{size} bytes, but a request holds at most {MAX_BODY_BYTES}; pass references "
                 "to the data, or add steps at run time",
             )
         return await self._create("/v1/workflows", messages.WorkflowCreated, body, request_id)
@@ -185,7 +186,7 @@ class WorkflowCalls(ExecutionCalls):
         path = f"/v1/executions/{segment(await self._execution_id(execution_id))}/parents"
         async for page in self._pages(path, messages.ParentResults, {"limit": page_size}):
             for parent in page.parents:
-                yield parent
+                yield await self._load_result(parent)
 
     async def _all_parent_results(self, execution_id: str) -> list[messages.ParentResult]:
         """A handler in a thread or process gets them in one call, not in one per parent."""

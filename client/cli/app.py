@@ -29,6 +29,7 @@ _BUILT_IN = {
     "queue": "commands.queues",
     "schedule": "commands.schedules",
     "stats": "commands.history",
+    "store": "commands.store",
     "top": "top.command",
     "worker": "commands.run_worker",
     "workers": "commands.workers",

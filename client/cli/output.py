@@ -13,6 +13,7 @@ import msgspec
 
 from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, fit
 from timeball.client.logs import printable
+from timeball.client.messages import describe_reference, is_reference
 
 T = TypeVar("T")
 
@@ -111,7 +112,16 @@ def block(heading: str, text: str) -> str:
 
 def compact(value: object) -> str:
     """Render a payload or result on one line."""
-    return msgspec.json.encode(value).decode()
+    return msgspec.json.encode(_with_sizes(value)).decode()
+
+
+def _with_sizes(value: Any) -> Any:
+    """Replace each reference to the object store with its value's size."""
+    if is_reference(value):
+        return describe_reference(value)
+    if type(value) is dict:
+        return {key: _with_sizes(item) for key, item in value.items()}
+    return list(map(_with_sizes, value)) if type(value) is list else value
 
 
 def _value(value: object) -> str:

@@ -28,15 +28,15 @@ from timeball.client.django.tasks_api import backends, base, exceptions, normali
 from timeball.client.errors import InvalidRequest, NotFound
 from timeball.client.hooks.enqueue import Call as OutgoingCall
 from timeball.client.hooks.enqueue import prepare
-from timeball.client.messages import MAX_PAYLOAD_BYTES, NAME_RULE, QUEUE_NAME, At, NewJob, Retry
+from timeball.client.messages import NAME_RULE, QUEUE_NAME, At, NewJob, Retry
 from timeball.client.messages.validation import suggestion
 from timeball.client.outbox import adapters
 from timeball.client.outbox.adapters import django as adapter
 from timeball.client.outbox.table import StoredRow, Table
+from timeball.client.outbox.validation import check_size
 from timeball.client.outbox.writer import Writer
 from timeball.client.tasks import Envelope, Task
 from timeball.client.times import duration_ms, normalized
-from timeball.client.transport.flow import encode_request
 
 _CONNECTION_OPTIONS = ("URLS", "API_KEY", "API_KEY_FILE", "CA_FILE", "REQUEST_TIMEOUT_MS")
 _OPTIONS = (*_CONNECTION_OPTIONS, "RETRY", "TIMEOUT_MS", "ENQUEUE_ON_COMMIT")
@@ -148,9 +148,8 @@ class TimeballBackend(backends.BaseTaskBackend):
 
         if not waits_for:
             create()
-        elif (size := len(encode_request(payload))) > MAX_PAYLOAD_BYTES:  # while it can roll back
-            raise InvalidRequest.at("payload", f"has {size} bytes; at most {MAX_PAYLOAD_BYTES} fit")
         else:
+            check_size(payload, "payload")  # while it can roll back
             adapter.after_commit(waits_for, create)
         return result
 
@@ -178,13 +177,14 @@ class TimeballBackend(backends.BaseTaskBackend):
                 return found.as_result()
             execution_id = found or _execution_id(self.client, result_id)
             execution = self.client.execution(execution_id, consistency="strong")
-            envelope = msgspec.convert(self.client.job(execution.job_id).payload, Envelope)
+            stored = self.client.job(execution.job_id).payload
+            envelope = msgspec.convert(self.client._load_payload(stored), Envelope)
             call = msgspec.convert(envelope.args.get("call"), Call)
         except (NotFound, InvalidRequest, msgspec.ValidationError):
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         call = call.map_arguments(jobs.from_stored)
         result = jobs.new_result(_find(envelope.task), call, execution_id, execution.queue)
-        jobs.add_execution(result, execution)
+        jobs.add_execution(result, self.client._load_result(execution))
         return result
 
     def worker_tasks(

@@ -16,7 +16,7 @@ import msgspec
 from timeball.client.api.create_middleware import RESULT_TYPES, Send
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.durable_methods import INSIDE
-from timeball.client.messages import Checkpoint
+from timeball.client.messages import SMALL_VALUE_BYTES, Checkpoint
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.hashes import hash_of, hash_of_job
 
@@ -36,8 +36,8 @@ class Enqueues:
             if checkpoint.name.startswith(ENQUEUED):
                 for request_hash, result in checkpoint.value:
                     self._stored[request_hash].append(result)
-        self.unstored: deque[tuple[str, bytes, Any]] = deque()
-        """The method, the request and the result of each."""
+        self.unstored: deque[tuple[str, bytes | int, Any]] = deque()
+        """The method, the request (its hash, if it is large) and the result of each."""
         self.count = self.in_flight = self._bytes = 0
         self.is_incomplete = False
         """Whether it has reached a limit."""
@@ -103,11 +103,12 @@ class Enqueues:
         if not (request and is_started and type(result) is RESULT_TYPES[method]):
             return
         self.count += 1
-        self._bytes += len(request)
+        is_large = len(request) > SMALL_VALUE_BYTES
+        self._bytes += 0 if is_large else len(request)
         if self.count > MAX_ENQUEUES or self._bytes > MAX_REQUEST_BYTES:
             self.is_incomplete = True
         else:
-            self.unstored.append((method, request, result))
+            self.unstored.append((method, _hash(method, request) if is_large else request, result))
 
 
 def _fields_of(job: object) -> dict[str, Any]:
@@ -131,7 +132,9 @@ def _encode(method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> byte
         return b""
 
 
-def _hash(method: str, request: bytes) -> int:
+def _hash(method: str, request: bytes | int) -> int:
+    if isinstance(request, int):
+        return request
     decoded = msgspec.msgpack.decode(request)
     if method == "create":
         return hash_of_job(*decoded)

@@ -19,9 +19,10 @@ from timeball.client.messages import (
     MAX_DELAY_MS,
     MAX_ERROR_MESSAGE,
     MAX_ERROR_TYPE,
-    MAX_PAYLOAD_BYTES,
+    MAX_STORED_BYTES,
 )
 from timeball.client.sensitive import Masker
+from timeball.client.store.references import escaped
 from timeball.client.transport.flow import encode_request
 
 RENEWED_NOTE = "attempts_renewed"
@@ -50,7 +51,7 @@ class ResultNotStored(NonRetryable):
     def __init__(self, cause: str) -> None:
         super().__init__(
             f"the handler finished and will not be retried, but its result was not stored: "
-            f"{cause}; return JSON-compatible data of at most {MAX_PAYLOAD_BYTES // 1024} KiB"
+            f"{cause}; return JSON-compatible data of at most 1 MiB, or 256 MiB with a store"
         )
 
 
@@ -186,11 +187,11 @@ def encode_result(result: object) -> msgspec.Raw:
         elif isinstance(result, msgspec.Raw):
             return result
         else:
-            encoded = encode_request(result.stored if type(result) is Prepared else result)
+            encoded = escaped(encode_request(result.stored if type(result) is Prepared else result))
     except Exception as error:  # noqa: BLE001 (encoding runs the user's code, such as properties)
         cause = error.__cause__ if isinstance(error, InvalidRequest) else None
         raise ResultNotStored(_message(cause or error)) from None
-    if len(encoded) > MAX_PAYLOAD_BYTES:
+    if len(encoded) > MAX_STORED_BYTES:
         raise ResultNotStored(f"it has {len(encoded)} bytes")
     return msgspec.Raw(encoded)
 

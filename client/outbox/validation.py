@@ -16,6 +16,9 @@ from timeball.client.errors import InvalidRequest, TooLarge
 from timeball.client.messages import NewJob, NewWorkflow, ScheduleChange
 from timeball.client.messages.validation import explain
 from timeball.client.outbox.table import NewRow
+from timeball.client.outbox.waiting import is_test_cluster
+from timeball.client.store.objects import HOW_TO_SET, configured_store
+from timeball.client.store.references import fields_of, movable_bytes
 from timeball.client.transport.flow import encode
 
 T = TypeVar("T")
@@ -33,7 +36,8 @@ def job_row(body: bytes) -> NewRow:
 
 def workflow_row(body: bytes) -> NewRow:
     """Return the row for an encoded `NewWorkflow`. Raises `InvalidRequest`."""
-    if len(body) > _MAX_WORKFLOW_BYTES:
+    steps = fields_of(fields_of(body).get("steps", b"")).values()
+    if len(body) - (movable_bytes(steps) if _has_store() else 0) > _MAX_WORKFLOW_BYTES:
         raise TooLarge.at("steps", f"{len(body)} bytes; at most {_MAX_WORKFLOW_BYTES} fit")
     workflow = _decode(body, NewWorkflow)
     if len(workflow.steps) > messages.MAX_STEPS:
@@ -66,10 +70,21 @@ def _decode(body: bytes, kind: type[T]) -> T:
         raise InvalidRequest.at(*explain(error, kind, msgspec.msgpack.decode(body))) from None
 
 
-def _check(job: NewJob, prefix: str) -> None:
-    if (size := len(encode(job.payload))) > messages.MAX_PAYLOAD_BYTES:
+def check_size(payload: Any, field: str) -> None:
+    """Raise `TooLarge` for a payload that could not be sent later."""
+    if (size := len(encode(payload))) > messages.MAX_PAYLOAD_BYTES and not _has_store():
         detail = f"has {size} bytes; at most {messages.MAX_PAYLOAD_BYTES} fit"
-        raise TooLarge.at(f"{prefix}payload", detail)
+        raise TooLarge.at(field, f"{detail}; for larger values, {HOW_TO_SET}")
+    if size > messages.MAX_STORED_BYTES:
+        raise TooLarge.at(field, f"has {size} bytes; at most {messages.MAX_STORED_BYTES} fit")
+
+
+def _has_store() -> bool:
+    return configured_store() is not None or is_test_cluster()
+
+
+def _check(job: NewJob, prefix: str) -> None:
+    check_size(job.payload, f"{prefix}payload")
     retry, rule, debounce = job.retry, job.idempotency, job.debounce
     is_timed = job.schedule or job.expires_at or job.expires_after_ms
     faults = (

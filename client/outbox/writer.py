@@ -108,6 +108,7 @@ class Writer(Forwarder):
         """The reads are not in `methods`: that cycle would keep the connection alive."""
         client.is_transactional = True
         client._forward({name: partial(read, name) for name in self.forwarded})
+        client._forward({**client._forwarded, "load": partial(_load, client._is_blocking)})
 
     async def drive(self, steps: Steps[T], /) -> T:
         """Write the flow's request, which is never retried, and return its response."""
@@ -172,6 +173,10 @@ class Writer(Forwarder):
                 if left_ms <= _THREAD_WAIT_MS:
                     raise
         return await getattr(current_client(), name)(given, **limit.options())
+
+
+async def _load(blocking: bool, value: Any) -> Any:
+    return current_sync_client().load(value) if blocking else await current_client().load(value)
 
 
 async def _insert(connection: Borrowed, dialect: str, rows: Sequence[table.NewRow]) -> Hashable:

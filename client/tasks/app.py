@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import os
 import re
 import sys
 import warnings
@@ -21,6 +22,7 @@ from timeball.client.messages import MAX_TASK_NAME, NAME_RULE, QUEUE_NAME
 from timeball.client.messages.durations import with_ms_names
 from timeball.client.middleware import CreateMiddleware, HandlerMiddleware
 from timeball.client.outbox.outbox import Outbox, as_outboxes
+from timeball.client.store.objects import set_store
 from timeball.client.tasks.arguments import sensitive_names, takes_argument
 from timeball.client.tasks.declared_job import without_pile_up
 from timeball.client.tasks.definition import Options, Task
@@ -49,6 +51,8 @@ class App(HookMethods, QueueMethods):
         create_middleware: Wraps each enqueue or submit of the app's tasks with any client, outside
             the client's own. In a blocking call it may await nothing except `call_next`.
         outbox: The outbox, or a list of them, that the app's workers relay; see `Task.using`.
+        store: Where this process keeps values above 64 KiB: `s3://…`, `gs://…`, `az://…` or a
+            directory. Default: `TIMEBALL_STORE`.
         **defaults: Defaults for the arguments of `task`, such as `queue`, `retry` and `timeout`.
             `run_in` applies only to the functions that can run there, and each name in
             `sensitive` to those that take such an argument.
@@ -59,7 +63,7 @@ class App(HookMethods, QueueMethods):
 
     Raises:
         TypeError: A default is unknown, or makes sense only for one task, as `schedule` does.
-        ValueError: The name is invalid.
+        ValueError: The name or the store is invalid, or another app has another store.
     """
 
     def __init__(
@@ -70,6 +74,7 @@ class App(HookMethods, QueueMethods):
         middleware: Sequence[HandlerMiddleware] = (),
         create_middleware: Sequence[CreateMiddleware] = (),
         outbox: Outbox | Sequence[Outbox] | None = None,
+        store: str | os.PathLike[str] | None = None,
         **defaults: Unpack[TaskDefaults],
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(QUEUE_NAME, name):
@@ -78,6 +83,8 @@ class App(HookMethods, QueueMethods):
             raise TypeError(f"app {name!r} has no {setting}: pass it to timeball.client.configure")
         if isinstance(include, str):
             raise TypeError(f"app {name!r}: include takes a list, such as [{include!r}]")
+        if store:
+            set_store(name, store)
         self.name = name
         self._hooks = Hooks()
         self.include = tuple(include)

@@ -19,7 +19,7 @@ from msgspec import UNSET
 
 from timeball.client import celery_names
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import MAX_PAYLOAD_BYTES
+from timeball.client.messages import MAX_STORED_BYTES
 from timeball.client.messages.validation import explain, suggestion
 from timeball.client.sensitive import MASK, Masker
 from timeball.client.values.annotations import signature_of
@@ -105,7 +105,7 @@ class Parameters:
         self,
         sent: Mapping[str, Any],
         later: frozenset[str] = frozenset(),
-        max_bytes: float = MAX_PAYLOAD_BYTES,
+        max_bytes: float = MAX_STORED_BYTES,
     ) -> tuple[dict[str, Any], list[TypeHint]]:
         """Return arguments as they travel, and their type hints. `later` names those left out.
 

@@ -18,7 +18,13 @@ import msgspec
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.handlers.outcomes import Prepared
-from timeball.client.messages import MAX_PAYLOAD_BYTES, TYPES_KEY, ResultTypes, split_result
+from timeball.client.messages import (
+    MAX_PAYLOAD_BYTES,
+    MAX_STORED_BYTES,
+    TYPES_KEY,
+    ResultTypes,
+    split_result,
+)
 from timeball.client.transport.flow import encode_request
 from timeball.client.values.annotations import signature_of
 from timeball.client.values.decoders import has_other_keys
@@ -76,13 +82,14 @@ class ResultType:
             plain = msgspec.msgpack.decode(packed)
         except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
             return result
-        if len(packed) > MAX_PAYLOAD_BYTES:
+        if len(packed) > MAX_STORED_BYTES:
             return stored
+        del packed
         types = _describe(result, plain, kind) if self.is_checked else ResultTypes()
         if types == ResultTypes() and split_result(plain)[1] is None:
             return stored
         typed = {TYPES_KEY: types, "value": stored}
-        if types.hints and len(encode_request(typed)) > MAX_PAYLOAD_BYTES:
+        if types.hints and len(encode_request(types)) > MAX_PAYLOAD_BYTES:
             problem = "result: no room to store the types within it; annotate the return type"
             typed[TYPES_KEY] = ResultTypes(altered=types.altered or problem)
         return typed

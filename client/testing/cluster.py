@@ -71,6 +71,7 @@ class VirtualCluster:
         seed: Seeds all randomness, so that runs are reproducible.
         patience: How long, in real time, virtual time stays frozen for a handler in a thread or
             process, or for an `elsewhere` block. Default: 5 s. `patience_s` takes it in seconds.
+        temporary_store: Keep large values in a temporary directory, whatever store is configured.
 
     Raises:
         RuntimeError: The event loop is not asyncio's own (uvloop), or already has a cluster.
@@ -88,6 +89,7 @@ class VirtualCluster:
         seed: int = 0,
         patience: timedelta | None = None,
         patience_s: float | None = None,
+        temporary_store: bool = True,
     ) -> None:
         if isinstance(given := either("patience", patience, patience_s, "patience_s"), timedelta):
             given = given.total_seconds()
@@ -97,6 +99,7 @@ class VirtualCluster:
         self._start_ms = instant_ms(start, "start")
         self._tasks = listed_tasks(tasks)
         self._queues = queues
+        self._has_store = temporary_store
         self._patience_s = patience_s
         self._rng = Random(seed)
         self._changed = asyncio.Event()
@@ -114,7 +117,12 @@ class VirtualCluster:
         try:
             seed = self._rng.getrandbits(64)
             self._node = node = EmbeddedNode(
-                lambda: time.now_ms, self._on_change, self._queues, seed, self._IN_ORDER
+                lambda: time.now_ms,
+                self._on_change,
+                self._queues,
+                seed,
+                self._IN_ORDER,
+                self._has_store,
             )
             self._dormancy = Dormancy(node, time)
             self._network = VirtualNetwork(node.application.handle, self._dormancy)

@@ -11,8 +11,11 @@ import threading
 from collections.abc import Coroutine
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from timeball.client.api.base import log_warnings, wall_ms
 from timeball.client.api.client import Client
+from timeball.client.api.stored_values import holds_values
 from timeball.client.errors import NotFound
 from timeball.client.messages import (
     MAX_INSTANT_MS,
@@ -30,6 +33,7 @@ from timeball.client.testing.catalog import Catalog
 from timeball.client.testing.cluster import VirtualCluster
 from timeball.client.testing.loops import SteppedLoop
 from timeball.client.transport.flow import NoReply, Reply, Send
+from timeball.client.worker.transfers import loaded
 from timeball.cluster.dev.embedded import AT_INSTANT, Execution, ExecutionState
 
 T = TypeVar("T")
@@ -108,6 +112,8 @@ class InlineNode:
         self, outcome: Success | Failure | Suspension, claim: bool
     ) -> tuple[Report, Delivery | None]:
         """Report an attempt, and with `claim` then claim a due execution."""
+        if not isinstance(outcome, Failure) and holds_values(outcome):
+            outcome = await self._client._with_stored(outcome)  # type: ignore[type-var]
         if isinstance(outcome, Success):
             (report,) = await self._client.complete([outcome])
         elif isinstance(outcome, Suspension):
@@ -119,9 +125,9 @@ class InlineNode:
 
     async def write_checkpoint(self, item: CheckpointWrite) -> CheckpointResult:
         """Write a checkpoint of a running attempt."""
-        (result,) = await self._client.write_checkpoints([item])
+        (result,) = await self._client.write_checkpoints([await self._client._with_stored(item)])
         await self._record()
-        return result
+        return await self._client._load_checkpoint(result)
 
     async def claim(self) -> Delivery | None:
         """Claim one due execution that there is a function for, and start its attempt."""
@@ -192,7 +198,7 @@ class InlineNode:
             else:
                 aside.append(Hold(delivery.execution_id, delivery.token))
         await self._client.release(aside)
-        return found
+        return found and await loaded(self._client, found)
 
     async def _record(self) -> None:
         while self._changed:
@@ -206,5 +212,6 @@ class InlineNode:
                     await self.cluster.advance_to(max(due_ms, self.cluster.now_ms))
                 with contextlib.suppress(NotFound):
                     view = await self._client.job(str(job.id))
+                    view = replace(view, payload=await self._client._load_payload(view.payload))
                     delay_ms = max(due_ms - self.cluster.now_ms, 0)
                     self.recorded[job.id] = Recorded(view, due_ms, delay_ms)

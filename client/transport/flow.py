@@ -98,6 +98,8 @@ class Call(NamedTuple, Generic[T]):
     """The same read as a strong one, for a node that does not reach the client's seen index."""
     on_lost: Callable[[], None] | None = None
     """Called once an attempt has failed that may have been applied."""
+    once: bool = False
+    """Whether it is too expensive to retry."""
 
 
 class Send(NamedTuple):
@@ -245,7 +247,7 @@ def flow(call: Call[T], policy: Policy, timeout_ms: int, attempt_timeout_ms: int
         )
         if attempts.maybe_applied and call.on_lost is not None:
             call.on_lost()
-        if following is None:
+        if following is None or call.once:
             raise _exhausted_error(with_last_response(error, responded), attempts, call)
         if following.pause_ms:
             yield Pause(following.pause_ms)

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_PAYLOAD_BYTES
+from timeball.client.messages import MAX_PAYLOAD_BYTES, MAX_STORED_BYTES
 from timeball.client.times import encode_time, standard_class
 from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import attributes_of
@@ -90,10 +90,11 @@ pack = msgspec.msgpack.Encoder(enc_hook=_encode_other).encode
 to_builtins = functools.partial(msgspec.to_builtins, str_keys=True, enc_hook=_encode_other)
 
 
-def to_plain(value: Any, field: str, max_bytes: float = MAX_PAYLOAD_BYTES) -> Any:
+def to_plain(value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
     """Return a value as a worker will find it in the payload. Raises `InvalidRequest`."""
     try:
-        if type(value) in _EXACT:
+        # Base64 would take several copies of bytes that only an object store can hold.
+        if type(value) in _EXACT or (type(value) is bytes and len(value) > MAX_PAYLOAD_BYTES):
             plain, packed = value, pack(value)
         else:
             packed = pack(to_builtins(value))
@@ -112,7 +113,7 @@ def to_plain(value: Any, field: str, max_bytes: float = MAX_PAYLOAD_BYTES) -> An
     else:
         if len(packed) <= max_bytes:
             return plain
-        detail = f"{len(packed)} bytes, but a payload holds at most {MAX_PAYLOAD_BYTES}"
+        detail = f"{len(packed)} bytes, but a value has at most {MAX_STORED_BYTES}"
         raise TooLarge.at(field, f"{detail}; pass a reference to the data")
     raise InvalidRequest.at(field, detail)
 

@@ -20,7 +20,8 @@ import msgspec
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.executors import HandlerSpec
 from timeball.client.handlers.timeouts import time_out
-from timeball.client.messages import Beat, Claimed, Delivery, Hold
+from timeball.client.messages import STORED_KEY, Beat, Claimed, Delivery, Hold, is_reference
+from timeball.client.store.references import places_in
 
 BEATS_PER_LEASE: Final = 3
 """A heartbeat is due after this fraction of the lease, so that two may fail."""
@@ -42,9 +43,9 @@ class Lease:
 
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
-        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "limit_ms",
-        "progress_due_ms", "queue", "reserved", "slot_taken_s", "started", "started_wall_ms",
-        "task", "timed_out",
+        "deadline_ms", "delivery", "extended_ms", "finished", "handler", "has_references",
+        "limit_ms", "progress_due_ms", "queue", "reserved", "slot_taken_s", "started",
+        "started_wall_ms", "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -53,6 +54,8 @@ class Lease:
         self.delivery = delivery
         self.queue = queue
         self.context = ExecutionContext(delivery)
+        self.has_references = has_references(delivery)
+        """Whether its values must be loaded from the object store before its handler starts."""
         self.reserved = reserved
         """Whether the cluster still regards the attempt as prefetched and not started."""
         self.arrived_ms = now_ms
@@ -87,8 +90,8 @@ class Lease:
         return Hold(self.delivery.execution_id, self.delivery.token)
 
     def runs_in_loop(self) -> bool:
-        """Whether it needs a task, for its handler or for middleware."""
-        return self.handler is None or self.handler.run_in == "loop"
+        """Whether it needs a task, for its handler, for middleware or to load its values."""
+        return self.handler is None or self.handler.run_in == "loop" or self.has_references
 
     def start_timeout(self, now_ms: int) -> None:
         """Count `timeout_ms` from now."""
@@ -142,6 +145,25 @@ class Lease:
     def _clip_deadline(self) -> None:
         if self.limit_ms <= self.deadline_ms:
             self.deadline_ms, self.timed_out = self.limit_ms, True
+
+
+def has_references(delivery: Delivery) -> bool:
+    """Return whether a delivery refers to the object store. Most need no further call."""
+    payload, durable, step = delivery.payload, delivery.durable, delivery.step
+    if durable is not None and any(is_reference(each.value) for each in durable.checkpoints):
+        return True
+    if step is not None and any(is_reference(each.result) for each in step.parents or ()):
+        return True
+    if not isinstance(payload, dict):
+        return False
+    if STORED_KEY in payload or "types" in payload:
+        return is_reference(payload) or any(places_in(payload))
+    args = payload.get("args")
+    if isinstance(args, dict):
+        for value in args.values():
+            if isinstance(value, dict) and (STORED_KEY in value or "kwargs" in value):
+                return any(places_in(payload))
+    return False
 
 
 def leases_of(claimed: Claimed, queue: str, sent_ms: int, now_ms: int) -> list[Lease]:

@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from timeball.client.api.stored_values import holds_values, persistently
 from timeball.client.durable.errors import CheckpointError
 from timeball.client.errors import ACCESS_ERRORS, Conflict, InvalidRequest, TimeballError
 from timeball.client.handlers.context import NonRetryable, masker_of
@@ -180,6 +181,7 @@ class Reporter:
             ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
         self._large_results: set[Lease] = set()
+        self.uploads: set[asyncio.Task[None]] = set()
         self._waiting_for_room = 0
         """Refused suspensions that will be sent again."""
         self.queues: Sequence[ReportQueue[Any]] = (
@@ -192,7 +194,7 @@ class Reporter:
 
     @property
     def unacknowledged(self) -> int:
-        return sum(len(queue) for queue in self.queues) + self._waiting_for_room
+        return sum(len(queue) for queue in self.queues) + self._waiting_for_room + len(self.uploads)
 
     @property
     def allows_claims(self) -> bool:
@@ -224,9 +226,31 @@ class Reporter:
             success = replace(success, output=self.output(lease))
         if lease.context.packed_progress is not None or lease.context.warnings is not None:
             success = replace(success, **lease.context.annotations())
-        if result is not None and len(result) > SMALL_VALUE_BYTES:
+        is_large = result is not None and len(result) > SMALL_VALUE_BYTES
+        if is_large or (lease.context.follow_ups is not None and holds_values(success)):
             self._large_results.add(lease)
-        self._successes.put(lease, success)
+            self._upload(lease, success, self._successes, self._settle_successes)
+        else:
+            self._successes.put(lease, success)
+
+    def _upload(
+        self,
+        lease: Lease,
+        report: Any,
+        queue: ReportQueue[Any],
+        settled: Callable[[list[Lease], Responses], None],
+    ) -> None:
+        """Queue a report once its values are in the store, so that an outage delays no other."""
+        client = self._shared.client
+
+        async def upload() -> None:
+            try:
+                queue.put(lease, await persistently(client, partial(client._with_stored, report)))
+            except TimeballError as error:
+                settled([lease], error)
+
+        self.uploads.add(task := asyncio.Task(upload()))
+        task.add_done_callback(self.uploads.discard)
 
     def output(self, lease: Lease, has_failed: bool = False) -> str:
         """Return what is stored of an attempt's output."""
@@ -277,7 +301,10 @@ class Reporter:
         report = replace(
             durable.suspension, output=self.output(lease), **lease.context.annotations()
         )
-        self._suspensions.put(lease, report)
+        if report.value is not None and holds_values(report):
+            self._upload(lease, report, self._suspensions, self._settle_suspensions)
+        else:
+            self._suspensions.put(lease, report)
 
     def lose(self, lease: Lease) -> None:
         """Log a lost lease, for which there is no outcome to report."""

@@ -29,6 +29,7 @@ from timeball.client.worker.slots import (
     Slots,
     needs_committed_start,
 )
+from timeball.client.worker.transfers import loaded
 
 
 class HandlerRunner:
@@ -94,6 +95,8 @@ class HandlerRunner:
             try:
                 slots.begin(lease)
                 shared.enter(lease)
+                if lease.has_references:
+                    context.delivery = await loaded(context.client, context.delivery)
                 if chosen is not None and chosen.run_in == "loop":
                     result = await chosen.function(context)
                 else:

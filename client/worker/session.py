@@ -34,6 +34,7 @@ from timeball.client.worker.runner import HandlerRunner
 from timeball.client.worker.shared import QueueOptions, Shared, WorkerOptions
 from timeball.client.worker.signals import is_caused_by_signal
 from timeball.client.worker.slots import SlotEnvironment
+from timeball.client.worker.transfers import Cleaner, write_checkpoint
 from timeball.client.worker.watchdog import Watchdog
 
 log = logging.getLogger("timeball.worker")
@@ -77,7 +78,8 @@ class Session:
         )
         self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
         self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
-        target = ProxyTarget(client, self._checkpoints.write, self._is_handing_over)
+        write = partial(write_checkpoint, client, self._checkpoints.write, keeper.is_held)
+        target = ProxyTarget(client, write, self._is_handing_over)
         writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
         durable = partial(DurableRun, writer)
         access = WorkerAccess(
@@ -116,6 +118,7 @@ class Session:
             ServedQueue(queue=queue, tasks=served.tasks, concurrency=served.concurrency)
             for queue, served in queues.items()
         ]
+        self._cleaner = Cleaner(client)
         self.registration = Registration(client, self._name, described)
         self.task = self.loop.create_task(self._run(), name=f"worker {self._name}")
         self.task.add_done_callback(lambda _: self.ended.set())
@@ -215,6 +218,7 @@ class Session:
         services.append(self.loop.create_task(self._declarer.run_queues(self._start_claiming)))
         services.append(self.loop.create_task(self._keeper.watch_cancellations(self._name)))
         services.append(self.loop.create_task(self._checkpoints.run()))
+        services.append(self.loop.create_task(self._cleaner.run()))
         for service in services:
             service.add_done_callback(self._service_ended)
         watchdog = Watchdog(self._shared, self._reporter, self.interruptions, fetchers)
@@ -227,7 +231,8 @@ class Session:
             self._notifier.cancel()
             watchdog.stop()
             self._admission.close()
-            tasks = services + [task for fetcher in fetchers for task in fetcher.tasks()]
+            tasks = [*services, *self._reporter.uploads]
+            tasks += [task for fetcher in fetchers for task in fetcher.tasks()]
             for task in tasks:
                 task.cancel()
             for fetcher in fetchers:

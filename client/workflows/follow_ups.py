@@ -15,6 +15,7 @@ from timeball.client.api.workflows import encode_steps
 from timeball.client.headers import ignoring_headers
 from timeball.client.hooks.enqueue import Call, aprepare, needs_preparing, prepare
 from timeball.client.messages import MAX_BATCH, MAX_BODY_BYTES, MAX_STEPS, NewJob, NewStep
+from timeball.client.store.references import movable_bytes
 from timeball.client.transport.flow import encode_request
 from timeball.client.transport.scopes import current_loop
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
@@ -91,7 +92,7 @@ class FollowUps:
                 f"{count} follow-up jobs, but a completion carries at most {MAX_BATCH}; "
                 "use add_steps"
             )
-        self._count_bytes(sum(map(len, encoded)))
+        self._count_bytes(sum(map(len, encoded)) - movable_bytes(encoded))
         self._encoded.jobs.extend(encoded)
 
     def add_steps(self, items: Iterable[Steps | Mapping[str, NewStep]]) -> None:
@@ -113,7 +114,8 @@ class FollowUps:
                 "add a part of them"
             )
         encoded = {name: bytes(step) for name, step in encode_steps(steps).items()}
-        self._count_bytes(sum(len(name) + len(step) + 2 for name, step in encoded.items()))
+        size = sum(len(name) + len(step) + 2 for name, step in encoded.items())
+        self._count_bytes(size - movable_bytes(encoded.values()))
         self._encoded.steps.update(encoded)
 
     def add_encoded(self, encoded: EncodedFollowUps) -> None:

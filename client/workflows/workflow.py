@@ -24,6 +24,7 @@ from timeball.client.messages import (
     WorkflowCreated,
     WorkflowState,
     WorkflowSummary,
+    is_reference,
 )
 from timeball.client.times import Duration
 from timeball.client.workflows.steps import Graph, Step, Steps, calls_of, flatten
@@ -370,7 +371,10 @@ class Workflow(Generic[T_co]):
                 raise NotFound(f"{_describe(summary)} has no step {name!r}: it is another workflow")
             if steps[name].state != "succeeded":
                 raise WorkflowFailed(summary, {name: steps[name]})
-            values.append(decode(steps[name].result, steps[name].result_types))
+            result = steps[name].result
+            if is_reference(result):
+                result = await invoke(client, "load", value=result)
+            values.append(decode(result, steps[name].result_types))
         return values if self._is_group else values[0]
 
 

@@ -14,6 +14,9 @@ from timeball.cluster.raft.members import ClusterMember, Members
 
 UI_PATH = "/ui/"
 
+DEVELOPMENT_STORE = "dev-store"
+"""If this directory is beside the configuration file, it is the default store of local clients."""
+
 
 class TlsFiles(NamedTuple):
     """The paths of one node's TLS files."""

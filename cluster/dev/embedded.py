@@ -10,6 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
+import tempfile
+import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -17,7 +20,14 @@ from msgspec.structs import replace
 
 from timeball.client.messages import MAX_INSTANT_MS
 from timeball.cluster.archive.links import InlineLink, Location
-from timeball.cluster.config import Address, Limits, NodeSettings, Process, Settings
+from timeball.cluster.config import (
+    DEVELOPMENT_STORE,
+    Address,
+    Limits,
+    NodeSettings,
+    Process,
+    Settings,
+)
 from timeball.cluster.derived import StateObserver
 from timeball.cluster.dev.single_node_consensus import SingleNodeConsensus
 from timeball.cluster.http.messages import Request, Response, Stream, StreamBroken
@@ -59,6 +69,7 @@ class EmbeddedNode(Node):
     """A node that leads from its start on. `changed` is called after each entry.
 
     With `in_order`, jobs of one queue, priority and due time are delivered as they were created.
+    With `has_store`, it names a temporary directory as its clients' object store.
     """
 
     def __init__(
@@ -68,9 +79,14 @@ class EmbeddedNode(Node):
         queues: Sequence[str] | None,
         seed: int,
         in_order: bool = False,
+        has_store: bool = False,
     ) -> None:
+        self._directory = Path(tempfile.mkdtemp(prefix="timeball-test-"))
+        self._remove = weakref.finalize(self, shutil.rmtree, self._directory, ignore_errors=True)
+        if has_store:
+            (self._directory / DEVELOPMENT_STORE).mkdir()
         settings = Settings(
-            path=Path("virtual"),
+            path=self._directory / NAME,
             name=NAME,
             secret=b"",
             nodes=(NodeSettings(NAME, _ADDRESS, _ADDRESS),),
@@ -105,6 +121,7 @@ class EmbeddedNode(Node):
     async def stop(self) -> None:
         """Step down, which rejects the waiting claims."""
         await self.group.stop()
+        self._remove()
 
     # --- what is left to do ------------------------------------------------------------------
 

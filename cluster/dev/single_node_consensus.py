@@ -32,7 +32,7 @@ class SingleNodeConsensus:
     waiting_reads = 0
     room: Literal["plenty"] = "plenty"
     free_bytes = 0
-    cluster_id = "in-memory"
+    cluster_id = founding_id = "in-memory"
 
     def __init__(self, name: str, machine: StateMachine) -> None:
         self.leader = name

@@ -396,5 +396,10 @@ class Consensus:
         return self._storage.metadata.incarnation
 
     @property
+    def founding_id(self) -> str:
+        metadata = self._storage.metadata
+        return "" if metadata.standing == "blank" else founding_id(metadata.founders)
+
+    @property
     def obstacle(self) -> str | None:
         return self._running.membership.obstacle()

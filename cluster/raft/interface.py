@@ -233,6 +233,10 @@ class Replica(Protocol):
         """The random id of this node's data directory."""
 
     @property
+    def founding_id(self) -> str:
+        """Tells this cluster from any other, even of the same name; "" until it is known."""
+
+    @property
     def obstacle(self) -> str | None:
         """Why this node cannot vote or no leader can be elected; None if all is well."""
 

@@ -130,12 +130,21 @@ def summarize(packed: bytes) -> str:
     if type(arguments) is dict and type(inputs := arguments.get(_INPUTS)) is dict:
         given = {name: value for name, value in arguments.items() if name != _INPUTS}
         arguments = given | dict.fromkeys(inputs, _FROM_PARENT)
-    text = ""
+    text = _stored_size(arguments)
+    if text:
+        return text
     for piece in _pairs(arguments) if type(arguments) is dict else _pieces(arguments):
         text += piece
         if len(text) > MAX_SUMMARY:
             return text[: MAX_SUMMARY - 1] + "…"
     return text
+
+
+def _stored_size(value: Any) -> str:
+    """Describe a reference to the object store; "" for any other value."""
+    if type(value) is dict and type(value.get("$stored")) is bytes:
+        return f"<stored, {_shortened(str(value.get('$bytes')))} bytes>"
+    return ""
 
 
 def _pairs(values: dict[str, Any]) -> Iterator[str]:
@@ -145,7 +154,9 @@ def _pairs(values: dict[str, Any]) -> Iterator[str]:
 
 
 def _pieces(value: Any) -> Iterator[str]:
-    if type(value) is dict:
+    if stored := _stored_size(value):
+        yield stored
+    elif type(value) is dict:
         yield "{"
         yield from _pairs(value)
         yield "}"

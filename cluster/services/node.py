@@ -125,6 +125,8 @@ class Services:
     """Batches of jobs that are parsed at a time. With two, a slow one does not hold up the rest."""
     digest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one state digest at a time: each open snapshot makes every change more expensive."""
+    store_search_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Allows one search for unused stored values at a time."""
     dead_letter_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Allows one replay or purge at a time (see `letter_records.exclusive_letters`)."""
     membership_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -64,6 +64,8 @@ CONNECT_TIMEOUT_S = 1.0
 RESPONSE_TIMEOUT_S = 75.0
 """Longer than the longest long-poll."""
 ASK_TIMEOUT_S = 2.0
+SEARCH_TIMEOUT_S = 3_600.0
+"""For a peer that reads its whole state and archive."""
 WITHDRAW_TIMEOUT_S = 1.0
 LEADER_CHECK_S = 0.05
 """How often requests in flight are checked against the current leader."""
@@ -158,18 +160,21 @@ class Forwarder:
                 await asyncio.wait([sending])  # the body counts only until this returns
 
     async def ask(self, url: str, request: Request) -> Response:
-        """Send a GET to any node, leader or not. Raises Unavailable unless it responds soon."""
+        """Send a read to any node. Raises Unavailable unless it responds in time."""
         return await asyncio.create_task(self._ask(url, request))
 
     async def _ask(self, url: str, request: Request) -> Response:
         assert self._session is not None, "start() comes first"
+        limit_s = ASK_TIMEOUT_S if request.method == "GET" else SEARCH_TIMEOUT_S
         try:
-            async with self._session.get(
+            async with self._session.request(
+                request.method,
                 URL(f"{url}{request.path}", encoded=True),
+                data=io.BytesIO(request.body) if request.body else None,
                 headers=_forwarded_headers(request),
                 allow_redirects=False,
                 ssl=True if self._tls_context is None else self._tls_context(),
-                timeout=aiohttp.ClientTimeout(total=ASK_TIMEOUT_S),
+                timeout=aiohttp.ClientTimeout(total=limit_s, sock_connect=ASK_TIMEOUT_S),
                 skip_auto_headers=("Accept-Encoding",),
             ) as reply:
                 return Response(reply.status, await reply.read())

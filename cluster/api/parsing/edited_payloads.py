@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
+from timeball.client.messages import is_reference
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
 
@@ -95,7 +96,7 @@ class _Moves:
 
     def follow(self, path: list[Any], old: Any, new: Any) -> list[Any] | None:
         """Return a hint's path in the new value; None if its part is gone or of another kind."""
-        if type(old) is not type(new):
+        if type(old) is not type(new) or (is_reference(old) and old != new):
             return None
         if not path or not isinstance(old, dict | list) or not isinstance(path[0], str | int):
             return path

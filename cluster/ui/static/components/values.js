@@ -2,7 +2,7 @@
 
 import { count, NONE, words } from "../lib/format.js";
 import { html } from "../lib/html.js";
-import { toJson } from "../lib/json.js";
+import { showJson } from "../lib/json.js";
 import { href } from "../lib/router.js";
 import { dateTime, relative, zoneName } from "../lib/time.js";
 import { toast } from "./actions.js";
@@ -108,5 +108,5 @@ export function codeBlock(label, text) {
  * @param {unknown} value
  */
 export function jsonBlock(label, value) {
-  return value == null ? html`<p class="muted">None</p>` : codeBlock(label, toJson(value, 2));
+  return value == null ? html`<p class="muted">None</p>` : codeBlock(label, showJson(value, 2));
 }

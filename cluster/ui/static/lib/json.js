@@ -1,5 +1,10 @@
 /** JSON that keeps integers beyond 2^53 exact, as BigInt, in browsers that support it. */
 
+import { bytes } from "./format.js";
+
+/** How a reference to the object store begins, in Base64. */
+const STORED_MARK = btoa("\0timeball:value");
+
 /** @type {((text: string) => unknown) | undefined} */
 const rawJSON = Reflect.get(JSON, "rawJSON");
 
@@ -40,6 +45,21 @@ export function toJson(value, indent) {
     (_key, item) => (typeof item === "bigint" ? rawJSON?.(String(item)) : item),
     indent,
   );
+}
+
+/**
+ * Like `toJson`, with the size of each value in the object store in place of its reference.
+ * @param {unknown} value
+ * @param {number} [indent]
+ */
+export function showJson(value, indent) {
+  /** @type {(key: string, item: any) => unknown} */
+  function shown(_key, item) {
+    if (typeof item === "bigint") return rawJSON?.(String(item));
+    const isStored = typeof item?.$stored === "string" && item.$stored.startsWith(STORED_MARK);
+    return isStored && item.$bytes > 0 ? `<stored, ${bytes(Number(item.$bytes))}>` : item;
+  }
+  return JSON.stringify(value, shown, indent);
 }
 
 /**

@@ -7,7 +7,7 @@ import { badge, codeBlock, link, timestamp } from "../../components/values.js";
 import { get, path } from "../../lib/api.js";
 import { count, duration } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { toJson } from "../../lib/json.js";
+import { showJson } from "../../lib/json.js";
 import { usePoll } from "../../lib/polling.js";
 import { can } from "../../lib/session.js";
 import { toMs } from "../../lib/time.js";
@@ -38,7 +38,7 @@ function usePages() {
 
 /** @param {unknown} value */
 function preview(value) {
-  const text = toJson(value ?? null);
+  const text = showJson(value ?? null);
   const shown = text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
   return html`<code class="arguments">${shown}</code>`;
 }
@@ -77,7 +77,7 @@ function checkpointDialog(checkpoint) {
       ["Message", checkpoint.message],
       ["Child", child_id && link("executions", child_id)],
     ])}
-    ${hasValue(checkpoint) && codeBlock("Value", toJson(value ?? null, 2))}
+    ${hasValue(checkpoint) && codeBlock("Value", showJson(value ?? null, 2))}
     ${error && codeBlock("Error", error.backtrace || childProblem(error))}`,
   );
 }
@@ -164,7 +164,7 @@ function messageDialog({ name, message_id, sent_at, value }) {
       ["Id", message_id],
       ["Sent", timestamp(sent_at, true)],
     ])}
-    ${codeBlock("Value", toJson(value ?? null, 2))}`,
+    ${codeBlock("Value", showJson(value ?? null, 2))}`,
   );
 }
 

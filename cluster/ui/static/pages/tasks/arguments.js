@@ -2,7 +2,7 @@
 
 import { jsonBlock } from "../../components/values.js";
 import { html } from "../../lib/html.js";
-import { isObject, toJson } from "../../lib/json.js";
+import { isObject, showJson, toJson } from "../../lib/json.js";
 
 /** Shown in place of a sensitive value. */
 export const MASK = "***";
@@ -64,13 +64,13 @@ function namedValues(values, show) {
 /** @param {any} payload */
 export function payloadDetails(payload) {
   const values = maskedArguments(payload);
-  if (!isObject(values)) return jsonBlock("Payload", values);
+  if (!isObject(values) || "$stored" in values) return jsonBlock("Payload", values);
   const hidden = sensitiveNames(payload);
   /** @type {(value: unknown, name: string) => import("../../lib/html.js").View} */
   function argument(value, name) {
     if (hidden.includes(name))
       return html`<code>${MASK}</code> <span class="muted">sensitive</span>`;
-    const line = toJson(value);
+    const line = showJson(value);
     return line.length > MAX_LINE
       ? jsonBlock(`Argument ${name}`, value)
       : html`<code>${line}</code>`;

@@ -1,0 +1,273 @@
+"""Client methods that move large values to the object store and back, and that clean it up."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import re
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property, partial
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from timeball.client import errors, messages
+from timeball.client.api.base import BaseClient
+from timeball.client.api.connection import is_local
+from timeball.client.messages import MAX_PAYLOAD_BYTES, MAX_STORED_BYTES, is_reference
+from timeball.client.store import references
+from timeball.client.store.objects import HOW_TO_SET, Store, configured_store, open_store
+from timeball.client.store.references import Extraction, needs_store
+from timeball.client.store.sweep import StoreCleaned, Sweep
+from timeball.client.times import Duration, duration_ms
+from timeball.client.transport.flow import Call, Lane, encode, encode_request, pausing
+from timeball.client.transport.scopes import PerProcess
+
+log = logging.getLogger("timeball.client")
+
+T = TypeVar("T")
+View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.ParentResult)
+Item = TypeVar("Item", messages.Success, messages.Suspension, messages.CheckpointWrite)
+
+_MAX_TRANSFERS = 8
+_MAX_REMEMBERED = 10_000
+_SEARCH_MS = 3_600_000
+_VALUE_FIELDS = ("result", "value", "job", "jobs", "steps")
+_threads = PerProcess(partial(ThreadPoolExecutor, _MAX_TRANSFERS, "timeball-store"))
+
+
+class StoreCalls(BaseClient):
+    """The methods of `Client` for large values. Every request passes through `_call`."""
+
+    is_transactional: bool = False
+    """Whether its creates write to an outbox (for the worker)."""
+    _max_request_ms = 0
+    """How long a request with references may take, so that their objects outlast it."""
+    _is_blocking = False
+    """Whether a `SyncClient` steps it, so that it must not suspend."""
+    _lacks_store = False
+    """Whether the cluster has said that it has no default store."""
+    _on_store: Callable[[Store], None] | None = None
+    """A worker learns here that it uses a store."""
+
+    async def load(self, value: Any) -> Any:
+        """Return the value that a reference stands for. Any other value is returned as it is.
+
+        Views such as those of `execution`, `job` and `checkpoints` have references in place of the
+        results, payloads and arguments that are in the object store.
+
+        Raises:
+            StoredValueLost: The store lacks the value, or none is configured.
+            Unavailable: The store has not responded within the client's `timeout_ms`.
+        """
+        if not is_reference(value):
+            return value
+        if digest := references.target_of(value)[0]:
+            if (store := await self._find_store()) is None:
+                raise errors.StoredValueLost(f"a value is in an object store: {HOW_TO_SET}")
+            value = await self._transfer(store, lambda: msgspec.msgpack.decode(store.read(digest)))
+        literal = references.target_of(value)[1] if is_reference(value) else None
+        return value if literal is None else msgspec.msgpack.decode(literal)
+
+    async def _load_payload(self, payload: Any) -> Any:
+        """Like `load`, also for the arguments of a task's call."""
+        if is_reference(payload):
+            return await self.load(payload)
+        if any(references.places_in(payload)):
+            payload = copy.deepcopy(payload)
+            for values, key in references.places_in(payload):
+                values[key] = await self.load(values[key])
+        references.remove_hint(payload)
+        return payload
+
+    async def _load_result(self, view: View) -> View:
+        """Return the view of an execution or a step with its result in place of a reference."""
+        if not is_reference(view.result):
+            return view
+        result, types = messages.split_result(await self.load(view.result))
+        return replace(view, result=result, result_types=types)
+
+    async def _load_checkpoint(self, got: messages.CheckpointResult) -> messages.CheckpointResult:
+        """Return the result of a write with the message or the child's result that it refers to."""
+        if (stored := got.checkpoint) is None or not is_reference(stored.value):
+            return got
+        try:
+            return replace(got, checkpoint=replace(stored, value=await self.load(stored.value)))
+        except errors.StoredValueLost as error:
+            raise errors.InvalidRequest(error.detail) from None
+
+    async def clean_store(self, *, adopt: str | None = None) -> StoreCleaned:
+        """Delete the stored values that nothing needs any more, as workers do regularly.
+
+        Args:
+            adopt: The id of a cluster that no longer exists, such as the one that this cluster was
+                restored from. Its objects are cleaned up as this one's from now on.
+
+        Raises:
+            InvalidRequest: No store is configured, or `adopt` is not an id.
+            Unavailable: The store or a node is down, or a node's history is incomplete.
+        """
+        if adopt is not None and not re.fullmatch("[0-9a-f]{16}", adopt):
+            raise errors.InvalidRequest.at("adopt", "expected 16 hexadecimal digits")
+        if (store := await self._find_store()) is None:
+            raise errors.InvalidRequest(f"there is no object store: {HOW_TO_SET}")
+        sweep = Sweep(store, await self._store_info())
+        if adopt is not None:
+            await self._transfer(store, partial(sweep.adopt, adopt))
+        return await self._sweep(store, sweep)
+
+    async def _sweep(self, store: Store, sweep: Sweep) -> StoreCleaned:
+        while prefixes := await self._transfer(store, sweep.next_prefixes, retries=False):
+            body = encode(messages.StoredPrefixes(prefixes))
+            call = Call("POST", "/v1/store/unused", messages.UnusedValues, body, writes=False)
+            found = await self._call(call._replace(wait_ms=_SEARCH_MS, once=True))
+            await self._transfer(store, partial(sweep.apply, found), retries=False)
+        return sweep.result
+
+    # --- writing -----------------------------------------------------------------------------
+
+    async def _call(self, call: Call[T], timeout_ms: Duration | None = None) -> T:
+        # An outbox's row holds its values itself, and its relay moves them.
+        if call.body and needs_store(call.body) and not self.is_transactional:
+            limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
+            fields = references.fields_of(call.body)
+            if changed := await self._move(fields, call.lane is not Lane.LEASES, limit_ms):
+                call = call._replace(body=encode(changed))
+                timeout_ms = min(limit_ms, self._max_request_ms or limit_ms)
+        return await super()._call(call, timeout_ms)
+
+    async def _with_stored(self, item: Item) -> Item:
+        """Move the values of a report or a checkpoint, so that they do not hold up its batch."""
+        fields = {
+            name: value if type(value) is msgspec.Raw else msgspec.Raw(encode_request(value))
+            for name in _VALUE_FIELDS
+            if (value := getattr(item, name, None)) is not None
+        }
+        changed = await self._move(fields, True, None)
+        if changed is None:
+            return item
+        return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
+
+    async def _move(
+        self, fields: Mapping[str, msgspec.Raw], escapes: bool, timeout_ms: int | None
+    ) -> dict[str, Any] | None:
+        """Return the fields to send once all that they refer to is durable; None if unchanged."""
+        found = Extraction(moves=False, escapes=escapes)
+        changed = found.request(fields)
+        field, size = found.largest
+        if size > MAX_STORED_BYTES:
+            raise errors.TooLarge.at(field, f"{size} bytes; a value has at most {MAX_STORED_BYTES}")
+        if not size and all(map(self._is_recent, found.objects)):
+            return None if changed == fields else changed
+        began_ms = self._policy.now_ms()
+        if (store := await self._find_store()) is None or not (info := await self._usable_info()):
+            if size > MAX_PAYLOAD_BYTES:
+                remedy = "upgrade all nodes to use the store" if store else HOW_TO_SET
+                detail = f"{size} bytes, but the cluster holds at most {MAX_PAYLOAD_BYTES}"
+                raise errors.TooLarge.at(field, f"{detail}; for larger values, {remedy}")
+            return None if changed == fields else changed
+        self._max_request_ms = store.keep_ms // 2
+        found = Extraction(moves=True, escapes=escapes)
+        changed = await self._transfer(store, partial(found.request, fields))
+        for digest, data in found.objects.items():
+            try:
+                write = partial(store.write, digest, data, info)
+                until_ms = await self._transfer(store, write, timeout_ms=timeout_ms)
+            except errors.StoredValueLost as error:
+                raise errors.InvalidRequest(error.detail) from None
+            self._usable_until[digest] = began_ms + until_ms - info.now_ms - store.keep_ms // 4
+            self._usable_until.move_to_end(digest)
+        if not all(map(self._is_recent, found.objects)):
+            raise errors.Unavailable(f"an upload to {store.name} took too long: raise its `keep`")
+        while len(self._usable_until) > _MAX_REMEMBERED:
+            self._usable_until.popitem(last=False)
+        return changed
+
+    @cached_property
+    def _usable_until(self) -> OrderedDict[bytes, int]:
+        """Until when, on this client's clock, a request may refer to each of its latest uploads."""
+        return OrderedDict()
+
+    def _is_recent(self, digest: bytes) -> bool:
+        return digest in self._usable_until and self._policy.now_ms() < self._usable_until[digest]
+
+    # --- reaching the store ------------------------------------------------------------------
+
+    async def _find_store(self) -> Store | None:
+        """A test cluster's store comes before the configured one, and `timeball dev`'s after it."""
+        is_test = not (self._uses_network and self._route is self._own)
+        store = configured_store()
+        is_development = store is None and is_local(self.connection_settings.urls)
+        if is_test or (is_development and not self._lacks_store):
+            info = await self._usable_info()
+            if info is not None and info.directory:
+                store = open_store(info.directory)
+            self._lacks_store = store is None and not is_test
+        if store is not None and self._on_store is not None and not is_test:
+            self._on_store(store)
+        return store
+
+    async def _store_info(self) -> messages.StoreInfo:
+        return await self._get("/v1/store", messages.StoreInfo)
+
+    async def _usable_info(self) -> messages.StoreInfo | None:
+        try:
+            return await self._store_info()
+        except (errors.NotFound, errors.Conflict):  # a node runs an earlier release
+            return None
+
+    async def _transfer(
+        self,
+        store: Store,
+        work: Callable[[], T],
+        *,
+        timeout_ms: int | None = None,
+        retries: bool = True,
+    ) -> T:
+        """Use the store outside the event loop, and retry. Raises `Unavailable`."""
+        policy, failures = self._policy, 0
+        by_ms = policy.now_ms() + (timeout_ms or self.timeout_ms)
+        while True:
+            try:
+                if self._is_blocking:
+                    return work()
+                return await asyncio.get_running_loop().run_in_executor(_threads.get(), work)
+            except OSError as error:
+                pause_ms = max(policy.backoff.draw_ms(failures, policy.rng), 1)
+                if not retries or policy.now_ms() + pause_ms >= by_ms:
+                    raise errors.Unavailable(f"the store {store.name} failed: {error}") from None
+            failures += 1
+            await self._transport.drive(pausing(pause_ms))
+
+
+def holds_values(item: Item) -> bool:
+    """Return whether a report or a checkpoint may need `_with_stored`."""
+    values = [getattr(item, name, None) for name in _VALUE_FIELDS]
+    return any(
+        needs_store(value if type(value) is msgspec.Raw else encode_request(value))
+        for value in values
+        if value is not None
+    )
+
+
+async def persistently(
+    client: StoreCalls,
+    transfer: Callable[[], Awaitable[T]],
+    check: Callable[[], None] = lambda: None,
+) -> T:
+    """Repeat a transfer until it succeeds or cannot. `check` raises to give up."""
+    failures = 0
+    while True:
+        try:
+            return await transfer()
+        except (errors.InvalidRequest, errors.StoredValueLost, *errors.ACCESS_ERRORS):
+            raise
+        except errors.TimeballError as error:
+            log.warning("a large value has not been transferred yet: %s", error)
+        await asyncio.sleep(client._policy.backoff.draw_ms(failures, client.rng) / 1_000)
+        failures += 1
+        check()

@@ -1,0 +1,112 @@
+"""`timeball store`: fetch large values from the object store, and clean it up."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import click
+import msgspec
+
+from timeball.client.api.client import Client
+from timeball.client.cli import output
+from timeball.client.cli.context import CliContext, with_client
+from timeball.client.cli.execution_views import payload_of, show_sensitive_option
+from timeball.client.cli.options import flag, option
+from timeball.client.messages import split_result
+from timeball.client.sensitive import arguments_in, masked_payload
+from timeball.client.store.objects import STORE_VARIABLE, configured_store
+from timeball.client.store.sweep import StoreCleaned
+
+_store_option = option(
+    "--store URL", f"The object store: a bucket's URL or a directory. [env var: {STORE_VARIABLE}]"
+)
+
+
+@click.group()
+def store() -> None:
+    """Fetch large values from the object store, and clean it up."""
+
+
+def _use(setting: str | None) -> None:
+    if setting:
+        os.environ[STORE_VARIABLE] = setting
+    try:
+        configured_store()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+@store.command()
+@click.argument("execution_id")
+@option("--argument NAME", "Fetch this argument instead.")
+@option("--checkpoint NAME", "Fetch the value of this checkpoint instead.")
+@flag("--payload", "Fetch the whole payload instead.")
+@show_sensitive_option
+@_store_option
+@with_client
+def get(cli: CliContext, /, execution_id: str, store: str | None, **which: Any) -> None:
+    """Write an execution's result to standard output, wherever it is stored.
+
+    Text and bytes are written as they are. Any other value, and with --json every one, is JSON.
+    """
+    if sum(bool(which[name]) for name in ("argument", "checkpoint", "payload")) > 1:
+        raise click.UsageError("pass only one of --argument, --checkpoint and --payload")
+    _use(store)
+    value = cli.call(lambda client: _fetch(client, execution_id, **which))
+    if cli.as_json or not isinstance(value, str | bytes):
+        click.echo(msgspec.json.encode(value))
+    elif click.get_text_stream("stdout").isatty():
+        click.echo(output.block("value", value if isinstance(value, str) else repr(value)))
+    else:
+        click.echo(value.encode() if isinstance(value, str) else value, nl=False)
+
+
+async def _fetch(
+    client: Client,
+    execution_id: str,
+    argument: str | None,
+    checkpoint: str | None,
+    payload: bool,
+    show_sensitive: bool,
+) -> Any:
+    view = await client.execution(execution_id)
+    if argument or payload:
+        stored = await client._load_payload(await payload_of(client, view))
+        stored = stored if show_sensitive else masked_payload(stored)
+        if payload:
+            return stored
+        if not isinstance(args := arguments_in(stored), dict) or argument not in args:
+            raise click.ClickException(f"the job has no argument {argument!r}")
+        return args[argument]
+    if checkpoint:
+        async for each in client.checkpoints(view.execution_id):
+            if each.name == checkpoint:
+                return split_result(await client.load(each.value))[0]
+        raise click.ClickException(f"the execution has no checkpoint {checkpoint!r}")
+    if view.state != "succeeded":
+        raise click.ClickException(f"the execution has no result: its state is {view.state}")
+    return (await client._load_result(view)).result
+
+
+@store.command()
+@option(
+    "--adopt CLUSTER",
+    "From now on, also clean up the objects of this cluster, which must no longer exist.",
+)
+@_store_option
+@with_client
+def clean(cli: CliContext, /, adopt: str | None, store: str | None) -> None:
+    """Delete the values that nothing needs any more. Workers also do this regularly."""
+    _use(store)
+    cli.run(lambda client: client.clean_store(adopt=adopt), _format_cleaned)
+
+
+def _format_cleaned(result: StoreCleaned) -> str:
+    return output.key_values(
+        ("cluster", result.cluster),
+        ("kept", result.kept),
+        ("unused", result.unused),
+        ("deleted", result.deleted),
+        *((f"of cluster {name}", count) for name, count in result.other_clusters.items()),
+    )

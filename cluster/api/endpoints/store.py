@@ -1,0 +1,157 @@
+"""Endpoints for the clients of an object store, which nodes never contact (decision 0044)."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from contextlib import closing
+from http import HTTPStatus
+
+import msgspec
+import zstandard
+
+from timeball.client import messages
+from timeball.client.errors import Conflict, NotCaughtUp, Unavailable, from_problem
+from timeball.cluster.api.auth import permissions
+from timeball.cluster.api.call import Call
+from timeball.cluster.api.endpoints.backup import PAUSE_FACTOR, SLICE_S
+from timeball.cluster.api.handler import AUTHORIZATION
+from timeball.cluster.api.spec import Endpoints, Reply, boolean
+from timeball.cluster.archive.commands import Export, Piece
+from timeball.cluster.archive.interface import ArchiveUnavailable
+from timeball.cluster.archive.rows import end_of
+from timeball.cluster.config import DEVELOPMENT_STORE, NodeSettings
+from timeball.cluster.http.messages import Request
+from timeball.cluster.services.node import Services
+from timeball.cluster.state.schema import feature_levels
+
+endpoints = Endpoints("store")
+
+
+@endpoints.get(
+    "/v1/store",
+    summary="Get the cluster's id and time, by which clients name objects in their store",
+    kind="local",
+    permission=permissions.ANY_KEY,
+    replies={200: Reply(messages.StoreInfo, "The id and the time.")},
+    problems=(Conflict, Unavailable),
+)
+async def get_store(call: Call) -> messages.StoreInfo:
+    services = call.services
+    await services.wait_until_caught_up()
+    services.require_level(feature_levels.LARGE_VALUES, "an object store")
+    directory = (services.settings.path.parent / DEVELOPMENT_STORE).absolute()
+    return messages.StoreInfo(
+        cluster=_cluster_id(services),
+        now_ms=services.now_ms(),
+        directory=str(directory) if directory.is_dir() else "",
+    )
+
+
+def _cluster_id(services: Services) -> str:
+    if not (founding := services.replica.founding_id):
+        raise Unavailable("this node has not joined its cluster yet")
+    return hashlib.sha256(founding.encode()).hexdigest()[:16]
+
+
+@endpoints.post(
+    "/v1/store/unused",
+    summary="Find the stored values to which no job and no node's history refers",
+    kind="local",
+    permission=permissions.WORK,
+    parameters=(boolean("local", "Search only this node.", "false"),),
+    body=messages.StoredPrefixes,
+    replies={200: Reply(messages.UnusedValues, "Those of the given values that are unused.")},
+    problems=(Conflict, NotCaughtUp, Unavailable),
+)
+async def find_unused_values(call: Call) -> messages.UnusedValues:
+    services = call.services
+    body: messages.StoredPrefixes = call.body()
+    is_local = call.query.choice("local", ("true", "false")) == "true"
+    search = _Search(services, body.prefixes)
+    try:
+        async with services.store_search_lock:
+            await search.run()
+    except ArchiveUnavailable as error:
+        raise Unavailable(f"node {services.me.name} cannot search its history: {error}") from None
+    unused = sorted(prefix.hex() for prefix in search.unused)
+    for node in services.roster.nodes:  # each archive has its own retention
+        if unused and not is_local and node.name != services.me.name:
+            unused = await _unused_at(node, call, unused)
+    cluster = _cluster_id(services)
+    return messages.UnusedValues(prefixes=unused, cluster=cluster, now_ms=services.now_ms())
+
+
+async def _unused_at(node: NodeSettings, call: Call, prefixes: list[str]) -> list[str]:
+    services, health = call.services, call.services.roster.health
+    is_trusted = services.roster.votes(node.name) or health.reaches(node.name)
+    if health.is_foreign(node.name) or not is_trusted:  # it must not get the caller's key
+        raise Unavailable(f"node {node.name} has not been reached at its HTTP address")
+    headers = {name: value for name, value in call.request.headers.items() if name == AUTHORIZATION}
+    headers["content-type"] = "application/json"
+    body = msgspec.json.encode(messages.StoredPrefixes(prefixes))
+    request = Request("POST", "/v1/store/unused?local=true", headers=headers, body=body)
+    assert services.ask_node is not None, "a node of a cluster can reach its peers"
+    response = await services.ask_node(node.http_url, request)
+    try:
+        if response.status != HTTPStatus.OK:
+            raise from_problem(msgspec.json.decode(response.body, type=messages.Problem))
+        found = msgspec.json.decode(response.body, type=messages.UnusedValues)
+    except msgspec.DecodeError:
+        raise Unavailable(f"{node.http_url}: the response is not a Timeball node's") from None
+    if found.cluster != _cluster_id(services):
+        raise Unavailable(f"{node.http_url} belongs to another cluster")
+    return found.prefixes
+
+
+class _Search:
+    """Looks for references in the bytes of all records, so it knows no field that may hold one."""
+
+    def __init__(self, services: Services, prefixes: list[str]) -> None:
+        self.unused = set(map(bytes.fromhex, prefixes))
+        self._services = services
+        self._worked_s = 0.0
+
+    async def run(self) -> None:
+        """A replay moves a record from the archive to the state, and its end moves it back.
+
+        So the state is read between the archive's older rows and those that were added meanwhile.
+        """
+        await self._services.confirm_current()
+        before = self._services.state.applied_index
+        await self._search_archive(0, before, as_of_then=False)
+        index = await self._search_state()
+        await self._search_archive(before, index, as_of_then=True)
+
+    async def _search_state(self) -> int:
+        services, clock = self._services, asyncio.get_running_loop().time
+        await services.confirm_current()
+        async with services.digest_lock:
+            index = services.state.applied_index
+            with closing(services.state.dump()) as snapshot:
+                while services.state.is_source_of(snapshot):
+                    began_s = clock()
+                    if (chunk := next(snapshot, None)) is None:
+                        return index
+                    await self._search(chunk, began_s)
+        raise Unavailable("this node has installed a snapshot from the leader")
+
+    async def _search_archive(self, start: int, end: int, *, as_of_then: bool) -> None:
+        archive, clock = self._services.archive, asyncio.get_running_loop().time
+        after, through = end_of(start), end_of(end)
+        while archive.is_on and self.unused and after < through:
+            piece = await archive.export(Export(after, through, for_backup=as_of_then))
+            assert isinstance(piece, Piece)
+            status = archive.status()
+            if status.state != "complete" or piece.source == "missing" or piece.through == after:
+                raise ArchiveUnavailable(status.detail or "the archive has a gap")
+            began_s = clock()
+            await self._search(piece.rows and zstandard.decompress(piece.rows), began_s)
+            after = piece.through
+
+    async def _search(self, data: bytes, began_s: float) -> None:
+        self.unused.difference_update(messages.find_stored_prefixes(data))
+        self._worked_s += asyncio.get_running_loop().time() - began_s
+        if self._worked_s >= SLICE_S:
+            await asyncio.sleep(min(self._worked_s, 10 * SLICE_S) * PAUSE_FACTOR)
+            self._worked_s = 0.0

@@ -1,0 +1,51 @@
+"""The default store of a development cluster, with API keys, and `timeball store`."""
+
+import json
+import os
+
+import pytest
+
+from timeball.bench.harness.runner import run_timeball
+from timeball.client import Client, Unavailable, Worker, task
+from timeball.client.messages import StoredPrefixes, UnusedValues
+from timeball.client.transport.flow import Call, encode
+from timeball.cluster.config import DEVELOPMENT_STORE
+from timeball.cluster.dev.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.slow
+
+
+@task(sensitive=["secret"])
+def shout(text: str, secret: str) -> str:
+    return text.upper()
+
+
+async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tmp_path):
+    (tmp_path / DEVELOPMENT_STORE).mkdir()
+    async with (
+        LocalCluster.in_directory(tmp_path, names=["a"]) as cluster,
+        Client(cluster.urls) as client,
+        Worker(client, tasks=[shout]),
+    ):
+        job = await shout.submit(client, "a" * 2_000_000, "s" * 100_000)
+        await job.result()
+
+        async def run(*words):
+            return await run_timeball(*words, env=os.environ | cluster.client_environment())
+
+        assert '"text":"<stored, 1.9 MiB>"' in await run("execution", "get", job.id)
+        assert await run("store", "get", job.id) == "A" * 2_000_000
+        assert await run("store", "get", job.id, "--argument", "secret") == "***"
+        assert json.loads(await run("store", "clean", "--json"))["kept"] == 3
+
+
+async def test_no_value_is_unused_while_a_node_is_down(tmp_path):
+    body = encode(StoredPrefixes(["0" * 16]))
+    call = Call("POST", "/v1/store/unused", UnusedValues, body, writes=False, once=True)
+    async with LocalCluster.in_directory(tmp_path, auth=True) as cluster:
+        leader = await cluster.leader()
+        async with Client([cluster.url(leader)], api_key=cluster.api_key) as client:
+            assert (await client._call(call)).prefixes == ["0" * 16]
+            await cluster.kill(next(name for name in cluster.names if name != leader))
+            with pytest.raises(Unavailable):
+                await client._call(call)

@@ -1,0 +1,438 @@
+"""Large values in an object store: how they travel, and when they are deleted."""
+
+import hashlib
+import sqlite3
+import tracemalloc
+from contextlib import asynccontextmanager, closing
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+
+from support.object_stores import DirectoryStore, objects_in
+from timeball.client import (
+    App,
+    Debounce,
+    Every,
+    InvalidRequest,
+    Outbox,
+    Retry,
+    StoredValueLost,
+    TaskFailed,
+    TooLarge,
+    Unavailable,
+    Worker,
+    Workflow,
+    current_execution,
+    task,
+)
+from timeball.client.messages import StoreInfo, Success, UnusedValues, is_reference
+from timeball.client.store import objects
+from timeball.client.store.objects import Store
+from timeball.client.store.sweep import Sweep
+from timeball.client.testing import ImmediateCluster, VirtualCluster
+
+LARGE = "x" * 100_000
+HUGE = "y" * 2_000_000
+HOUR = timedelta(hours=1)
+calls: list[str] = []
+
+
+@task
+async def echo(value: Any, order: int = 0) -> Any:
+    return value
+
+
+@task(sensitive=["text"], retry=Retry(max_attempts=1))
+def measure(text: str, order: int = 0) -> int:
+    if order < 0:
+        raise ValueError("a negative order")
+    return len(text)
+
+
+@task(run_in="process")
+def double(text: str) -> str:
+    return text * 2
+
+
+def download(size: int) -> str:
+    calls.append("download")
+    return "d" * size
+
+
+@task
+async def research(size: int) -> list[int]:
+    run = current_execution()
+    pages = await run.checkpoint("download", download, size)
+    notes = await run.receive("notes", str)
+    child = await run.call("echo", echo.step(pages + "!"))
+    run.follow_up(measure.step(notes))
+    return [len(pages), len(notes), len(child)]
+
+
+@task
+async def restarting() -> int:
+    run = current_execution()
+    if not (text := run.restart_value(str, "")):
+        run.restart(HUGE)
+    return len(text)
+
+
+TASKS = [echo, measure, research, restarting]
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    calls.clear()
+    store = DirectoryStore(tmp_path, "1h")
+    monkeypatch.setenv("TIMEBALL_STORE", store.url)
+    return store
+
+
+@asynccontextmanager
+async def running(tasks=TASKS):
+    async with VirtualCluster(tasks=tasks, temporary_store=False) as cluster:
+        yield cluster, cluster.client()
+
+
+async def sweep_for(cluster, hours):
+    for _ in range(hours):
+        await cluster.advance(HOUR)
+        await cluster.client().clean_store()
+
+
+def copies(store):
+    return [key for key in objects_in(store.url) if "unused" not in key]
+
+
+# --- values --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "value", [LARGE, HUGE, HUGE.encode(), {"pages": [(LARGE, b"\0")]}, [(1,)] * 9_000], ids=type
+)
+async def test_large_arguments_and_results_arrive_equal_and_stay_out_of_the_nodes(store, value):
+    async with running() as (_, client):
+        job = await echo.submit(client, value, order=7)
+        assert await job.result() == value
+        payload = (await client.job(job.id)).payload
+        assert len(msgspec.msgpack.encode(payload)) < 65_536
+        assert is_reference((await client.execution(job.id)).result)
+        [found] = [each async for each in client.search_executions("order=7")]
+        assert found.execution_id == job.id
+
+
+async def test_checkpoints_messages_children_follow_ups_and_restarts_may_be_large(store):
+    async with running() as (cluster, client):
+        job = await research.submit(client, 3_000_000)
+        await cluster.advance(minutes=1)
+        await job.send_message("notes", HUGE)
+        assert await job.result() == [3_000_000, len(HUGE), 3_000_001]
+        assert calls == ["download"]
+        await cluster.run_until_idle()
+        assert [each.result async for each in client.executions(task="measure")] == [len(HUGE)]
+        assert await (await restarting.submit(client)).result() == len(HUGE)
+
+
+async def test_steps_pass_large_outputs_and_a_workflow_returns_one(store):
+    async with running() as (_, client):
+        first = [echo.step(HUGE + str(number)) for number in range(3)]
+        run = await Workflow(echo.step([step.output for step in first])).submit(client)
+        assert await run.result() == [HUGE + str(number) for number in range(3)]
+
+
+async def test_a_raw_handler_and_a_task_in_a_process_get_large_values(store):
+    async with running([double]) as (cluster, client):
+        assert await (await double.submit(client, HUGE)).result() == HUGE * 2
+        async with Worker(cluster.client(), "raw", lambda context: len(context.payload["text"])):
+            created = await client.create(queue="raw", payload={"text": HUGE})
+            assert (await client.wait(created.execution_id)).result == len(HUGE)
+
+
+def test_an_inline_cluster_has_its_own_store_also_for_an_outbox(store, tmp_path):
+    with ImmediateCluster(TASKS) as cluster:
+        assert echo.enqueue(HUGE).result() == HUGE
+        assert cluster.enqueued(echo)[0].kwargs["value"] == HUGE
+        job = research.enqueue(2_000_000)
+        job.send_message("notes", HUGE)
+        assert job.result() == [2_000_000, len(HUGE), 2_000_001]
+        Outbox(f"sqlite:///{tmp_path}/app.db").create_tables()
+        with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+            with connection:
+                row = measure.using(connection).enqueue(HUGE)
+            assert row.result() == len(HUGE)
+    assert objects_in(store.url) == []
+
+
+async def test_without_a_store_the_error_says_how_to_set_one():
+    async with running() as (_, client):
+        assert await (await echo.submit(client, LARGE)).result() == LARGE
+        with pytest.raises(TooLarge, match="set TIMEBALL_STORE"):
+            await echo.submit(client, HUGE)
+        with pytest.raises(TaskFailed, match="set TIMEBALL_STORE"):
+            await (await research.submit(client, 2_000_000)).result()
+
+
+@pytest.mark.parametrize(
+    "setting", ["ftp://host/path", "s3://", "s3://me:secret@bucket", "file:///x?keep=1s"]
+)
+def test_an_invalid_store_is_refused(setting):
+    with pytest.raises(ValueError, match=r"a store is|keep must be") as raised:
+        App("shop", store=setting)
+    assert "secret" not in str(raised.value)
+
+
+def test_the_apps_of_a_process_share_one_store(tmp_path, monkeypatch):
+    monkeypatch.setattr(objects, "_of_apps", {})
+    App("shop", store=tmp_path)
+    assert objects.configured_store().name == str(tmp_path)
+    with pytest.raises(ValueError, match="different stores"):
+        App("mail", store=tmp_path / "other")
+
+
+@pytest.mark.parametrize("make", [lambda size: "d" * size, bytes], ids=["text", "bytes"])
+async def test_moving_a_value_takes_at_most_three_times_its_size(store, make):
+    size = 8_000_000
+
+    @task
+    async def produce() -> Any:
+        return await current_execution().checkpoint("make", make, size)
+
+    async with running([produce]) as (cluster, client):
+        tracemalloc.start()
+        try:
+            job = await produce.submit(client)
+            await cluster.run_until_idle()
+            peak = tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+        assert len(await job.result()) == size
+        assert peak - size < 3 * size
+
+
+# --- the other features --------------------------------------------------------------------------
+
+
+async def test_a_repeat_with_an_idempotency_key_is_a_duplicate_and_stores_nothing(store):
+    async with running(()) as (_, client):
+        once = echo.with_options(idempotency_key="report")
+        first, second = [await once.submit(client, HUGE) for _ in range(2)]
+        assert (second.status, second.id) == ("duplicate", first.id)
+        assert len(copies(store)) == 1
+        with pytest.raises(InvalidRequest, match="idempotency"):
+            await once.submit(client, HUGE + "!")
+
+
+async def test_debouncing_compares_a_field_of_a_stored_argument(store):
+    async with running() as (_, client):
+        debounced = echo.with_options(debounce=Debounce(delay_ms=1_000, per=["value.id"]))
+        values = [{"id": 1, "text": HUGE}, {"id": 2, "text": HUGE}, {"id": 1, "text": "short"}]
+        jobs = [await debounced.submit(client, value) for value in values]
+        assert jobs[0].id == jobs[2].id != jobs[1].id
+        assert [await job.result() for job in jobs[1:]] == values[1:]
+
+
+async def test_a_sensitive_stored_argument_is_masked_and_another_shows_its_size(store):
+    async with running(()) as (_, client):
+        await measure.submit(client, HUGE)
+        await echo.submit(client, HUGE)
+        summaries = [each.summary async for each in client.executions()]
+        assert summaries == ["value=<stored, 2000005 bytes>", "text=***"]
+
+
+async def test_a_rerun_keeps_or_replaces_a_stored_argument(store):
+    async with running() as (_, client):
+        job = await echo.submit(client, [(LARGE,)])
+        await job.result()
+        for args, expected in [({"order": 1}, [(LARGE,)]), ({"value": [HUGE]}, [HUGE])]:
+            again = await client.rerun(job.id, args)
+            assert await echo.result(client, again.execution_id) == expected
+
+
+# --- nothing is lost or forged -------------------------------------------------------------------
+
+
+async def test_data_that_looks_like_a_reference_stays_data(store):
+    async with running() as (cluster, client):
+        job = await echo.submit(client, HUGE)
+        await job.result()
+        real = (await client.execution(job.id)).result
+        for data in (real, msgspec.to_builtins(real), {**real, "more": LARGE}):
+            assert await (await echo.submit(client, data)).result() == data
+            async with Worker(cluster.client(), "raw", lambda context: context.payload):
+                created = await client.create(queue="raw", payload=data)
+                assert (await client.wait(created.execution_id)).result == data
+
+
+async def test_a_reference_names_nothing_outside_the_store(store):
+    (store.root.parent / "private").write_bytes(msgspec.msgpack.encode("private"))
+    async with running(()) as (_, client):
+        with pytest.raises(StoredValueLost, match="is missing"):
+            await client.load({"$stored": b"\0timeball:value../private", "$bytes": 8})
+
+
+async def test_a_damaged_object_is_not_returned(store):
+    async with running() as (_, client):
+        job = await echo.submit(client, HUGE)
+        await job.result()
+        [key] = copies(store)
+        (store.root / key).write_bytes(msgspec.msgpack.encode("other"))
+        with pytest.raises(StoredValueLost, match="is damaged"):
+            await job.result()
+
+
+async def test_an_outage_repeats_no_checkpoint_and_delays_no_small_job(store):
+    async with running() as (cluster, client):
+        await store.kill()
+        job = await research.submit(client, 2_000_000)
+        await job.send_message("notes", "short")
+        with pytest.raises(Unavailable, match="the store"):
+            await echo.submit(client, HUGE)
+        assert await (await echo.submit(client, "small")).result(wait_ms=1_000) == "small"
+        await cluster.advance(minutes=1)
+        assert (await client.execution(job.id)).checkpoints == 0
+        await store.start()
+        assert await job.result() == [2_000_000, 5, 2_000_001]
+        assert calls == ["download"]
+
+
+async def test_a_report_that_is_sent_long_after_its_upload_renews_the_object(store):
+    async with running(()) as (cluster, client):
+        job = await echo.submit(client, "small")
+        [held] = (await client.claim(worker="slow")).executions
+        report = await client._with_stored(Success(held.execution_id, held.token, HUGE))
+        await sweep_for(cluster, 2)
+        await client.complete([report])
+        assert len(copies(store)) == 2
+        assert await job.result() == HUGE
+
+
+# --- deletion ------------------------------------------------------------------------------------
+
+
+async def test_the_object_of_a_failed_submit_is_deleted_after_two_waits(store):
+    async with running(()) as (cluster, client):
+        with pytest.raises(InvalidRequest):
+            await client.create(payload=HUGE, priority=99)
+        counts = []
+        for _ in range(5):
+            await client.clean_store()
+            counts.append(len(copies(store)))
+            await cluster.advance(minutes=31)
+        assert counts == [1, 1, 1, 1, 0]
+        assert objects_in(store.url) == []
+
+
+async def test_workers_delete_objects_by_themselves(store):
+    async with running() as (cluster, client):
+        with pytest.raises(InvalidRequest):
+            await client.create(payload=HUGE, priority=99)
+        await cluster.advance(3 * HOUR)
+        assert objects_in(store.url) == []
+
+
+async def test_waiting_dead_recurring_and_suspended_work_keeps_its_objects(store):
+    async with running() as (cluster, client):
+        later = await echo.with_options(delay=5 * HOUR).submit(client, LARGE + "later")
+        dead = await measure.submit(client, LARGE + "dead", order=-1)
+        suspended = await research.submit(client, 100_000)
+        every = Every(interval_ms=86_400_000)
+        await client.put_job("daily", schedule=every, payload=echo.envelope(LARGE + "daily"))
+        steps = Workflow(echo.step(LARGE + "step")).steps
+        await client.put_job("steps", schedule=every, steps=steps)
+        await sweep_for(cluster, 4)
+        assert len(copies(store)) == 5
+        await suspended.send_message("notes", "short")
+        assert await suspended.result() == [100_000, 5, 100_001]
+        again = await client.rerun(dead.id, {"order": 1})
+        assert await measure.result(client, again.execution_id) == 100_004
+        assert await later.result() == LARGE + "later"
+
+
+async def finished_long_ago(cluster, client):
+    """Return a job that only the archive has."""
+    await client.put_queue("default", archive_keep_ms=30 * 86_400_000)
+    job = await echo.submit(client, HUGE)
+    async with Worker(cluster.client(), tasks=[echo]):
+        await job.result()
+    await cluster.advance(days=8)
+    await client.create(queue="other")
+    assert cluster._node.group.state.job(int(job.job_id)) is None
+    return job
+
+
+async def test_the_history_keeps_its_objects_until_retention(store):
+    async with running(()) as (cluster, client):
+        job = await finished_long_ago(cluster, client)
+        await sweep_for(cluster, 3)
+        assert await job.result() == HUGE
+        await client.put_queue("default", archive_keep_ms=1_000)
+        await sweep_for(cluster, 3)
+        assert objects_in(store.url) == []
+
+
+async def test_nothing_is_deleted_while_an_archive_is_incomplete(store):
+    async with running(()) as (cluster, client):
+        await finished_long_ago(cluster, client)
+        cluster._node.group.services.archive.feed.skipped_index = 10**9
+        with pytest.raises(Unavailable, match="cannot search its history"):
+            await client.clean_store()
+        assert objects_in(store.url) == copies(store) != []
+
+
+def sweep(store, cluster, now_ms, *, used=False, between=lambda: None):
+    one = Sweep(store, StoreInfo(cluster=cluster, now_ms=now_ms))
+    prefixes = one.next_prefixes()
+    between()
+    one.apply(UnusedValues(prefixes=[] if used else prefixes, cluster=cluster, now_ms=now_ms))
+    return one
+
+
+def upload(store, cluster, now_ms):
+    digest = hashlib.sha256(b"value").digest()
+    store.write(digest, memoryview(b"value"), StoreInfo(cluster=cluster, now_ms=now_ms))
+    return digest
+
+
+A, B, HOUR_MS = "a" * 16, "b" * 16, 3_600_000
+
+
+def test_a_deletion_that_was_decided_earlier_spares_a_new_upload(store):
+    opened = Store(store.url)
+    digest = upload(opened, A, 0)
+    sweep(opened, A, HOUR_MS)
+    done = sweep(opened, A, 2 * HOUR_MS, between=lambda: upload(opened, A, 2 * HOUR_MS))
+    assert done.result.deleted == 1
+    assert opened.read(digest) == b"value"
+
+
+def test_a_value_that_is_found_in_use_again_waits_anew(store):
+    opened = Store(store.url)
+    digest = upload(opened, A, 0)
+    sweep(opened, A, HOUR_MS)
+    sweep(opened, A, HOUR_MS + 1, used=True)
+    sweep(opened, A, 2 * HOUR_MS)
+    assert opened.read(digest) == b"value"
+
+
+def test_a_cluster_neither_deletes_nor_reuses_the_objects_of_another_until_it_adopts_them(store):
+    opened = Store(store.url)
+    upload(opened, A, 0)
+    upload(opened, B, 0)
+    (store.root / "notes.txt").touch()
+    for hours in (1, 2):
+        result = sweep(opened, B, hours * HOUR_MS).result
+    assert result.other_clusters == {A: 1}
+    assert [key[65:81] for key in objects_in(store.url)] == [A]
+    Sweep(opened, StoreInfo(cluster=B, now_ms=0)).adopt(A)
+    for hours in (3, 4):
+        sweep(opened, B, hours * HOUR_MS)
+    assert objects_in(store.url) == []
+    assert (store.root / "notes.txt").exists()
+
+
+def test_an_upload_makes_a_copy_for_each_cluster(store):
+    for cluster in (A, B, A):
+        upload(Store(store.url), cluster, 0)
+    assert [key[65:81] for key in objects_in(store.url)] == [A, B]
