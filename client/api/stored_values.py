@@ -135,7 +135,7 @@ class StoreCalls(BaseClient):
         if call.body and needs_store(call.body) and not self.is_transactional:
             limit_ms = duration_ms(self.timeout_ms if timeout_ms is None else timeout_ms, "timeout")
             fields = references.fields_of(call.body)
-            if changed := await self._move(fields, call.lane is not Lane.LEASES, limit_ms):
+            if changed := await self._move_values(fields, call.lane is not Lane.LEASES, limit_ms):
                 call = call._replace(body=encode(changed))
                 timeout_ms = min(limit_ms, self._max_request_ms or limit_ms)
         return await super()._call(call, timeout_ms)
@@ -147,12 +147,12 @@ class StoreCalls(BaseClient):
             for name in _VALUE_FIELDS
             if (value := getattr(item, name, None)) is not None
         }
-        changed = await self._move(fields, True, None)
+        changed = await self._move_values(fields, True, None)
         if changed is None:
             return item
         return replace(item, **{name: msgspec.Raw(encode(changed[name])) for name in changed})
 
-    async def _move(
+    async def _move_values(
         self, fields: Mapping[str, msgspec.Raw], escapes: bool, timeout_ms: int | None
     ) -> dict[str, Any] | None:
         """Return the fields to send once all that they refer to is durable; None if unchanged."""

@@ -1,7 +1,6 @@
 """The default store of a development cluster, with API keys, and `timeball store`."""
 
 import json
-import os
 
 import pytest
 
@@ -31,7 +30,7 @@ async def test_the_command_line_shows_and_fetches_values_in_the_default_store(tm
         await job.result()
 
         async def run(*words):
-            return await run_timeball(*words, env=os.environ | cluster.client_environment())
+            return await run_timeball(*words, "--url", cluster.urls[0])
 
         assert '"text":"<stored, 1.9 MiB>"' in await run("execution", "get", job.id)
         assert await run("store", "get", job.id) == "A" * 2_000_000

@@ -352,7 +352,7 @@ async def test_waiting_dead_recurring_and_suspended_work_keeps_its_objects(store
 
 async def finished_long_ago(cluster, client):
     """Return a job that only the archive has."""
-    await client.put_queue("default", archive_keep_ms=30 * 86_400_000)
+    await client.update_queue("default", archive_keep_ms=30 * 86_400_000)
     job = await echo.submit(client, HUGE)
     async with Worker(cluster.client(), tasks=[echo]):
         await job.result()
@@ -367,7 +367,7 @@ async def test_the_history_keeps_its_objects_until_retention(store):
         job = await finished_long_ago(cluster, client)
         await sweep_for(cluster, 3)
         assert await job.result() == HUGE
-        await client.put_queue("default", archive_keep_ms=1_000)
+        await client.update_queue("default", archive_keep_ms=1_000)
         await sweep_for(cluster, 3)
         assert objects_in(store.url) == []
 
