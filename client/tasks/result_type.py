@@ -77,6 +77,8 @@ class ResultType:
         if result is None or isinstance(result, msgspec.Raw):
             return result
         kind, other_keys = self._prepared
+        if type(result) in self.simple_types:
+            return result
         try:
             stored, packed = _pack(result, other_keys)
             plain = msgspec.msgpack.decode(packed)

@@ -28,6 +28,11 @@ async def convert(number: int, data: bytes) -> bytes:
     return backwards + str(number).encode()
 
 
+@task(run_in="process")
+def double(text: str) -> str:
+    return text * 2
+
+
 async def work(setup) -> None:
     worker = Worker(urls=setup.urls, tasks=[convert], concurrency=4, lease_ms=setup.lease_ms)
     await worker.run(grace_ms=100)

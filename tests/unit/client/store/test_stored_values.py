@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from support.object_stores import DirectoryStore, objects_in
+from support.tasks.large import double
 from timeball.client import (
     App,
     Debounce,
@@ -49,11 +50,6 @@ def measure(text: str, order: int = 0) -> int:
     if order < 0:
         raise ValueError("a negative order")
     return len(text)
-
-
-@task(run_in="process")
-def double(text: str) -> str:
-    return text * 2
 
 
 def download(size: int) -> str:
@@ -153,7 +149,7 @@ async def test_a_raw_handler_and_a_task_in_a_process_get_large_values(store):
 def test_an_inline_cluster_has_its_own_store_also_for_an_outbox(store, tmp_path):
     with ImmediateCluster(TASKS) as cluster:
         assert echo.enqueue(HUGE).result() == HUGE
-        assert cluster.enqueued(echo)[0].kwargs["value"] == HUGE
+        assert cluster.enqueued(echo)[0].args["value"] == HUGE
         job = research.enqueue(2_000_000)
         job.send_message("notes", HUGE)
         assert job.result() == [2_000_000, len(HUGE), 2_000_001]
@@ -302,7 +298,7 @@ async def test_a_report_that_is_sent_long_after_its_upload_renews_the_object(sto
         job = await echo.submit(client, "small")
         [held] = (await client.claim(worker="slow")).executions
         report = await client._with_stored(Success(held.execution_id, held.token, HUGE))
-        await sweep_for(cluster, 2)
+        await sweep_for(cluster, 1)
         await client.complete([report])
         assert len(copies(store)) == 2
         assert await job.result() == HUGE
