@@ -165,7 +165,7 @@ class StoreCalls(BaseClient):
             return None if changed == fields else changed
         began_ms = self._policy.now_ms()
         if (store := await self._find_store()) is None or not (info := await self._usable_info()):
-            if size > MAX_PAYLOAD_BYTES:
+            if size > MAX_PAYLOAD_BYTES and escapes:  # in a batch of reports, a node names the item
                 remedy = "upgrade all nodes to use the store" if store else HOW_TO_SET
                 detail = f"{size} bytes, but the cluster holds at most {MAX_PAYLOAD_BYTES}"
                 raise errors.TooLarge.at(field, f"{detail}; for larger values, {remedy}")

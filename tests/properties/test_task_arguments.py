@@ -166,7 +166,6 @@ def test_supported_task_signatures_work_end_to_end():
         (float, float("nan"), "value: nan cannot be stored"),
         (float, 2**53 + 1, "value: this int would arrive as float"),
         (int, 2**64, "value: an integer does not fit in 64 bits"),
-        pytest.param(str, 1_100_000 * "a", "value: 1100005 bytes", id="too large"),
         (Any, range(2), "value: a value of type range cannot be sent"),
         (Any, functools.reduce(lambda inner, _: [inner], range(63), 1), "value: .*62 deep"),
     ],

@@ -35,7 +35,7 @@ async def outcome_of(body, **options):
     async def parent():
         return await body(current_execution())
 
-    async with VirtualCluster(patience_s=60) as cluster:
+    async with VirtualCluster(patience_s=60, temporary_store=False) as cluster:
         began, client = cluster.now, cluster.client()
         async with Worker(client, tasks=[parent, double], concurrency=100) as worker:
             result = await (await parent.submit(client)).result()

@@ -105,7 +105,7 @@ async def full(budget: int, **quotas: int):
     calls.clear()
     logging.disable(logging.WARNING)
     try:
-        async with VirtualCluster() as cluster:
+        async with VirtualCluster(temporary_store=False) as cluster:
             world = Full(cluster)
             await world.set_budget(budget)
             for queue, size in quotas.items():

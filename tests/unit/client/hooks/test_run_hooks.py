@@ -20,7 +20,7 @@ tenant = contextvars.ContextVar("tenant", default="")
 
 @pytest.fixture
 async def cluster():
-    async with VirtualCluster(patience_s=60) as cluster:
+    async with VirtualCluster(patience_s=60, temporary_store=False) as cluster:
         yield cluster
 
 

@@ -153,7 +153,7 @@ def test_an_inline_cluster_has_its_own_store_also_for_an_outbox(store, tmp_path)
         job = research.enqueue(2_000_000)
         job.send_message("notes", HUGE)
         assert job.result() == [2_000_000, len(HUGE), 2_000_001]
-        Outbox(f"sqlite:///{tmp_path}/app.db").create_tables()
+        Outbox(str(tmp_path / "app.db")).create_tables()
         with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
             with connection:
                 row = measure.using(connection).enqueue(HUGE)
@@ -168,6 +168,11 @@ async def test_without_a_store_the_error_says_how_to_set_one():
             await echo.submit(client, HUGE)
         with pytest.raises(TaskFailed, match="set TIMEBALL_STORE"):
             await (await research.submit(client, 2_000_000)).result()
+
+
+def test_a_value_above_the_upper_limit_is_refused():
+    with pytest.raises(TooLarge, match="at most 268435456"):
+        echo.envelope(bytes(2**28))
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ ONCE = Retry(max_attempts=1)
 
 @pytest.fixture
 async def cluster():
-    async with VirtualCluster() as cluster:
+    async with VirtualCluster(temporary_store=False) as cluster:
         yield cluster
 
 
