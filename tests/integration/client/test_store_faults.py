@@ -39,7 +39,9 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
     monkeypatch.setenv("PYTHONPATH", str(Path(large.__file__).parents[2]), os.pathsep)
     async with Runner(tmp_path, lambda _: None) as runner:
         runner.push_async_callback(store.kill)
-        cluster, _ = await asyncio.gather(runner.cluster(limits={"keep_finished": 1}), store.start())
+        cluster, _ = await asyncio.gather(
+            runner.cluster(limits={"keep_finished": 1}), store.start()
+        )
         client = await runner.client(cluster.urls, timeout_ms=LIMIT_S * 1_000)
         workers = runner.workers(large.work, cluster.urls, 4_000)
         await workers.add()
@@ -71,7 +73,9 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
                 await asyncio.sleep(0.02)
             if fault == "worker":
                 pid = int(running[0].name.split("-")[-2])
-                await workers.replace(next((x for x in workers.started if x.pid == pid), workers.started[0]))
+                await workers.replace(
+                    next((x for x in workers.started if x.pid == pid), workers.started[0])
+                )
             elif fault == "leader":
                 await cluster.kill(leader := await cluster.leader())
                 await cluster.restart(leader)
@@ -82,7 +86,9 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
 
         for place, fault in enumerate(FAULTS):
             wave = map(submit, range(place, TASKS, len(FAULTS)))
-            await in_time(f"a wave with a lost {fault}", asyncio.gather(inject(fault), *wave), LIMIT_S)
+            await in_time(
+                f"a wave with a lost {fault}", asyncio.gather(inject(fault), *wave), LIMIT_S
+            )
         await in_time("the results", asyncio.gather(*map(check, jobs)), LIMIT_S + TASKS * 2)
 
         # An object without a job goes. By then, any other that seemed unused would have gone too.

@@ -238,7 +238,7 @@ ODD_JOBS = [
 
 @pytest.mark.parametrize("odd", [*([job] for job in ODD_JOBS), ODD_JOBS * 3])
 async def test_a_bad_job_gets_the_error_that_it_gets_alone_and_fails_no_other(odd):
-    async with VirtualCluster() as cluster:
+    async with VirtualCluster(temporary_store=False) as cluster:
         alone, sharing = cluster.client(), cluster.client(gather_creates_ms=0)
         await alone.drain_queue("draining")
         await alone.create(idempotency_key="key", idempotency=REJECT)

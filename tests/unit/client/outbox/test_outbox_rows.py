@@ -68,7 +68,8 @@ def test_schedule_change_warns_that_it_ignores_the_connection_of_using(shop):
         assert bound.delete_schedule("daily")
 
 
-def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop):
+def test_invalid_arguments_and_connections_are_rejected_at_the_call(shop, monkeypatch):
+    monkeypatch.setattr("timeball.client.messages.MAX_STORED_BYTES", 1_000_000)
     bound = shop.send.using(shop.connection)
     with pytest.raises(InvalidRequest, match="number"):
         bound.enqueue("seven")
