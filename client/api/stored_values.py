@@ -31,7 +31,7 @@ log = logging.getLogger("timeball.client")
 
 T = TypeVar("T")
 View = TypeVar("View", messages.ExecutionView, messages.StepView, messages.ParentResult)
-Item = TypeVar("Item", messages.Success, messages.Suspension, messages.CheckpointWrite)
+Item = TypeVar("Item", bound=messages.Request)
 
 _MAX_TRANSFERS = 8
 _MAX_REMEMBERED = 10_000
@@ -244,7 +244,7 @@ class StoreCalls(BaseClient):
             await self._transport.drive(pausing(pause_ms))
 
 
-def holds_values(item: Item) -> bool:
+def holds_values(item: object) -> bool:
     """Return whether a report or a checkpoint may need `_with_stored`."""
     values = [getattr(item, name, None) for name in _VALUE_FIELDS]
     return any(

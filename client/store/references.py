@@ -203,8 +203,8 @@ def places_in(payload: Any) -> Iterator[tuple[Any, Any]]:
         return
     if is_reference(payload.get("types")):
         yield payload, "types"
-    is_django = _is_django_call(call := args.get("call"))
-    for values in (args["call"]["args"], call["kwargs"]) if is_django else (args,):
+    call: Any = args.get("call")
+    for values in (call["args"], call["kwargs"]) if _is_django_call(call) else (args,):
         if type(values) in (dict, list):
             items = values.items() if type(values) is dict else enumerate(values)
             yield from [(values, key) for key, value in items if is_reference(value)]

@@ -112,8 +112,8 @@ class InlineNode:
         self, outcome: Success | Failure | Suspension, claim: bool
     ) -> tuple[Report, Delivery | None]:
         """Report an attempt, and with `claim` then claim a due execution."""
-        if not isinstance(outcome, Failure) and holds_values(outcome):
-            outcome = await self._client._with_stored(outcome)  # type: ignore[type-var]
+        if holds_values(outcome):
+            outcome = await self._client._with_stored(outcome)
         if isinstance(outcome, Success):
             (report,) = await self._client.complete([outcome])
         elif isinstance(outcome, Suspension):

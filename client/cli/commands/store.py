@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 import click
@@ -56,7 +57,7 @@ def get(cli: CliContext, /, execution_id: str, store: str | None, **which: Any) 
     value = cli.call(lambda client: _fetch(client, execution_id, **which))
     if cli.as_json or not isinstance(value, str | bytes):
         click.echo(msgspec.json.encode(value))
-    elif click.get_text_stream("stdout").isatty():
+    elif sys.stdout.isatty():
         click.echo(output.block("value", value if isinstance(value, str) else repr(value)))
     else:
         click.echo(value.encode() if isinstance(value, str) else value, nl=False)

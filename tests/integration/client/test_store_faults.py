@@ -69,8 +69,10 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
                     await client.load(checkpoint.value)
 
         async def inject(fault):
-            while not (running := [x async for x in client.workers() if x.running]):
+            running = []
+            while not running:
                 await asyncio.sleep(0.02)
+                running = [each async for each in client.workers() if each.running]
             if fault == "worker":
                 pid = int(running[0].name.split("-")[-2])
                 await workers.replace(
@@ -99,7 +101,10 @@ async def test_large_values_survive_kills_and_are_deleted_after_retention(
         assert len(before) == 3 * TASKS + 1
 
         async def until_values(count):
-            while len({key[:64] for key in await asyncio.to_thread(objects_in, store.url)}) > count:
+            while True:
+                keys = await asyncio.to_thread(objects_in, store.url)
+                if len({key[:64] for key in keys}) <= count:
+                    return
                 await asyncio.sleep(0.5)
 
         await in_time("the failed submit to be cleaned up", until_values(3 * TASKS), LIMIT_S)
