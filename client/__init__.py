@@ -26,6 +26,7 @@ from timeball.client.errors import PermissionDenied as PermissionDenied
 from timeball.client.errors import PreconditionFailed as PreconditionFailed
 from timeball.client.errors import QueueDraining as QueueDraining
 from timeball.client.errors import StorageFull as StorageFull
+from timeball.client.errors import StoredValueLost as StoredValueLost
 from timeball.client.errors import TimeballError as TimeballError
 from timeball.client.errors import TooLarge as TooLarge
 from timeball.client.errors import Unauthenticated as Unauthenticated

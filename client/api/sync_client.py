@@ -131,6 +131,7 @@ class SyncClient:
             now_ms=monotonic_ms,
             transport=transport or SyncTransport(connections, monotonic_ms, pause, settings.trust),
         )
+        self.stepped._is_blocking = True
 
     def __enter__(self) -> Self:
         return self
@@ -262,6 +263,11 @@ class SyncClient:
     checkpoints = iterating(Client.checkpoints)
     unread_messages = iterating(Client.unread_messages)
     stream = iterating(Client.stream)
+
+    load = blocking(Client.load)
+    clean_store = blocking(Client.clean_store)
+    _load_payload = blocking(Client._load_payload)
+    _load_result: blocking[[Any], Any] = blocking(Client._load_result)
 
     events = iterating(Client.events)
 

@@ -23,6 +23,7 @@ from timeball.client.messages.outbox import *
 from timeball.client.messages.queues import *
 from timeball.client.messages.schedule_list import *
 from timeball.client.messages.schedules import *
+from timeball.client.messages.stored_values import *
 from timeball.client.messages.streams import *
 from timeball.client.messages.worker import *
 from timeball.client.messages.workflows import *

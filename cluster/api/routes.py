@@ -33,6 +33,7 @@ from timeball.cluster.api.endpoints import (
     reports,
     schedules,
     statistics,
+    store,
     triggers,
     workers,
     workflows,
@@ -71,6 +72,7 @@ ENDPOINTS: tuple[Endpoint, ...] = (
     *members.endpoints,
     *attention.endpoints,
     *backup.endpoints,
+    *store.endpoints,
     *health.endpoints,
 )
 """In the order of the OpenAPI document."""

@@ -83,6 +83,7 @@ PAGES = {
         {
             CLIENT: "TimeballError InvalidRequest TooLarge KeyReused Unauthenticated "
             "PermissionDenied NotFound Conflict LeaseLost DuplicateJob QueueDraining EventsGone "
+            "StoredValueLost "
             "PreconditionFailed Overloaded Unavailable NotCaughtUp StorageFull OutcomeUnknown "
             "InternalError IncompleteHistoryWarning",
             f"{CLIENT}.errors": "MethodNotAllowed UnsupportedMediaType NotAcceptable",

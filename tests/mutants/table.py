@@ -17,6 +17,7 @@ from mutants.api import (
     rerun_rules,
     schedule_file_rules,
     scope_rules,
+    store_rules,
     stream_rules,
     testing_rules,
 )
@@ -78,6 +79,7 @@ MUTANTS = (
     *stream_rules.RULES,
     *durable_script_rules.RULES,
     *member_rules.RULES,
+    *store_rules.RULES,
     *testing_rules.RULES,
     *monitoring_rules.RULES,
     *storage_rules.RULES,

@@ -115,6 +115,7 @@ def sample(endpoint, ids):
             ]
         },
         "putNotificationRule": notification_rule(queue),
+        "findUnusedValues": {"prefixes": []},
         "updateJob": {"priority": 1},
         "backfillJob": {"start": "2025-11-01T00:00:00Z", "until": "2025-11-02T00:00:00Z"},
         "previewSchedule": {"schedule": HOURLY},
