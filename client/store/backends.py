@@ -95,7 +95,8 @@ class Bucket:
         try:
             import obstore
         except ImportError:
-            raise ValueError(f"{url} needs obstore: pip install 'timeball[store]'") from None
+            remedy = "run pip install '.[store]' in a clone of Timeball"
+            raise ValueError(f"{url} requires the store extra: {remedy}") from None
         self._obstore: Any = obstore
         self._url = url
         self._options = options
