@@ -97,7 +97,8 @@ def test_the_http_reference_has_each_endpoints_parameters_body_and_responses():
     reference, missing = http_reference.Reference(), []
     for endpoint in ENDPOINTS:
         messages = [endpoint.body, *(reply.message for reply in endpoint.replies.values())]
-        expected = [f"`{each.name}`" for each in (endpoint, *endpoint.parameters)]
+        own = [x for x in endpoint.parameters if x.name not in http_reference.READ_PARAMETERS]
+        expected = [f"`{each.name}`" for each in (endpoint, *own)]
         expected += [f"`{message.__name__}`" for message in messages if message]
         expected += [f"| {status} |" for status in endpoint.replies]
         expected += [f"{each.status} `{each.kind.code}`" for each in endpoint.own_problems()]

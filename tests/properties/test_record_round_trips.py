@@ -389,6 +389,11 @@ def durable_state():
             driver.apply(CancelJobs([run.job.id]))
         if key == "ends":
             driver.fail(run)
+    run = driver.submit()
+    append = Append(1, (Items("s", "$", 1, b"\x01"),))
+    driver.apply(WriteCheckpoints([CheckpointWrite(*driver.lease(run), "$streams", append=append)]))
+    driver.apply(CancelJobs([run.job.id]))
+    driver.fail(run)
     lender = driver.submit(options=Options(concurrency_key="lends", hold_key=True))
     borrower = driver.call(lender, "child", options=Options(concurrency_key="lends"))
     driver.suspend(lender, "child")

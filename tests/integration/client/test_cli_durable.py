@@ -9,7 +9,14 @@ from click.testing import CliRunner
 
 from timeball.client import Failure, NewJob, SyncClient
 from timeball.client.cli import main
-from timeball.client.messages import CheckpointWrite, NewStep, Suspension
+from timeball.client.messages import (
+    CheckpointWrite,
+    NewStep,
+    StreamAppend,
+    StreamItem,
+    Success,
+    Suspension,
+)
 
 
 @pytest.fixture
@@ -139,3 +146,17 @@ def test_cli_does_not_count_a_suspended_step_as_scheduled(urls, cli):
     assert "scheduled or suspended 2" in cli(
         "workflow", "list", "--queue", "cli-steps", "--consistency", "strong"
     )
+
+
+def test_cli_prints_a_stream_without_its_control_characters(urls, cli):
+    with SyncClient(urls) as client:
+        run = client.create(queue="cli-stream").execution_id
+        [held] = client.claim(worker="w", queue="cli-stream", wait_ms=20_000).executions
+        items = [StreamItem("out", value) for value in ("a\x1b[2J", "b\n", {"n": 1})]
+        append = StreamAppend(1, items)
+        client.write_checkpoints([CheckpointWrite(run, held.token, "$streams", append=append)])
+        client.complete([Success(run, held.token)])
+    follow = ("execution", "stream", run, "out", "--follow")
+    assert re.fullmatch(r'a[^\x1b]+2Jb\n\{"n": ?1\}\n', cli(*follow))
+    rest = json.loads(cli(*follow, "--after", "2-2", "--json"))
+    assert (rest["position"], rest["value"]) == ("3-3", {"n": 1})

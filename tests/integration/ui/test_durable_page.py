@@ -7,7 +7,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from timeball.client import Failure, Workflow, task
-from timeball.client.messages import CheckpointWrite, Suspension
+from timeball.client.messages import CheckpointWrite, StreamAppend, StreamItem, Suspension
 from timeball.cluster.dev.local_cluster import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -148,3 +148,22 @@ async def test_the_cluster_page_shows_the_memory_budget_and_its_use(admin):
     memory = admin.page.locator(".facts > div").filter(has_text="Memory budget")
     await expect(memory).to_contain_text(re.compile(r"\d \w*B of [\d.]+ MiB\s*0%"))
     assert await admin.serious_findings() == []
+
+
+async def test_a_stream_is_followed_live_and_loses_its_discarded_items(open_tab, cluster, client):
+    run = (await client.create(queue="streams")).execution_id
+    claimed = await client.claim(worker="w", queue="streams", wait_ms=20_000, lease_ms=300_000)
+
+    async def append(sequence, value, source, discard=()):
+        batch = StreamAppend(sequence, [StreamItem("out", value, source)], list(discard))
+        hold = run, claimed.executions[0].token
+        await client.write_checkpoints([CheckpointWrite(*hold, "$streams", append=batch)])
+
+    await append(1, MARKUP, "$")
+    reader = await client.create_api_key("stream-reader", ["read"])
+    tab = await open_tab(cluster.urls[0], reader.key)
+    await tab.go(f"executions/{run}")
+    await append(2, " wrong", "ask")
+    await tab.shows(f"{MARKUP} wrong")
+    await append(3, " right", "ask", discard=["ask"])
+    await tab.shows(f"{MARKUP} right")
