@@ -91,3 +91,63 @@ def test_flask_example_works_under_gunicorn_with_preload(start, shared_cluster, 
         other = client.create(queue="texts", payload={"task": "payroll", "args": {}})
         assert fetch(port, f"/counts/{other.execution_id}")[0] == 404
         client.cancel(other.job_id)
+
+
+REPORT = "The Moon pulls on the oceans, and so most coasts have two high tides a day. " * 3
+
+
+class Page:
+    """Does what the script of the agent's page does."""
+
+    def __init__(self, url):
+        self.url, self.position, self.items, self.discards = url, "", [], []
+
+    def read_until(self, condition):
+        request = Request(self.url, headers={"Last-Event-ID": self.position})
+        with build_opener(ProxyHandler({})).open(request, timeout=90) as response:
+            for line in response:
+                field, _, text = line.decode().rstrip("\n").partition(": ")
+                if field == "event":
+                    return
+                if field == "id":
+                    self.position = text
+                elif field == "data":
+                    self._take(json.loads(text))
+                    if condition(self.items):
+                        return
+
+    def _take(self, item):
+        if isinstance(item, dict) and "keep" in item:
+            self.discards.append(item["keep"])
+            del self.items[item["keep"] :]
+        else:
+            self.items.append(item)
+
+
+def test_the_agent_survives_its_worker_and_waits_for_an_approval(start, shared_cluster):
+    [port], options = free_ports(1), {"cwd": EXAMPLES / "agent", "AGENT_MODEL": ""}
+    work = (BIN / "timeball", "worker", "tasks", "--lease", "3s")
+    worker = start(*work, **options)
+    wait_for_port(port, start(BIN / "uvicorn", "app:app", f"--port={port}", **options))
+    _, job_id = fetch(port, "/research?topic=tides", b"")
+    page = Page(f"http://127.0.0.1:{port}/research/{job_id}/output")
+
+    page.read_until(lambda items: len(items) >= 3)
+    worker.kill()
+    start(*work, **options)
+    page.read_until(lambda items: items[-1:] == [{"approve": "publish"}])
+    assert fetch(port, f"/research/{job_id}/approval?approved=true", b"")[0] == 200
+    page.read_until(lambda _: False)
+
+    assert "".join(page.items[:-2]) == f"Searching. {REPORT}"
+    assert page.items[-2:] == [{"approve": "publish"}, "Published. "]
+    assert page.discards in ([1], [])  # a slow test may kill the worker only after the report
+    with SyncClient(shared_cluster.urls) as client:
+        assert client.wait(job_id, wait_ms=30_000).result == "Published. "
+        steps = [one.name.split()[0] for one in client.checkpoints(job_id) if one.name[0] != "$"]
+    assert steps == ["model", "search", "model", "approval", "publish", "model"]
+
+
+def test_the_agent_example_has_under_200_lines():
+    files = [path for path in (EXAMPLES / "agent").iterdir() if path.is_file()]
+    assert sum(len(path.read_text("utf-8").splitlines()) for path in files) < 200
