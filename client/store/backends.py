@@ -12,7 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Protocol
 
-from timeball.client.transport.scopes import PerProcess
+from timeball.client.errors import InvalidRequest
 
 PARTIAL = ".partial"
 """Ends the name of a file that is still being written, or whose writer has died."""
@@ -91,6 +91,9 @@ class Directory:
 class Bucket:
     """S3, Google Cloud Storage or Azure. `options` are those of obstore's configuration."""
 
+    _used_by = 0
+    """The process that has started obstore's threads, which a fork does not copy."""
+
     def __init__(self, url: str, options: Mapping[str, str]) -> None:
         try:
             import obstore
@@ -100,10 +103,9 @@ class Bucket:
         self._obstore: Any = obstore
         self._url = url
         self._options = options
-        self._requests = PerProcess(lambda: self._open(_REQUEST_TIMEOUT))
-        self._transfers = PerProcess(lambda: self._open(_TRANSFER_TIMEOUT))
         try:
-            self._open(_REQUEST_TIMEOUT)
+            self._requests = self._open(_REQUEST_TIMEOUT)
+            self._transfers = self._open(_TRANSFER_TIMEOUT)
         except obstore.exceptions.BaseError as error:
             raise ValueError(_summary(error)) from None
 
@@ -119,26 +121,32 @@ class Bucket:
 
     def put(self, key: str, data: memoryview) -> None:
         with self._translating_errors():  # an interrupted multipart upload would leave its parts
-            self._transfers.get().put(key, data, use_multipart=False)
+            self._transfers.put(key, data, use_multipart=False)
 
     def confirm(self, key: str) -> None:
         """An object that is listed is durable."""
 
     def get(self, key: str) -> memoryview:
         with self._translating_errors():
-            return memoryview(self._transfers.get().get(key).bytes())
+            return memoryview(self._transfers.get(key).bytes())
 
     def keys(self, folder: str = "") -> Iterator[str]:
         with self._translating_errors():
-            for page in self._requests.get().list(folder or None, chunk_size=1_000):
+            for page in self._requests.list(folder or None, chunk_size=1_000):
                 yield from (each["path"] for each in page)
 
     def delete(self, key: str) -> None:
         with suppress(FileNotFoundError), self._translating_errors():
-            self._requests.get().delete(key)
+            self._requests.delete(key)
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
+        Bucket._used_by = Bucket._used_by or os.getpid()
+        if Bucket._used_by != os.getpid():
+            raise InvalidRequest(
+                f"cannot use {self._url} in a process that was forked after its parent had used a "
+                "bucket, because obstore would hang: fork earlier, or start processes with spawn"
+            )
         try:
             yield
         except self._obstore.exceptions.BaseError as error:

@@ -1,7 +1,11 @@
 """Large values in an object store: how they travel, and when they are deleted."""
 
 import hashlib
+import os
+import signal
+import socket
 import sqlite3
+import sys
 import tracemalloc
 from contextlib import asynccontextmanager, closing
 from datetime import timedelta
@@ -437,3 +441,32 @@ def test_an_upload_makes_a_copy_for_each_cluster(store):
     for cluster in (A, B, A):
         upload(Store(store.url), cluster, 0)
     assert [key[65:81] for key in objects_in(store.url)] == [A, B]
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_a_bucket_refuses_a_fork_in_which_it_would_hang():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        options = f"endpoint=http://127.0.0.1:{unused.getsockname()[1]}&region=us-east-1"
+        bucket = Store(f"s3://values?{options}&access_key_id=test&secret_access_key=test").backend
+        with pytest.raises(OSError, match="S3"):
+            bucket.get("key")
+        if not (child := os.fork()):
+            signal.alarm(20)
+            try:
+                bucket.get("key")
+            finally:
+                os._exit(0 if isinstance(sys.exception(), InvalidRequest) else 1)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+async def test_only_the_large_arguments_of_a_django_task_are_moved(store):
+    call = {"args": [1, HUGE], "kwargs": {"order": 7, "text": LARGE}, "backend": "default"}
+    payload = {"task": "mail", "args": {"call": {**call, "enqueued_at": "2026-01-01T00:00:00Z"}}}
+    async with running(()) as (cluster, client):
+        created = await client.create(payload=payload)
+        assert len(copies(store)) == 2
+        [found] = [each async for each in client.search_executions("order=7")]
+        assert found.job_id == created.job_id
+        async with Worker(cluster.client(), "default", lambda run: run.payload == payload):
+            assert (await client.wait(created.execution_id)).result is True

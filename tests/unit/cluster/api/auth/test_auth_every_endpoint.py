@@ -20,14 +20,14 @@ GRANTED = {
     "declareQueues|(send|release)OutboxRows|sendMessage|list(Checkpoints|Messages)|"
     "(create|put|update|delete|cancel|pause|resume|trigger|rerun|backfill|explain)Job"
     "|readStream|checkSchedules|createJobs|getJob|getNamedJob|getExecution|previewSchedule"
-    "|getCluster|getDescription|getIdentity",
+    "|getStore|getCluster|getDescription|getIdentity",
     "work": "declareSchedules|listParents|(checkpoint|suspend)Executions|"
     "claimExecutions|withdrawClaims?|(start|heartbeat|complete|fail|release)Executions?"
-    "|(describe|remove)Worker|declareQueues|awaitCancellations"
+    "|(describe|remove)Worker|declareQueues|awaitCancellations|getStore|findUnusedValues"
     "|getCluster|getDescription|getIdentity",
     "read": "list(Schedules|Jobs|Executions|Dead|Queues|Checkpoints|Messages)"
     "|listWorkers|listWorkerExecutions|listWorkflows|getWorkflow|getWorkflowGraph|listParents"
-    "|get(Job|NamedJob|Execution|Queue|Worker|Node)"
+    "|get(Job|NamedJob|Execution|Queue|Worker|Node|Store)"
     "|searchExecutions|completeNames|getStatistics|groupDead|listFindings"
     "|readStream|(preview|list|get)Bulk|listNotificationRules|listMembers"
     "|listNodes|getMetrics|explainJob|previewSchedule|followEvents|getCluster|getDescription|getIdentity",
@@ -36,7 +36,7 @@ GRANTED = {
 """The operation ids that each role may call, as the security guide states them."""
 HARMLESS = {"getCluster", "getIdentity", "getDescription", "previewSchedule", *PUBLIC}
 """Endpoints that name no queue, and that a key limited to queues may call."""
-HARMLESS |= {"releaseOutboxRows"}
+HARMLESS |= {"releaseOutboxRows", "getStore", "findUnusedValues"}
 FILTERED = {"listSchedules", "listJobs", "listExecutions", "listDead", "listQueues", "followEvents"}
 FILTERED |= {"searchExecutions", "completeNames", "getStatistics", "groupDead", "listFindings"}
 FILTERED |= {"listBulk", "listWorkflows", "listWorkers", "listWorkerExecutions"}
