@@ -47,9 +47,15 @@ class SyncVirtualCluster:
         seed: int = 0,
         patience: timedelta | None = None,
         patience_s: float | None = None,
+        temporary_store: bool = True,
     ) -> None:
         self._cluster = VirtualCluster(
-            start=start, queues=queues, seed=seed, patience=patience, patience_s=patience_s
+            start=start,
+            queues=queues,
+            seed=seed,
+            patience=patience,
+            patience_s=patience_s,
+            temporary_store=temporary_store,
         )
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)

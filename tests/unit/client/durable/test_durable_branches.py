@@ -261,7 +261,7 @@ async def restart_after_follow_up(run):
         (blocking_form, "write `await run.sleep`"),
         (async_form, "write run.sync.sleep"),
         (unannotated, "this Point would arrive as dict"),
-        (too_large, "cannot be stored"),
+        (too_large, "set TIMEBALL_STORE"),
         (first_completed, "is inside asyncio.wait,"),
         (late_race, "use `await run.first(…)`"),
         (as_completed, "is inside asyncio.as_completed"),
