@@ -1,8 +1,8 @@
 """`SyncClient`: the methods of `Client` as blocking calls.
 
 No method is written twice. A `Client` method awaits only its transport, and the synchronous
-transport never suspends, so one step runs the coroutine to completion. The `blocking` descriptor
-does that and keeps the method's signature and docstring. A test checks that no method is missing.
+transport never suspends, so one step runs the coroutine to completion. `blocking` wraps a method
+like that, and keeps its signature and docstring. A test checks that no method is missing.
 """
 
 from __future__ import annotations
@@ -20,17 +20,7 @@ from collections.abc import (
 )
 from random import Random
 from types import MethodType, TracebackType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Concatenate,
-    Generic,
-    NoReturn,
-    ParamSpec,
-    Self,
-    TypeVar,
-    overload,
-)
+from typing import Any, Concatenate, NoReturn, ParamSpec, Self, TypeVar
 
 from timeball.client.api.base import Transport
 from timeball.client.api.client import Client
@@ -44,45 +34,29 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _Wrapper:
-    """A method of `SyncClient` with the name, docstring and signature of one of `Client`."""
-
-    def __init__(self, method: Callable[..., Any]) -> None:
-        def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
-            return client._invoke(method, args, kwargs)
-
-        self.method, self._call = method, call
-        self.__doc__ = call.__doc__ = method.__doc__
-        call.__name__, vars(call)["__signature__"] = method.__name__, inspect.signature(method)
-
-    def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any:
-        return self if client is None else MethodType(self._call, client)
+def blocking(
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SyncClient, P], T]:
+    """Wrap a coroutine method of `Client` as a blocking method of `SyncClient`."""
+    return _wrap(method)
 
 
-class blocking(_Wrapper, Generic[P, T]):  # noqa: N801 - named like a decorator
-    """Wraps a coroutine method of `Client` as a blocking method of `SyncClient`."""
-
-    if TYPE_CHECKING:
-
-        def __init__(self, method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]]): ...
-        @overload
-        def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
-        @overload
-        def __get__(self, client: SyncClient, owner: type[SyncClient]) -> Callable[P, T]: ...
-        def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any: ...
+def iterating(
+    method: Callable[Concatenate[Client, P], AsyncIterator[T]],
+) -> Callable[Concatenate[SyncClient, P], Iterator[T]]:
+    """Wrap an async iterator method of `Client` as an iterator method of `SyncClient`."""
+    return _wrap(method)
 
 
-class iterating(_Wrapper, Generic[P, T]):  # noqa: N801 - named like a decorator
-    """Wraps an async iterator method of `Client` as an iterator method of `SyncClient`."""
+def _wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method of `SyncClient` with the name, docstring and signature of one of `Client`."""
 
-    if TYPE_CHECKING:
+    def call(client: SyncClient, /, *args: Any, **kwargs: Any) -> Any:
+        return client._invoke(method, args, kwargs)
 
-        def __init__(self, method: Callable[Concatenate[Client, P], AsyncIterator[T]]): ...
-        @overload
-        def __get__(self, client: None, owner: type[SyncClient]) -> Self: ...
-        @overload
-        def __get__(self, client: SyncClient, owner: Any) -> Callable[P, Iterator[T]]: ...
-        def __get__(self, client: SyncClient | None, owner: type[SyncClient]) -> Any: ...
+    call.__name__, call.__doc__ = method.__name__, method.__doc__
+    vars(call)["__signature__"] = inspect.signature(method)
+    return call
 
 
 class SyncClient:
@@ -267,7 +241,7 @@ class SyncClient:
     load = blocking(Client.load)
     clean_store = blocking(Client.clean_store)
     _load_payload = blocking(Client._load_payload)
-    _load_result: blocking[[Any], Any] = blocking(Client._load_result)
+    _load_result = blocking(Client._load_result)
 
     events = iterating(Client.events)
 

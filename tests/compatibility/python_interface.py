@@ -143,8 +143,6 @@ def _member_facts(member) -> list[str]:
         return _function_facts(member.__func__, bound=True)
     if inspect.isfunction(member):
         return _function_facts(member, bound=True)
-    if hasattr(member, "method"):  # a method of SyncClient, which wraps that of Client
-        return _argument_facts(list(inspect.signature(member.method).parameters.values())[1:])
     return []
 
 

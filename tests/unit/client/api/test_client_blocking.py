@@ -11,7 +11,6 @@ from random import Random
 import pytest
 
 from timeball.client import Client, Hold, NotFound, OutcomeUnknown, SyncClient, Unavailable
-from timeball.client.api.sync_client import blocking, iterating
 
 CREATED = {"status": "created", "job_id": "7", "execution_id": "7-1764480000000"}
 
@@ -26,9 +25,9 @@ def test_sync_client_has_every_method_of_the_async_client() -> None:
     assert len(public) > 25
     for name, member in public.items():
         mine = inspect.getattr_static(SyncClient, name, None)
-        wanted = iterating if inspect.isasyncgenfunction(member) else blocking
-        assert isinstance(mine, wanted), f"SyncClient.{name} is missing"
-        assert mine.method is member, name
+        assert inspect.isfunction(mine), f"SyncClient.{name} is missing"
+        assert mine.__name__ == name
+        assert inspect.signature(mine) == inspect.signature(member)
         assert mine.__doc__ == member.__doc__
 
 
