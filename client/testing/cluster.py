@@ -107,14 +107,15 @@ class VirtualCluster:
         self._node: EmbeddedNode | None = None
         self._network: VirtualNetwork | None = None
         self._dormancy: Dormancy | None = None
-        self._guards = contextlib.ExitStack()
-        self._worker: Worker | None = None
+        self._stack = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         if self._time is not None:
             raise RuntimeError("this virtual cluster was already started; create a new one")
         self._time = time = VirtualTime(self._start_ms, self._patience_s)
-        try:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(time.release)
+            guards = stack.enter_context(contextlib.ExitStack())  # they outlast the node
             seed = self._rng.getrandbits(64)
             self._node = node = EmbeddedNode(
                 lambda: time.now_ms,
@@ -129,22 +130,18 @@ class VirtualCluster:
             await node.start()
             await time.rest()
             assert node.group.serving, "the node starts without any virtual time passing"
-        except BaseException:
-            time.release()
-            raise
-        loop = asyncio.get_running_loop()
-        redirect = Redirect(
-            blocking_transport(self._network, partial(wait_for_other_loop, loop, self._patience_s)),
-            DirectTransport(self._network, partial(in_other_loop, loop)),
-            self._environment,
-            spares_named=True,
-        )
-        self._guards.enter_context(redirect.applied())
-        try:
-            await self._start_worker()
-        except BaseException:
-            await self.__aexit__(None, None, None)
-            raise
+            stack.push_async_callback(self._stop_node)
+            loop = asyncio.get_running_loop()
+            redirect = Redirect(
+                blocking_transport(self.way, partial(wait_for_other_loop, loop, self._patience_s)),
+                DirectTransport(self.way, partial(in_other_loop, loop)),
+                self._environment,
+                spares_named=True,
+            )
+            guards.enter_context(redirect.applied())
+            if self._tasks:
+                stack.push_async_callback((await self._start_worker()).stop)
+            self._stack = stack.pop_all()
         return self
 
     def _on_change(self) -> None:
@@ -152,16 +149,21 @@ class VirtualCluster:
         if self._dormancy is not None:
             self._dormancy.wake()
 
-    async def _start_worker(self) -> None:
-        if not self._tasks:
-            return
+    async def _start_worker(self) -> Worker:
         tasks = self._tasks
         if django_project.is_ready():
             from asgiref.sync import sync_to_async
 
             tasks = await sync_to_async(tasks_for_worker)(tasks)  # in the thread of the queries
-        self._worker = Worker(self.client(), tasks=tasks)
-        self._worker.start()
+        worker = Worker(self.client(), tasks=tasks)
+        worker.start()
+        return worker
+
+    async def _stop_node(self) -> None:
+        _, node, way = self._parts()
+        way.end()
+        await node.stop()
+        await asyncio.sleep(0)  # lets pending requests fail
 
     async def __aexit__(
         self,
@@ -169,18 +171,7 @@ class VirtualCluster:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        time, node, way = self._parts()
-        try:
-            try:
-                if self._worker is not None:
-                    await self._worker.stop()
-            finally:
-                way.end()
-                await node.stop()
-                await asyncio.sleep(0)  # lets pending requests fail
-        finally:
-            self._guards.close()
-            time.release()
+        await self._stack.aclose()
 
     # --- using it ----------------------------------------------------------------------------
 

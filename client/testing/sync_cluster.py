@@ -60,32 +60,28 @@ class SyncVirtualCluster:
         self._tasks = listed_tasks(tasks)
         self._rng = Random(seed + 1)
         self._loop = SteppedLoop()
-        self._guards = ExitStack()
-        self._workers = ExitStack()
+        self._stack = ExitStack()
 
     def __enter__(self) -> Self:
         if current_loop() is not None:
             raise RuntimeError(
                 "SyncVirtualCluster cannot be called from a running event loop; use VirtualCluster"
             )
-        try:
+        with ExitStack() as stack:
+            stack.callback(self._loop.close)
+            guards = stack.enter_context(ExitStack())  # they outlast the cluster
             self._run(self._cluster.__aenter__())
-        except BaseException:
-            self._loop.close()
-            raise
-        redirect = Redirect(
-            blocking_transport(self._cluster.way, self._run),
-            DirectTransport(self._cluster.way, self._await),
-            self._cluster._environment,
-            spares_named=True,
-        )
-        self._guards.enter_context(redirect.applied())
-        try:
+            stack.callback(lambda: self._run(self._cluster.__aexit__(None, None, None)))
+            redirect = Redirect(
+                blocking_transport(self._cluster.way, self._run),
+                DirectTransport(self._cluster.way, self._await),
+                self._cluster._environment,
+                spares_named=True,
+            )
+            guards.enter_context(redirect.applied())
             if tasks := tasks_for_worker(self._tasks):
-                self._workers.enter_context(self.working(partial(Worker, tasks=tasks)))
-        except BaseException:
-            self.__exit__(None, None, None)
-            raise
+                stack.enter_context(self.working(partial(Worker, tasks=tasks)))
+            self._stack = stack.pop_all()
         return self
 
     def __exit__(
@@ -94,11 +90,7 @@ class SyncVirtualCluster:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        with ExitStack() as stack:
-            stack.callback(self._loop.close)
-            stack.callback(self._guards.close)
-            stack.callback(lambda: self._run(self._cluster.__aexit__(kind, error, trace)))
-            self._workers.close()
+        self._stack.close()
 
     def client(
         self,

@@ -21,7 +21,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 MAX_WAIT_MS = 24 * 3_600_000
@@ -149,14 +149,10 @@ class VirtualTime:
     def _run_in_executor(
         self, executor: Any, function: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:
-        waiting = self.elsewhere()
-        waiting.__enter__()
-        try:
-            future: asyncio.Future[Any] = self._in_executor(executor, function, *args)
-        except BaseException:
-            waiting.__exit__(None, None, None)
-            raise
-        future.add_done_callback(lambda _: waiting.__exit__(None, None, None))
+        future: asyncio.Future[Any] = self._in_executor(executor, function, *args)
+        frozen = ExitStack()
+        frozen.enter_context(self.elsewhere())
+        future.add_done_callback(lambda _: frozen.close())
         return future
 
     # --- what the loop calls -----------------------------------------------------------------
