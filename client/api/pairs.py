@@ -176,7 +176,4 @@ _background_loop = PerProcess(_BackgroundLoop)
 
 
 def _background_target(client: Client) -> ProxyTarget:
-    async def create() -> ProxyTarget:
-        return ProxyTarget(client)
-
-    return asyncio.run_coroutine_threadsafe(create(), _background_loop.get().get()).result()
+    return ProxyTarget(client, loop=_background_loop.get().get())

@@ -22,6 +22,7 @@ from timeball.client.api.client import Client
 from timeball.client.api.create_middleware import LOGGED, through_log
 from timeball.client.api.sync_client import SyncClient
 from timeball.client.running import EXECUTION
+from timeball.client.transport.scopes import current_loop
 
 _METHODS = [
     (name, inspect.isasyncgenfunction(method))
@@ -46,18 +47,19 @@ class Request(NamedTuple):
 
 
 class ProxyTarget:
-    """Performs requests with a client, in the event loop in which it was created."""
+    """Performs requests with a client, in `loop` or else in the one in which it was created."""
 
     def __init__(
         self,
         client: Client,
         write_checkpoint: Callable[[Any], Awaitable[Any]] | None = None,
         is_handing_over: Callable[[], bool] = lambda: False,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         self.client = client
         self.write_checkpoint = write_checkpoint
         self.is_handing_over = is_handing_over
-        self.loop = asyncio.get_running_loop()
+        self.loop = loop or asyncio.get_running_loop()
         self._iterators: dict[int, AsyncGenerator[Any, None]] = {}
         self._numbers = itertools.count()
 
@@ -75,11 +77,7 @@ class ProxyTarget:
 
     def perform(self, request: Request) -> Any:
         """Perform a request, blocking this thread. Raises RuntimeError in the event loop."""
-        try:
-            in_loop = asyncio.get_running_loop() is self.loop
-        except RuntimeError:
-            in_loop = False
-        if in_loop:
+        if current_loop() is self.loop:
             raise RuntimeError(
                 "context.sync_client would block the worker's event loop: in an async handler, "
                 "use context.client and await the call"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
@@ -20,7 +21,6 @@ from timeball.client.testing.cluster import DAY, Instant, NotIdle, describe_unfi
 from timeball.client.testing.enqueued import Enqueued
 from timeball.client.testing.inline_node import WORKER, InlineNode, OrderedCluster
 from timeball.client.testing.inline_worker import InlineTransport, InlineWorker, Rules
-from timeball.client.testing.loops import SteppedLoop
 from timeball.client.testing.redirect import Redirect
 from timeball.client.transport import guards
 
@@ -255,12 +255,8 @@ class ImmediateCluster(RecordingCluster):
 
 def _target(client: Client) -> ProxyTarget:
     """Return a target whose event loop is closed, so that no hook is sent there to run."""
-
-    async def create() -> ProxyTarget:
-        return ProxyTarget(client)
-
-    with closing(SteppedLoop()) as loop:
-        return loop.run(create())
+    with closing(asyncio.SelectorEventLoop()) as loop:
+        return ProxyTarget(client, loop=loop)
 
 
 def _name_of(task: Any) -> str:

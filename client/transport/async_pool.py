@@ -86,7 +86,7 @@ class AsyncPool:
             self._lifetime = _close_with_loop(self._open, self._pid)
             await anext(self._lifetime)
         endpoint = self._endpoints[url]
-        tls = self._endpoints.tls() if endpoint.tls else None
+        tls = self._endpoints.trust.context() if endpoint.tls else None
         async with asyncio.timeout_at(until_s) as limit:
             addresses = self._endpoints.in_order(url, await self._resolve(endpoint))
             limit.reschedule(min(until_s, self.loop.time() + CONNECT_TIMEOUT_MS / 1_000))

@@ -351,12 +351,8 @@ def _error(reply: Reply, url: str) -> errors.TimeballError:
         kind = errors.OutcomeUnknown if reply.status >= 500 else _PROXY_ERRORS.get(reply.status)
         if kind is not None:
             error = kind(error.detail, status=reply.status, retry_after_ms=error.retry_after_ms)
-    error.retry_after_ms = error.retry_after_ms or _seconds_ms(reply.retry_after)
+    error.retry_after_ms = error.retry_after_ms or _number(reply.retry_after, 7) * 1_000
     return error
-
-
-def _seconds_ms(text: str) -> int:
-    return _number(text, 7) * 1_000
 
 
 def _number(text: str, max_digits: int) -> int:

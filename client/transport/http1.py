@@ -74,10 +74,6 @@ class Endpoints(dict[str, Endpoint]):
         endpoint = self[base] = Endpoint.parse(base)
         return endpoint
 
-    def tls(self) -> ssl.SSLContext:
-        """Return the context that verifies the nodes' certificates."""
-        return self.trust.context()
-
     def avoid(self, base: str, address: str) -> None:
         """Try this IP address of a URL's host last from now on."""
         others = [one for one in self._avoided.get(base, ()) if one != address]

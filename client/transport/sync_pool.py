@@ -138,7 +138,7 @@ class SyncPool:
         """Connect to the first address of the host that works. Raises OSError."""
         limit_s = max(0.001, min(CONNECT_TIMEOUT_MS / 1_000, until_s - self.now_s()))
         endpoint = self._endpoints[url]
-        tls = self._endpoints.tls() if endpoint.tls else None
+        tls = self._endpoints.trust.context() if endpoint.tls else None
         found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
         ordered = self._endpoints.in_order(url, found)
         for info in ordered:
