@@ -23,9 +23,8 @@ import msgspec
 
 from timeball.bench.harness.probes import Samples, read_usage, scrape
 from timeball.bench.harness.runner import Runner, run_trial, violated
-from timeball.client.api.client import Client
+from timeball.client import Client, Hold, NewJob, Success
 from timeball.client.cli.options import option
-from timeball.client.messages import Hold, NewJob, Success
 from timeball.cluster.config import Address
 from timeball.cluster.dev.local_cluster import LocalCluster
 

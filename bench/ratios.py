@@ -27,11 +27,9 @@ from timeball.bench.harness.console import (
 )
 from timeball.bench.harness.machine import machine, versions
 from timeball.bench.harness.runner import run_timeball, temporary_cluster
-from timeball.client.api.client import Client
+from timeball.client import Client, ExecutionContext, Worker
 from timeball.client.cli.options import option
-from timeball.client.handlers.context import ExecutionContext
 from timeball.client.messages import MAX_STEPS, NewJob, NewStep
-from timeball.client.worker import Worker
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import waiting_for
 

@@ -19,8 +19,7 @@ from timeball.bench.verify.history import (
     WorkerReady,
     history_files,
 )
-from timeball.client.api.client import Client
-from timeball.client.errors import TimeballError
+from timeball.client import Client, TimeballError
 from timeball.client.messages import ClusterView
 from timeball.cluster.dev.local_cluster import LocalCluster
 from timeball.cluster.dev.time_limits import waiting_for

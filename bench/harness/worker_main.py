@@ -15,9 +15,7 @@ from timeball.bench.harness import workload
 from timeball.bench.harness.recording_client import RecordingClient
 from timeball.bench.harness.worker_process import WorkerSetup
 from timeball.bench.verify.history import WorkerReady
-from timeball.client.handlers.context import ExecutionContext
-from timeball.client.messages import Success
-from timeball.client.worker import Worker
+from timeball.client import ExecutionContext, Success, Worker
 
 CONCURRENCY = 64
 DRAIN_MS = 5_000

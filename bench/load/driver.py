@@ -21,7 +21,7 @@ import msgspec
 
 from timeball.bench.harness.console import Show, WorkloadFailed
 from timeball.bench.harness.machine import Processors, measure_speed, read_processors
-from timeball.bench.harness.polling import client_credentials
+from timeball.bench.harness.polling import client_credentials, running
 from timeball.bench.harness.probes import (
     SNAPSHOT_PAUSE_S,
     Samples,
@@ -274,20 +274,15 @@ class LoadRun:
         go_ms = await self._begin_work(start_ms, hold_workers_ms)
         await self._until(first - SCRAPE_AHEAD_S * 1000, start_ms, last)
         # An overloaded cluster responds late, which must not shift the window.
-        sampling = asyncio.create_task(self._read_cluster())
-        beside = [asyncio.create_task(self._kill_leaders(kill_leader_every_s, first, last))]
-        if snapshots:
-            beside.append(asyncio.create_task(self._take_snapshots(sampling, first, last)))
-        try:
+        killing = self._kill_leaders(kill_leader_every_s, first, last)
+        async with running(self._read_cluster(), killing) as tasks:
+            if snapshots:
+                tasks.append(asyncio.create_task(self._take_snapshots(tasks[0], first, last)))
             await self._until(first, start_ms, last)
             began = self._moment()
             await self._until(last, start_ms, last)
             ended = self._moment()
-            before, metrics_before = await sampling
-            await asyncio.gather(*beside)
-        finally:
-            for task in (sampling, *beside):
-                task.cancel()
+            (before, metrics_before), *_ = await asyncio.gather(*tasks)
         await asyncio.sleep(SCRAPE_AHEAD_S)
         metrics_after = await driver.metrics()
         await self._drained()

@@ -39,7 +39,7 @@ class Control:
 
     async def ready(self) -> int:
         """Signal readiness, and return the start time in epoch milliseconds."""
-        self._write_line("ready")
+        print("ready", flush=True)
         words = await self._read_words()
         assert words[0] == "go", words
         return int(words[1])
@@ -49,7 +49,7 @@ class Control:
         reading = asyncio.create_task(self._read_words())
         try:
             while not reading.done():
-                self._write_line(f"progress {count()}")
+                print(f"progress {count()}", flush=True)
                 await asyncio.wait([reading], timeout=PROGRESS_S)
         finally:
             reading.cancel()
@@ -57,24 +57,19 @@ class Control:
 
     def sent(self, count: int) -> None:
         """Report that everything is submitted; `stopped` comes next."""
-        self._write_line(f"progress {count}")
-        self._write_line("sent")
+        print(f"progress {count}", flush=True)
+        print("sent", flush=True)
 
     def done(self, record: Record) -> None:
         """Write the record, and signal that."""
         self._record_path.write_bytes(pickle.dumps(record))
-        self._write_line("done")
+        print("done", flush=True)
 
     async def _read_words(self) -> list[str]:
         line = await self._reader.readline()
         if not line:
             raise DriverGone
         return line.decode().split()
-
-    @staticmethod
-    def _write_line(line: str) -> None:
-        sys.stdout.write(line + "\n")
-        sys.stdout.flush()
 
 
 def serve(generate: Generate) -> None:
