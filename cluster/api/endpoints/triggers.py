@@ -41,7 +41,8 @@ from timeball.cluster.api.problems import RETRY_MS
 from timeball.cluster.api.spec import LIMIT_REACHED, REQUEST_ID_HEADER, Endpoints, Reply
 from timeball.cluster.api.views.jobs import render_policy, render_settings
 from timeball.cluster.api.writes import Write
-from timeball.cluster.history.lookups import find_execution, find_job, not_found, required
+from timeball.cluster.history.letter_records import read_archived
+from timeball.cluster.history.lookups import find_execution, find_job, not_found
 from timeball.cluster.http.messages import Request
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.timetable import walk_far
@@ -185,13 +186,9 @@ async def _backfill(
 
 async def _only_archived(call: Call, job_id: int, nominals: list[int]) -> set[int]:
     """Return the times whose executions have left memory, so that the state would repeat them."""
-    services, found = call.services, set[int]()
-    named = [(job_id, nominal_ms) for nominal_ms in nominals]
-    while named:
-        page = await required(services.archive.executions(named))
-        found.update(one.execution.nominal_ms for one in page if one is not None)
-        named = named[len(page) :]
-    return {one for one in found if services.state.execution(job_id, one) is None}
+    pairs = read_archived(call, [(job_id, nominal_ms) for nominal_ms in nominals])
+    found = {archived.execution.nominal_ms async for _, archived in pairs if archived is not None}
+    return {one for one in found if call.services.state.execution(job_id, one) is None}
 
 
 def _nominal_times(job: Job, start_ms: int, until_ms: int, request: Request) -> list[int]:

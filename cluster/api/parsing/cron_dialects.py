@@ -13,21 +13,15 @@ from functools import lru_cache
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages.validation import suggestion
 from timeball.client.messages.warnings import named_days
+from timeball.cluster.schedule.cron.days import MONTHS, WEEKDAYS
 from timeball.cluster.schedule.cron.parser import NICKNAMES, parse_fields
 from timeball.cluster.schedule.errors import TimetableError
 from timeball.cluster.schedule.zones import zone_names
 
-# fmt: off
-_MONTHS = (
-    "january", "february", "march", "april", "may", "june", "july", "august", "september",
-    "october", "november", "december",
-)
-# fmt: on
-_DAYS = ("sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday")
 _CYCLES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
 """The values of each field, from the second to the day of week."""
 _DAY_OF_MONTH, _MONTH, _DAY_OF_WEEK = 3, 4, 5
-_NAMES = {_MONTH: _MONTHS, _DAY_OF_WEEK: _DAYS}
+_NAMES = {_MONTH: tuple(map(str.lower, MONTHS)), _DAY_OF_WEEK: tuple(map(str.lower, WEEKDAYS))}
 
 _SPAN = re.compile(r"(?:\*|(?P<first>\w+)(?:-(?P<last>\w+))?)(?:/(?P<step>[0-9]{1,2}))?", re.ASCII)
 _HASH = re.compile(r"\bH(?:\((\d+)-(\d+)\))?(/\d+)?(?!\w)")
