@@ -335,13 +335,11 @@ class LocalCluster:
 
     # --- changing the members -----------------------------------------------------------------
 
-    async def add_node(
-        self, name: str, *, ports: Sequence[int] = (), wait: bool = True, timeout_s: float = JOIN_S
-    ) -> None:
-        """Add a node, as `timeball cluster add` does, and start it.
+    async def add_node(self, name: str, *, ports: Sequence[int] = ()) -> None:
+        """Add a node, as `timeball cluster add` does, start it, and wait until it votes.
 
-        `ports` are its Raft and HTTP ports; by default, free ones. With `wait`, return once it
-        votes. Raises ChangeRefused, NodeFailed and TimeoutError.
+        `ports` are its Raft and HTTP ports; by default, free ones.
+        Raises ChangeRefused, NodeFailed and TimeoutError.
         """
         from timeball.cluster.provisioning.member_files import prepare_files  # slow to import
 
@@ -353,17 +351,12 @@ class LocalCluster:
         body = {"name": name, "raft": raft, "http": http}
         await self._update_config(await self._ask_leader("POST", "members", body))
         await self.start_node(name)
-        if wait:
-            await self.wait_for_vote(name, timeout_s)
-
-    async def wait_for_vote(self, name: str, timeout_s: float = JOIN_S) -> None:
-        """Wait until an added node votes and is ready. Raises NodeFailed and TimeoutError."""
-        async with waiting_for(f"node {name} to get its vote", timeout_s):
+        async with waiting_for(f"node {name} to get its vote", JOIN_S):
             while not any(one.name == name and one.votes for one in (await self.members()).members):
                 if not self.running(name):
                     raise NodeFailed(name, self._processes[name].returncode, self.log_end(name))
                 await asyncio.sleep(5 * POLL_S)
-            await self.wait_ready([name], timeout_s)
+            await self.wait_ready([name], JOIN_S)
 
     async def remove_node(self, name: str) -> None:
         """Remove a node from the cluster, `names` and `urls`. Raises ChangeRefused.

@@ -76,8 +76,6 @@ class EntryTooLarge(ConsensusError):
 
     def __init__(self, size: int, limit: int) -> None:
         super().__init__(f"the operation takes {size} bytes, an entry holds at most {limit}")
-        self.size = size
-        self.limit = limit
 
 
 class SnapshotInProgress(ConsensusError):
@@ -85,7 +83,6 @@ class SnapshotInProgress(ConsensusError):
 
     def __init__(self, index: int) -> None:
         super().__init__(f"a snapshot at log index {index} is already in progress")
-        self.index = index
 
 
 class NotConfirmed(ConsensusError):
@@ -101,8 +98,6 @@ class NotCaughtUp(ConsensusError):
 
     def __init__(self, index: int, applied: int) -> None:
         super().__init__(f"this node has applied the log up to index {applied}, not yet {index}")
-        self.index = index
-        self.applied = applied
 
 
 class TooManyReads(ConsensusError):
@@ -121,7 +116,6 @@ class UnknownMember(ChangeRefused):
 
     def __init__(self, name: str) -> None:
         super().__init__(f"node {name!r} is not a member of this cluster")
-        self.name = name
 
 
 class OutcomeUnknown(ConsensusError):
@@ -129,7 +123,6 @@ class OutcomeUnknown(ConsensusError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"outcome unknown: {reason}")
-        self.reason = reason
 
 
 class Corrupted(ConsensusError):

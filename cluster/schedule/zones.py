@@ -79,7 +79,6 @@ class Zone:
                 f"{name[:_MAX_NAME_LENGTH]!r} is not a known IANA time zone name, "
                 "such as 'Europe/Berlin' or 'UTC'",
             )
-        self.name: Final = name
         with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as data:
             self._info = ZoneInfo.from_file(data, key=name)
         self._changes: dict[int, list[tuple[int, int, int]]] = {}

@@ -133,7 +133,6 @@ class BodyDecoder:
     def __init__(self, kind: type[Any], default: Any = None) -> None:
         """`default` stands for an empty body. Without it, a body is required."""
         self.kind = kind
-        self.optional = default is not None
         self._default = default
         self._decoders: dict[Format, Callable[[bytes], Any]] = {
             "json": msgspec.json.Decoder(kind).decode,

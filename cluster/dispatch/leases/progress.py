@@ -36,7 +36,6 @@ class ProgressReports:
         """Writes in flight, which may still change the state."""
         self._next_ms = context.timers.monotonic_ms()
         self._timer: Handle | None = None
-        self._closed = False
         self._outbox: Outbox[LeaseId] = Outbox(
             "progress", context,
             build=self._operation, wanted=self._needs_write, ended=self._ended,
@@ -56,7 +55,6 @@ class ProgressReports:
 
     def close(self) -> None:
         """Discard everything. Workers send their progress to the next leader by heartbeat."""
-        self._closed = True
         if self._timer is not None:
             self._timer.cancel()
         self._outbox.close()

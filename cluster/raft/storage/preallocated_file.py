@@ -26,10 +26,10 @@ def ends_in_zeros(raw: bytes) -> bool:
 class PreallocatedFile:
     """A file with data up to `end`, followed by zeros."""
 
-    def __init__(self, file: DiskFile, step: int, end: int = 0) -> None:
+    def __init__(self, file: DiskFile, step: int) -> None:
         self._file = file
         self._step = step
-        self.end = end
+        self.end = 0
         self._dirty_end = 0
         """The end of the region that a failed write may have touched."""
 
