@@ -8,6 +8,10 @@ import asyncio
 
 SLICE_S = 0.002
 """The most that a heartbeat is delayed, plus the work between two checks of the clock."""
+LONG_S = 0.02
+"""A slice that has overrun by this much has held a long step, such as decoding a large value."""
+_REST_ITERATIONS = 8
+"""Nothing follows a long step for this many loop iterations, in which Raft's messages move."""
 
 
 class TimeSlice:
@@ -42,6 +46,8 @@ class TimeSlice:
     async def yield_now(self) -> None:
         """Let other work run, and continue in a later loop iteration."""
         await asyncio.sleep(0)
+        while self._active and self.clock() >= self.ends_s + LONG_S:  # noqa: ASYNC110
+            await asyncio.sleep(0)
         self._join()
 
     def _join(self) -> None:
@@ -50,10 +56,13 @@ class TimeSlice:
             loop = asyncio.get_running_loop()
             self.clock = loop.time
             self.ends_s = loop.time() + SLICE_S
-            loop.call_soon(self._end)
+            loop.call_soon(self._end, _REST_ITERATIONS)
 
-    def _end(self) -> None:
-        self._active = False
+    def _end(self, rest: int) -> None:
+        if rest and self.clock() >= self.ends_s + LONG_S:
+            asyncio.get_running_loop().call_soon(self._end, rest - 1)
+        else:
+            self._active = False
 
 
 def _never() -> float:

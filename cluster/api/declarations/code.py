@@ -306,6 +306,7 @@ async def find_submitted(
     async for job in recurring_jobs(services):
         if job.queue not in queues or owner_of(job):
             continue
+        await services.time_slice.begin()
         try:
             call = _decoder.decode(job.payload)
         except msgspec.DecodeError:

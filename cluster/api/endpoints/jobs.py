@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -64,6 +64,7 @@ MAX_OPERATION_BYTES: Final = 256 * 1024
 # Module-level aliases: an attribute of another module is looked up at each use.
 _JobCreated: Final = messages.JobCreated
 _PREFIXES: Final = tuple(f"jobs[{place}]." for place in range(messages.MAX_BATCH))
+_SMALL_VALUE_BYTES: Final[int] = messages.SMALL_VALUE_BYTES
 _CREATED: Final = CreateStatus.CREATED
 _MERGED: Final = CreateStatus.MERGED
 _REQUEST_REUSED: Final = CreateStatus.REQUEST_REUSED
@@ -126,7 +127,19 @@ class PendingCreate(Deferred):
     },
     problems=(NotFound, QueueDraining, DuplicateJob, KeyReused, LIMIT_REACHED),
 )
-def create_job(call: Call) -> Deferred:
+def create_job(call: Call) -> Deferred | Awaitable[HandlerResult]:
+    is_small = len(call.request.body) <= _SMALL_VALUE_BYTES
+    return _propose_job(call) if is_small else _create_large_job(call)
+
+
+async def _create_large_job(call: Call) -> HandlerResult:
+    """A coroutine waits for its turn. Many connections may deliver a job in one loop iteration."""
+    pending = _propose_job(call)
+    await all_results([pending.promise])
+    return pending.finish()
+
+
+def _propose_job(call: Call) -> PendingCreate:
     services, request = call.services, call.request
     services.require_capacity()
     body: messages.NewJob = call.body()

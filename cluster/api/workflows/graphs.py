@@ -203,6 +203,8 @@ class _Builder:
         if spec.when == "failure" and not parents:
             detail = "a step that runs on failure needs `after`: name the steps that it handles"
             raise InvalidRequest.at(f"{prefix}when", detail)
+        if self._hashed:  # so that it is decoded only once
+            spec = replace(spec, payload=decode_value(spec.payload, "payload", prefix))
         parsed = parse_one_shot(self._call, self._parser, spec, prefix)
         job = parsed.job
         after = tuple([self._places[parent] for parent in parents])
@@ -229,7 +231,7 @@ def _digest_of(
     options = None if job.options is None else replace(job.options, task=spec.task).stored()
     timing = (job.first_ms, job.delay_ms, job.timeout_ms, job.retry)
     placing = (job.queue, job.priority, job.partition_key, options)
-    payload = decode_value(spec.payload, "payload")
+    payload = spec.payload
     if called_task(payload):
         payload = without_mark(without_headers(payload) if ignore_headers else payload)
     return int.from_bytes(fingerprint(name, payload, spec.after, spec.when, timing, placing))

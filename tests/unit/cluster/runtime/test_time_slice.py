@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -41,6 +42,7 @@ def services(tmp_path: Any, services_with: Any) -> Services:
         replica=SimpleNamespace(applied_index=1),
         decide=decide,
         congested=lambda: False,
+        serving=lambda: False,
         wall_clock_ms=lambda: NOW_MS,
     )
 
@@ -114,3 +116,37 @@ async def test_yielding_starts_a_new_time_slice(monkeypatch: pytest.MonkeyPatch)
     now_s += turns.SLICE_S
     await shared.yield_now()
     assert shared.clock() < shared.ends_s
+
+
+async def test_the_loop_runs_several_times_between_long_steps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now_s, iterations = 0.0, 0
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+    shared = turns.TimeSlice()
+    steps: list[int] = []
+
+    async def work() -> None:
+        nonlocal now_s
+        for _ in range(2):
+            await shared.begin()
+            now_s += 2 * turns.LONG_S
+            steps.append(iterations)
+
+    working = asyncio.gather(work(), work(), work())
+    while not working.done():
+        await asyncio.sleep(0)
+        iterations += 1
+    assert min(later - earlier for earlier, later in pairwise(steps)) > 4
+
+
+async def test_large_single_create_waits_for_its_turn(services: Services) -> None:
+    body = msgspec.json.encode({"payload": "x" * 300_000})
+    request = Request(method="POST", path="/v1/jobs", body=body, body_format="json")
+    services.state.apply(1, operations.encode_entry(NOW_MS, [operations.RaiseLevel(1, 12)]))
+    await services.time_slice.begin()
+    services.time_slice.ends_s = 0.0
+    created: list[int] = []
+    asyncio.get_running_loop().call_soon(lambda: created.append(len(services.state.pending)))
+    assert (await call_handler(services, request)).status == 201
+    assert created == [0]
