@@ -1,6 +1,7 @@
 """The arguments in a job's payload, as searches and lists see them: without sensitive values.
 
 The arguments of a task's call are its `args`. Any other payload is its own arguments.
+Of a large payload only the small arguments are decoded, because all would stall the node.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ import msgspec
 
 MAX_SUMMARY: Final = 120
 _MAX_SUMMARY_TEXT: Final = 40
-_MAX_SUMMARIZED_BYTES: Final = 64 * 1024
-"""Decoding larger payloads for a whole page would stall the node."""
+_MAX_DECODED_BYTES: Final = 64 * 1024
+_MAX_ARGUMENTS: Final = 1_000
+"""A large payload with more is not taken apart."""
 MASK: Final = "***"
 """Shown in place of a sensitive value."""
 _INPUTS: Final = "$inputs"
@@ -22,7 +24,9 @@ _INPUTS: Final = "$inputs"
 _CALL_KEYS: Final = frozenset({"task", "headers", "types", "sensitive"})
 _DJANGO_KEYS: Final = frozenset({"args", "kwargs", "backend", "enqueued_at"})
 _UNDECODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
+_encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
+_decode_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Hidden:
@@ -44,24 +48,53 @@ _decode_usual: Final = msgspec.msgpack.Decoder(list[_PlainCall | str | int | Non
 
 
 def arguments_of(packed: bytes) -> Any:
-    """Decode the arguments of a stored payload. Sensitive ones are `Hidden`."""
-    return _arguments(_decoded(packed))
+    """Decode the arguments of a stored payload. Sensitive ones are `Hidden`, large ones bytes."""
+    arguments = _arguments(outline_of(packed))
+    if len(packed) <= _MAX_DECODED_BYTES:
+        return arguments
+    if type(arguments) is not dict or len(arguments) > _MAX_ARGUMENTS:
+        return None
+    parts = {name: _encode(value) for name, value in arguments.items() if value is not _HIDDEN}
+    room = _MAX_DECODED_BYTES
+    for name, part in sorted(parts.items(), key=lambda item: len(item[1])):
+        room -= len(part)
+        arguments[name] = outline_of(part) if room >= 0 else part
+    return arguments
 
 
 def arguments_of_all(payloads: Sequence[bytes]) -> list[Any]:
     """Do what `arguments_of` does for many payloads, with a shortcut for the usual ones."""
     joined = b"".join([b"\xdd", len(payloads).to_bytes(4), *payloads])  # as one array
-    if b"enqueued_at" not in joined:  # which the call of a Django task has
+    are_small = max(map(len, payloads), default=0) <= _MAX_DECODED_BYTES
+    if are_small and b"enqueued_at" not in joined:  # which the call of a Django task has
         with suppress(*_UNDECODABLE):
             return [one.args if type(one) is _PlainCall else one for one in _decode_usual(joined)]
     return list(map(arguments_of, payloads))
 
 
-def _decoded(packed: bytes) -> Any:
+def outline_of(packed: bytes) -> Any:
+    """Decode a stored payload, but leave the arguments of a large one as `msgspec.Raw`."""
     try:
-        return _decode(packed)
+        if len(packed) <= _MAX_DECODED_BYTES:
+            return _decode(packed)
+        payload = _opened(msgspec.Raw(packed), "args", "call", "kwargs")
+        for key in ("task", "sensitive"):
+            if type(payload) is dict and key in payload:
+                payload[key] = _decode(payload[key])
     except _UNDECODABLE:
         return None
+    return payload
+
+
+def _opened(raw: msgspec.Raw, *path: str) -> Any:
+    """Decode the keys of a map, and of the maps along a path. Anything else stays as it is."""
+    try:
+        parts: dict[str, Any] = _decode_map(raw)
+    except msgspec.ValidationError:
+        return raw
+    if path and path[0] in parts:
+        parts[path[0]] = _opened(parts[path[0]], *path[1:])
+    return parts
 
 
 def _arguments(payload: Any) -> Any:
@@ -114,15 +147,15 @@ def _masked(payload: dict[str, Any], mask: object) -> dict[str, Any]:
 
 def masked_payload(packed: bytes) -> bytes:
     """Return a stored payload with `MASK` in place of each sensitive argument."""
-    payload = _decoded(packed) if b"sensitive" in packed else None
+    payload = outline_of(packed) if b"sensitive" in packed else None
     if type(payload) is not dict or "sensitive" not in payload:
         return packed
-    return msgspec.msgpack.encode(_masked(payload, MASK))
+    return _encode(_masked(payload, MASK))
 
 
 def summarize(packed: bytes) -> str:
     """Return a payload's arguments as one short line, such as `order=1042, card=***`."""
-    if len(packed) > _MAX_SUMMARIZED_BYTES:
+    if len(packed) > _MAX_DECODED_BYTES:
         return f"<{len(packed)} bytes>"
     arguments = arguments_of(packed)
     if arguments is None:

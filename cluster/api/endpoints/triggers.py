@@ -33,7 +33,7 @@ from timeball.cluster.api.errors import (
     request_id_reused,
 )
 from timeball.cluster.api.handler import HandlerResult, parse_request_id
-from timeball.cluster.api.parsing.edited_payloads import keeping_unchanged, with_arguments
+from timeball.cluster.api.parsing.edited_payloads import with_arguments, with_payload
 from timeball.cluster.api.parsing.jobs import JobParser
 from timeball.cluster.api.parsing.preconditions import reject_conditions
 from timeball.cluster.api.parsing.tasks import called_task
@@ -239,7 +239,9 @@ async def rerun_job(call: Call) -> HandlerResult:
     body: messages.RerunRequest = call.body()
     request_id = call.scoped(parse_request_id(call.request))
     job = await _find_original(call)
+    await services.time_slice.wait_for_turn()
     payload = _payload(job, body)
+    await services.time_slice.wait_for_turn()
     settings = render_settings(job, job.options)
     settings["tags"] = tuple(tag for tag in job.options.tags if not tag.startswith(_OWN_TAGS))
     settings["task"] = "" if called_task(payload) else job.options.task
@@ -266,22 +268,21 @@ async def _find_original(call: Call) -> Job:
 
 
 def _payload(job: Job, body: messages.RerunRequest) -> Any:
-    old = msgspec.msgpack.decode(job.payload)
     if body.payload is not msgspec.UNSET:
         if body.args is not None or body.remove:
             raise InvalidRequest.at("payload", "cannot be combined with `args` or `remove`")
-        return keeping_unchanged(old, _checked(body.payload, "payload"))
+        return with_payload(job.payload, _checked(body.payload, "payload"))
     changed = _checked(body.args, "args")
     if not isinstance(changed, dict | None):
         raise InvalidRequest.at("args", 'expected arguments by name, such as {"order": 1042}')
-    new = with_arguments(old, changed or {}, body.remove)
+    new = with_arguments(msgspec.msgpack.decode(job.payload), changed or {}, body.remove)
     if called_task(new) and isinstance(new.get("args"), dict) and "$inputs" in new["args"]:
         raise Conflict(f"job {job.id} takes the results of other steps: retry its workflow")
     return new
 
 
 def _checked(value: Any, field: str) -> Any:
-    """Decode a value that is within a payload's limits, which bound the work of merging it."""
+    """Decode a value that is within a payload's limits."""
     decoded = decode_value(value, field)
     pack_value(decoded, field)
     return decoded

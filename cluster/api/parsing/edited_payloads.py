@@ -2,6 +2,7 @@
 
 An editor sees bytes and timestamps as strings. So a part that comes back as JSON shows it keeps its
 stored value, and the type hints of a task's call follow the parts that they describe.
+Comparing large values would stall the node, so they are replaced as they are given.
 """
 
 from __future__ import annotations
@@ -12,9 +13,20 @@ from typing import Any
 import msgspec
 
 from timeball.client.errors import InvalidRequest
-from timeball.client.messages import is_reference
+from timeball.client.messages import SMALL_VALUE_BYTES, is_reference
 from timeball.cluster.api.parsing.tasks import called_task
 from timeball.cluster.search.arguments import django_call
+
+
+def with_payload(old: bytes, new: Any) -> Any:
+    """Return the payload that replaces a stored one."""
+    if _is_large(msgspec.Raw(old)) or _is_large(new):
+        return new
+    return keeping_unchanged(msgspec.msgpack.decode(old), new)
+
+
+def _is_large(value: Any) -> bool:
+    return len(msgspec.msgpack.encode(value)) > SMALL_VALUE_BYTES
 
 
 def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
@@ -57,6 +69,8 @@ def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any
             raise InvalidRequest.at("remove", f"the job has no argument {name[:80]!r}")
     gone = set(removed)
     kept = {name: value for name, value in old.items() if name not in gone}
+    if _is_large(changed) or _is_large([old.get(name) for name in changed]):
+        return {**kept, **changed}
     return kept | {name: keeping_unchanged(old.get(name), new) for name, new in changed.items()}
 
 
@@ -91,20 +105,23 @@ class _Moves:
     """Finds where the parts of a value are after an edit. Each container is compared only once."""
 
     def __init__(self) -> None:
-        self._steps: dict[int, dict[Any, tuple[Any, Any, Any] | None]] = {}
+        self._steps: dict[int, dict[Any, tuple[Any, Any, Any] | None] | None] = {}
         """By the id of an old container: for each step, the new step and the old and new part."""
 
     def follow(self, path: list[Any], old: Any, new: Any) -> list[Any] | None:
         """Return a hint's path in the new value; None if its part is gone or of another kind."""
         if type(old) is not type(new) or (is_reference(old) and old != new):
             return None
-        if not path or not isinstance(old, dict | list) or not isinstance(path[0], str | int):
+        if old is new or not path or not isinstance(old, dict | list):
             return path
         if id(old) not in self._steps:
-            self._steps[id(old)] = dict(_steps(old, new))
-        if path[0] not in self._steps[id(old)]:  # a field that travels under another name
-            return path
-        if (found := self._steps[id(old)][path[0]]) is None:
+            is_replaced = isinstance(old, list) and (_is_large(old) or _is_large(new))
+            self._steps[id(old)] = None if is_replaced else dict(_steps(old, new))
+        if (steps := self._steps[id(old)]) is None:
+            return None
+        if not isinstance(path[0], str | int) or path[0] not in steps:
+            return path  # a field that travels under another name
+        if (found := steps[path[0]]) is None:
             return None
         rest = self.follow(path[1:], *found[1:])
         return None if rest is None else [found[0], *rest]

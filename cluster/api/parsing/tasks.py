@@ -11,12 +11,11 @@ from __future__ import annotations
 import functools
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from timeball.client.errors import InvalidRequest
 from timeball.client.messages import MAX_TASK_NAME
-from timeball.cluster.search.arguments import MASK
+from timeball.cluster.search.arguments import MASK, outline_of
 from timeball.cluster.state.machine import StateMachine
 from timeball.cluster.state.model.records import Job
 from timeball.cluster.state.schema import feature_levels
@@ -113,7 +112,7 @@ def task_after_update(state: StateMachine, job: Job, payload: Any) -> str | None
     if called and TaskNamer(state).accepts(job.queue, called):
         return called
     task = job.options.task
-    if task and (called or called_task(msgspec.msgpack.decode(job.payload))):
+    if task and (called or called_task(outline_of(job.payload))):
         return ""  # the name came from the old payload, or contradicts the new one
     return None
 

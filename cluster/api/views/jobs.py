@@ -14,7 +14,7 @@ from timeball.cluster.api.encoding.payloads import render_value
 from timeball.cluster.api.views.executions import render_expiry
 from timeball.cluster.api.views.schedules import NEXT_FIRES, render_fires, render_timetable
 from timeball.cluster.http.messages import Format
-from timeball.cluster.search.arguments import masked_payload, summarize
+from timeball.cluster.search.arguments import masked_payload, outline_of, summarize
 from timeball.cluster.state.indexes.idempotency_keys import UNTIL_ENDED, IdempotencyKey
 from timeball.cluster.state.model.records import (
     Execution,
@@ -108,7 +108,7 @@ def _listed_payload(packed: bytes) -> bytes:
     masked = masked_payload(packed)
     if masked == packed:
         return packed
-    payload = msgspec.msgpack.decode(masked)
+    payload = outline_of(masked)
     return masked if isinstance(payload.get("task"), str) and "args" in payload else packed
 
 
