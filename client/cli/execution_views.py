@@ -69,11 +69,11 @@ async def payload_of(client: Client, execution: ExecutionView, **read_options: A
 def describe_payload(payload: Any) -> list[tuple[str, object]]:
     """Return the rows for `output.key_values`: a task's arguments and headers, or the payload."""
     if not is_call(payload):
-        return [("payload", None if payload is None else output.compact(payload))]
+        return [("payload", None if payload is None else output.abridged(payload))]
     headers = headers_in(payload)
     return [
-        ("arguments", output.compact(arguments_in(payload))),
-        ("headers", output.compact(headers) if headers else None),
+        ("arguments", output.abridged(arguments_in(payload))),
+        ("headers", output.abridged(headers) if headers else None),
     ]
 
 

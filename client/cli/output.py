@@ -13,9 +13,10 @@ import msgspec
 
 from timeball.client.cli.columns import EMPTY_CELL, GAP, Column, display_width, fit
 from timeball.client.logs import printable
-from timeball.client.messages import describe_reference, is_reference
+from timeball.client.messages import SMALL_VALUE_BYTES, describe_reference, is_reference
 
 T = TypeVar("T")
+_ABRIDGED_CHARACTERS = 1_000
 
 Row = dict[str, Any]
 """The cells of a row by heading. Under the key `NOTES` it may have lines to show below it."""
@@ -113,6 +114,14 @@ def block(heading: str, text: str) -> str:
 def compact(value: object) -> str:
     """Render a payload or result on one line."""
     return msgspec.json.encode(_with_sizes(value)).decode()
+
+
+def abridged(value: object) -> str:
+    """Like `compact`, but only the start of a large value."""
+    text = compact(value)
+    if len(text) <= SMALL_VALUE_BYTES:
+        return text
+    return f"{text[:_ABRIDGED_CHARACTERS]}… ({len(text):,} characters; --json prints all)"
 
 
 def _with_sizes(value: Any) -> Any:

@@ -144,7 +144,7 @@ def _format_details(view: ExecutionView, payload: Any) -> str:
         ("expires", view.expires_at),
         ("finished", view.finished_at),
         ("attempts", _describe_attempts(view)),
-        ("result", None if view.result is None else output.compact(view.result)),
+        ("result", None if view.result is None else output.abridged(view.result)),
         *(("warning", text) for text in view.warnings),
     )
     if not view.attempts:

@@ -324,7 +324,7 @@ def _format_details(view: JobView) -> str:
         ("schedule", describe(view.schedule)),
         *details(view.schedule),
         ("version", view.version),
-        ("payload", output.compact(view.payload)),
+        ("payload", output.abridged(view.payload)),
         ("priority", view.priority),
         ("partition key", view.partition_key),
         *describe_retry(view.retry),

@@ -231,4 +231,4 @@ def _state(step: StepView) -> str:
 def _detail(step: StepView) -> str:
     if step.waiting_for:
         return f"for {', '.join(step.waiting_for)}"
-    return step.reason if step.result is None else output.compact(step.result)
+    return step.reason if step.result is None else output.abridged(step.result)

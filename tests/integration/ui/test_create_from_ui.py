@@ -172,3 +172,22 @@ async def test_a_failed_step_beyond_the_first_page_is_listed_first(tab, client, 
     assert re.search(r"DETAIL\nlast +dead +[\d.]+ m?s .*\n +OSError: no disk\nidle-0 ", listed)
     assert re.search(r"\nlast +dead .* #", await command(shared_cluster, *words, "--timeline"))
     await client.cancel_workflow(workflow)
+
+
+async def test_large_argument_is_shown_in_part_and_kept_by_a_rerun(tab, shared_cluster, client):
+    args = {"order": 1, "rows": [[1, 2, 3]] * 250_000}
+    job = await client.create(queue="ui-large", payload={"task": "ui.large", "args": args})
+    await client.cancel(job.job_id)
+    await shared_cluster.caught_up()
+    await tab.go(f"executions/{job.execution_id}")
+    await tab.shows("characters in all")
+    assert len(await tab.page.content()) < 100_000
+    shown = await command(shared_cluster, "job", "get", job.job_id)
+    assert len(shown) < 5_000
+    await tab.click("Run again")
+    field = tab.page.get_by_role("dialog").get_by_label("Arguments")
+    await field.fill((await field.input_value()).replace('"order": 1', '"order": 2'))
+    await tab.click("Submit job")
+    await tab.shows("Submitted a new job.")
+    copy, _ = await jobs_in(client, "ui-large")
+    assert copy.payload["args"] == {**args, "order": 2}

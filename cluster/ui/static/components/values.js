@@ -2,7 +2,7 @@
 
 import { count, NONE, words } from "../lib/format.js";
 import { html } from "../lib/html.js";
-import { showJson } from "../lib/json.js";
+import { LARGE_CHARACTERS, showJson } from "../lib/json.js";
 import { href } from "../lib/router.js";
 import { dateTime, relative, zoneName } from "../lib/time.js";
 import { toast } from "./actions.js";
@@ -87,7 +87,7 @@ export function tags(names) {
 }
 
 /**
- * Preformatted text that can be scrolled with the keyboard and copied.
+ * Preformatted text that can be scrolled with the keyboard and copied. A large one is cut short.
  * @param {string} label
  * @param {string} text
  */
@@ -97,8 +97,10 @@ export function codeBlock(label, text) {
       () => toast("Copied."),
       () => toast("The browser did not allow copying.", "bad"),
     );
+  const rest = `… (${count(text.length)} characters in all)`;
+  const shown = text.length > LARGE_CHARACTERS ? text.slice(0, LARGE_CHARACTERS / 10) + rest : text;
   return html`<div class="code">
-    <pre tabindex="0" role="group" aria-label=${label}>${text}</pre>
+    <pre tabindex="0" role="group" aria-label=${label}>${shown}</pre>
     ${navigator.clipboard && html`<button type="button" aria-label="Copy ${label}" onClick=${copy}>Copy</button>`}
   </div>`;
 }

@@ -5,6 +5,9 @@ import { bytes } from "./format.js";
 /** How a reference to the object store begins, in Base64. */
 const STORED_MARK = btoa("\0timeball:value");
 
+/** A longer value is shown only in part, because its layout would freeze the page. */
+export const LARGE_CHARACTERS = 100_000;
+
 /** @type {((text: string) => unknown) | undefined} */
 const rawJSON = Reflect.get(JSON, "rawJSON");
 
@@ -49,6 +52,7 @@ export function toJson(value, indent) {
 
 /**
  * Like `toJson`, with the size of each value in the object store in place of its reference.
+ * A large value is not indented.
  * @param {unknown} value
  * @param {number} [indent]
  */
@@ -59,7 +63,8 @@ export function showJson(value, indent) {
     const isStored = typeof item?.$stored === "string" && item.$stored.startsWith(STORED_MARK);
     return isStored && item.$bytes > 0 ? `<stored, ${bytes(Number(item.$bytes))}>` : item;
   }
-  return JSON.stringify(value, shown, indent);
+  const line = JSON.stringify(value, shown);
+  return indent && line.length <= LARGE_CHARACTERS ? JSON.stringify(value, shown, indent) : line;
 }
 
 /**

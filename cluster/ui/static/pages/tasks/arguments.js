@@ -9,6 +9,7 @@ export const MASK = "***";
 const CALL_KEYS = ["task", "headers", "types", "sensitive"];
 const DJANGO_KEYS = ["args", "kwargs", "backend", "enqueued_at"];
 const MAX_LINE = 80;
+const MAX_LISTED = 200;
 
 /** @param {any} payload */
 export function isCall(payload) {
@@ -64,7 +65,8 @@ function namedValues(values, show) {
 /** @param {any} payload */
 export function payloadDetails(payload) {
   const values = maskedArguments(payload);
-  if (!isObject(values) || "$stored" in values) return jsonBlock("Payload", values);
+  if (!isObject(values) || "$stored" in values || Object.keys(values).length > MAX_LISTED)
+    return jsonBlock("Payload", values);
   const hidden = sensitiveNames(payload);
   /** @type {(value: unknown, name: string) => import("../../lib/html.js").View} */
   function argument(value, name) {

@@ -4,9 +4,22 @@ import { formDialog } from "../../components/actions.js";
 import { jsonField } from "../../components/forms.js";
 import { getVerbatim, path, sendingOnce } from "../../lib/api.js";
 import { html } from "../../lib/html.js";
-import { isObject, parseVerbatim, toJson } from "../../lib/json.js";
+import { isObject, LARGE_CHARACTERS, parseVerbatim, toJson } from "../../lib/json.js";
 import { href, navigate } from "../../lib/router.js";
 import { MASK, maskedArguments, sensitiveNames } from "./arguments.js";
+
+const LARGE = "<too large to edit>";
+
+/**
+ * Puts a placeholder in place of each large argument, or of all if the rest is still large.
+ * @param {any} values
+ */
+function editable(values) {
+  const small = (/** @type {unknown} */ value) =>
+    toJson(value).length > LARGE_CHARACTERS ? LARGE : value;
+  if (!isObject(values)) return small(values);
+  return small(Object.fromEntries(Object.entries(values).map(([name, one]) => [name, small(one)])));
+}
 
 /**
  * Returns the request that turns the shown arguments into the edited ones.
@@ -33,7 +46,7 @@ export async function rerunDialog({
   debounce,
 }) {
   const { payload } = await getVerbatim(path`v1/jobs/${id}`);
-  const shown = maskedArguments(payload);
+  const shown = editable(maskedArguments(payload));
   const hidden = sensitiveNames(payload);
   const send = sendingOnce();
   /** @param {Record<string, string>} values */
