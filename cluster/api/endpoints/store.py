@@ -32,6 +32,7 @@ endpoints = Endpoints("store")
     "/v1/store",
     summary="Get the cluster's id and time, by which clients name objects in their store",
     kind="local",
+    prefers_leader=True,  # only the leader knows whether a member's release is too old
     permission=permissions.ANY_KEY,
     replies={200: Reply(messages.StoreInfo, "The id and the time.")},
     problems=(Conflict, Unavailable),
