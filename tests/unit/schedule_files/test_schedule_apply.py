@@ -115,8 +115,8 @@ def test_a_job_of_another_owner_is_replaced_only_on_request(schedule, jobs):
         (HEAD + 'every = "1m"\ncommand = " "', ":6: bad: command: the command must not be empty"),
         (HEAD + 'every = "1m"\npayload = nan', ":6: bad: payload: nan is not a number"),
         pytest.param(
-            HEAD + f'every = "1m"\npayload = "{"x" * 1_100_000}"',
-            ":6: bad: payload: 1100005 bytes",
+            HEAD + f'every = "1m"\npayload = "{"x" * 2_200_000}"',
+            ":4: bad: a payload has at most",
             id="large",
         ),
         (HEAD + f'every = "1m"\npayload = {2**70}', ":4: bad: "),

@@ -156,7 +156,7 @@ async def test_a_value_arrives_equal_as_an_argument_a_result_and_an_output(annot
         (Cat, Tiger("a", 1), "result: this Tiger would arrive as Cat"),
         (Any, [Cat("a")], r"result\[0\]: this Cat would arrive as dict"),
         (date, "2030-01-02", "this str would arrive as date"),
-        (Any, [(n,) for n in range(9_000)], "no room to store the types"),
+        (Any, [[[[[[[[[[()] * 60_000]]]]]]]]], "no room to store the types"),
     ],
     ids=lambda parameter: str(parameter)[:30],
 )
