@@ -77,7 +77,9 @@ class LeaseCalls(BaseClient):
             tasks=as_tags("tasks", tasks) or msgspec.UNSET,
         )
         body = encode_request(claim)
-        preferences = ["lease=reserved"] if prefetch else []
+        preferences = [messages.PREFER_STORED]
+        if prefetch:
+            preferences.append("lease=reserved")
         if ahead:
             preferences.append("delivery=ahead")
         if share:

@@ -9,6 +9,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -81,7 +82,6 @@ class StoreCalls(BaseClient):
             payload = copy.deepcopy(payload)
             for values, key in references.places_in(payload):
                 values[key] = await self.load(values[key])
-        references.remove_hint(payload)
         return payload
 
     async def _load_result(self, view: View) -> View:
@@ -164,12 +164,10 @@ class StoreCalls(BaseClient):
         if not size and all(map(self._is_recent, found.objects)):
             return None if changed == fields else changed
         began_ms = self._policy.now_ms()
-        if (store := await self._find_store()) is None or not (info := await self._usable_info()):
-            if size > MAX_PAYLOAD_BYTES and escapes:  # in a batch of reports, a node names the item
-                remedy = "upgrade all nodes to use the store" if store else HOW_TO_SET
-                detail = f"{size} bytes, but the cluster holds at most {MAX_PAYLOAD_BYTES}"
-                raise errors.TooLarge.at(field, f"{detail}; for larger values, {remedy}")
+        # In a batch of reports, a node names the item that is too large.
+        if (usable := await self._store_for(field, size if escapes else 0)) is None:
             return None if changed == fields else changed
+        store, info = usable
         self._max_request_ms = store.keep_ms // 2
         found = Extraction(moves=True, escapes=escapes)
         changed = await self._transfer(store, partial(found.request, fields))
@@ -186,6 +184,20 @@ class StoreCalls(BaseClient):
         while len(self._usable_until) > _MAX_REMEMBERED:
             self._usable_until.popitem(last=False)
         return changed
+
+    async def _store_for(self, field: str, size: int) -> tuple[Store, messages.StoreInfo] | None:
+        """Return the store if the cluster can use one. Raises `TooLarge` if the value needs one."""
+        if (store := await self._find_store()) is not None and (info := await self._usable_info()):
+            return store, info
+        if size > MAX_PAYLOAD_BYTES:
+            remedy = "upgrade all nodes to use the store" if store else HOW_TO_SET
+            detail = f"{size} bytes, but the cluster holds at most {MAX_PAYLOAD_BYTES}"
+            raise errors.TooLarge.at(field, f"{detail}; for larger values, {remedy}")
+        return None
+
+    async def _check_result(self, size: int) -> None:
+        """Raise as the report of this result would. A handler's process can call this too."""
+        await self._store_for("result", size)
 
     @cached_property
     def _usable_until(self) -> OrderedDict[bytes, int]:
@@ -231,9 +243,10 @@ class StoreCalls(BaseClient):
         """Use the store outside the event loop, and retry. Raises `Unavailable`."""
         policy, failures = self._policy, 0
         by_ms = policy.now_ms() + (timeout_ms or self.timeout_ms)
+        is_virtual = self.surroundings.elsewhere is not nullcontext  # threads would vary the order
         while True:
             try:
-                if self._is_blocking:
+                if self._is_blocking or is_virtual:
                     return work()
                 return await asyncio.get_running_loop().run_in_executor(_threads.get(), work)
             except OSError as error:
@@ -257,7 +270,7 @@ def holds_values(item: object) -> bool:
 async def persistently(
     client: StoreCalls,
     transfer: Callable[[], Awaitable[T]],
-    check: Callable[[], None] = lambda: None,
+    check: Callable[[], object] = lambda: None,
 ) -> T:
     """Repeat a transfer until it succeeds or cannot. `check` raises to give up."""
     failures = 0

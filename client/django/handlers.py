@@ -9,6 +9,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
+from timeball.client.api.sync_client import run_sync
 from timeball.client.django import jobs
 from timeball.client.django.jobs import Call, DjangoTask, TaskResult
 from timeball.client.django.tasks_api import base, root, signals
@@ -23,7 +24,7 @@ from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.outcomes import (
     RemoteError,
     ResultNotStored,
-    encode_result,
+    check_result,
     failed,
     is_one_of,
     is_stored_failure,
@@ -43,7 +44,7 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             attempt.start()
-            value = _storable(task.func(*attempt.args, **attempt.kwargs), context)
+            value = run_sync(_storable(task.func(*attempt.args, **attempt.kwargs), context, True))
         except BaseException as error:
             if not _is_failure(error, context):
                 raise
@@ -58,7 +59,8 @@ def as_timeball_task(task: DjangoTask) -> Task[..., Any]:
         attempt = _Attempt(task, call, context, earlier)
         try:
             await sync_to_async(attempt.start)()
-            value = _storable(await task.func(*attempt.args, **attempt.kwargs), context)
+            value = await task.func(*attempt.args, **attempt.kwargs)
+            value = await _storable(value, context, False)
         except BaseException as error:
             if _is_ended_by_loop(error) or not _is_failure(error, context):
                 raise
@@ -140,7 +142,7 @@ class _Attempt:
         signals.task_finished.send_robust(type(self._backend), task_result=self._result)
 
 
-def _storable(value: Any, context: ExecutionContext) -> Any:
+async def _storable(value: Any, context: ExecutionContext, blocking: bool) -> Any:
     """Return a task's return value as JSON. Raises `ResultNotStored`, or a suspension it caught."""
     if context.durable is not None:
         context.durable.check()
@@ -148,5 +150,5 @@ def _storable(value: Any, context: ExecutionContext) -> Any:
         plain = jobs.to_stored(value)
     except (TypeError, ValueError) as error:
         raise ResultNotStored(str(error)) from error
-    encode_result(plain)
+    await check_result(plain, context, blocking)
     return plain

@@ -33,7 +33,7 @@ from timeball.client.errors import (
 from timeball.client.handlers.context import ExecutionContext
 from timeball.client.handlers.enqueue_log import ENQUEUED, MAX_ENQUEUES
 from timeball.client.handlers.outcomes import RENEWED_NOTE
-from timeball.client.messages import Checkpoint, CheckpointKind, CheckpointWrite
+from timeball.client.messages import MAX_LOADED_BYTES, Checkpoint, CheckpointKind, CheckpointWrite
 
 log = logging.getLogger("timeball.worker")
 
@@ -69,16 +69,18 @@ class Table:
     def take_unstored(self, call: DurableCall) -> Fields | None:
         """Return the value that an earlier run in this process computed but could not store."""
         unstored = self._writer.unstored
-        return unstored.pop(self._key_of_value(call), None) if unstored else None
+        encoded = unstored.pop(self._key_of_value(call), None) if unstored else None
+        return msgspec.msgpack.decode(encoded) if encoded else None
 
     def keep_unstored(self, call: DurableCall, fields: Fields) -> None:
         """Keep a function's value for `take_unstored`, unless its items may be gone by then."""
         if self.streams.has_items(call.repeats or call.name):
             return
         if (unstored := self._writer.unstored) is not None:
-            copy = msgspec.msgpack.decode(msgspec.msgpack.encode(fields))
-            unstored[self._key_of_value(call)] = copy
-            if len(unstored) > _MAX_UNSTORED:
+            unstored[self._key_of_value(call)] = msgspec.msgpack.encode(fields)
+            while len(unstored) > _MAX_UNSTORED or (
+                sum(map(len, list(unstored.values()))) > MAX_LOADED_BYTES
+            ):
                 unstored.popitem(last=False)
 
     def _key_of_value(self, call: DurableCall) -> str:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from timeball.client.errors import InvalidRequest, LeaseLost
+from timeball.client.api.sync_client import invoke
+from timeball.client.errors import InvalidRequest, LeaseLost, TimeballError, TooLarge
 from timeball.client.handlers.context import ExecutionContext, NonRetryable, RetryLater, masker_of
 from timeball.client.handlers.exits import HandlerExited
 from timeball.client.messages import (
@@ -19,6 +20,7 @@ from timeball.client.messages import (
     MAX_DELAY_MS,
     MAX_ERROR_MESSAGE,
     MAX_ERROR_TYPE,
+    MAX_PAYLOAD_BYTES,
     MAX_STORED_BYTES,
 )
 from timeball.client.sensitive import Masker
@@ -194,6 +196,18 @@ def encode_result(result: object) -> msgspec.Raw:
     if len(encoded) > MAX_STORED_BYTES:
         raise ResultNotStored(f"it has {len(encoded)} bytes")
     return msgspec.Raw(encoded)
+
+
+async def check_result(result: object, context: ExecutionContext, blocking: bool) -> None:
+    """Raise `ResultNotStored` before a success is announced. With `blocking` it never suspends."""
+    if (size := len(encode_result(result))) > MAX_PAYLOAD_BYTES:
+        client = context.sync_client if blocking else context.client
+        try:
+            await invoke(client, "_check_result", size)
+        except TooLarge as error:
+            raise ResultNotStored(error.detail) from None
+        except TimeballError:  # the report waits for the cluster
+            pass
 
 
 def _from_user_code(first: TracebackType) -> TracebackType:

@@ -18,10 +18,11 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
+from timeball.client.api.sync_client import run_sync
 from timeball.client.handlers.context import ExecutionCancelled, ExecutionContext
 from timeball.client.handlers.durable_methods import Suspended
 from timeball.client.handlers.executors import Handler, HandlerSpec
-from timeball.client.handlers.outcomes import Prepared, encode_result, is_final
+from timeball.client.handlers.outcomes import Prepared, check_result, is_final
 from timeball.client.handlers.timeouts import AttemptTimedOut
 from timeball.client.hooks.enqueue import OutgoingJob
 from timeball.client.hooks.registry import (
@@ -107,7 +108,7 @@ def run_plain(hooks: Hooks, handler: Handler, context: ExecutionContext) -> obje
     try:
         for hook in hooks.of_run.get("before_run", ()):
             call_blocking(hook, run)
-        return _succeeded(run, handler(context))
+        return run_sync(_succeeded(run, handler(context), blocking=True))
     except BaseException as error:
         run.error = error
         raise
@@ -129,7 +130,7 @@ async def run_async(hooks: Hooks, handler: Handler, context: ExecutionContext) -
         result = await handler(context)
         if context.follow_ups is not None:
             await context.follow_ups.finish()
-        return _succeeded(run, result)
+        return await _succeeded(run, result, blocking=False)
     except BaseException as error:
         run.error = error
         raise
@@ -177,10 +178,10 @@ def logging_errors(kind: HookKind, hook: Hook, run: TaskRun) -> Iterator[None]:
             observer.hook_failed(error)
 
 
-def _succeeded(run: TaskRun, result: object) -> object:
+async def _succeeded(run: TaskRun, result: object, blocking: bool) -> object:
     if run.context.durable is not None:
         run.context.durable.check()
-    encode_result(result)  # a result that cannot be stored is a failure
+    await check_result(result, run.context, blocking)
     run.result = result.original if type(result) is Prepared else result
     return result
 

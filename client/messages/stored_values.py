@@ -15,9 +15,19 @@ from timeball.client.messages.base import Answer, Request
 
 MAX_STORED_BYTES: Final = 256 * 1024 * 1024
 """Maximum size of a value in an object store, encoded as MessagePack."""
+MAX_LOADED_BYTES: Final = 4 * MAX_STORED_BYTES
+"""Maximum size of all stored values of one execution, which its worker holds in memory."""
+PREFER_STORED: Final = "values=stored"
+"""The preference by which a worker says that it can load references."""
 STORED_KEY: Final = "$stored"
 STORED_SIZE_KEY: Final = "$bytes"
 STORED_MARK: Final = b"\x00timeball:value"
+ENCODED_REFERENCE: Final = b"\xa7$stored\xc4\x2f" + STORED_MARK
+"""Part of a reference in MessagePack. No text and no value from JSON can contain it."""
+CANNOT_LOAD: Final = (
+    "a value is in an object store, and the worker cannot load it: upgrade the worker to 0.13.0, "
+    f"or make an HTTP worker send `Prefer: {PREFER_STORED}`"
+)
 STORED_PREFIX_BYTES: Final = 8
 """This much of a hash is compared to find unused values. A collision only keeps one for longer."""
 MAX_STORED_PREFIXES: Final = 50_000
@@ -36,10 +46,15 @@ def is_reference(value: Any) -> bool:
     return type(name) is bytes and name.startswith(STORED_MARK)
 
 
+def stored_size(value: Any) -> int:
+    """Return the size of the value that a reference stands for; 0 for any other value."""
+    size = value.get(STORED_SIZE_KEY) if is_reference(value) else 0
+    return size if type(size) is int else 0
+
+
 def describe_reference(reference: dict[str, Any]) -> str:
     """Return a text such as `<stored, 4.8 MiB>`."""
-    size = reference.get(STORED_SIZE_KEY)
-    kib = size / 1_024 if type(size) is int else 0
+    kib = stored_size(reference) / 1_024
     return f"<stored, {kib:.0f} KiB>" if kib < 1_024 else f"<stored, {kib / 1_024:.1f} MiB>"
 
 

@@ -26,8 +26,6 @@ from timeball.client.messages import (
     split_result,
 )
 
-HINT = "stored"
-"""A type hint that workers of earlier releases reject, so that they do not run with a reference."""
 _LITERAL = STORED_MARK + b"="
 """Starts a `$stored` that holds its value itself: data that would look like a reference."""
 _DIGEST_BYTES = 32
@@ -130,11 +128,8 @@ class Extraction:
         if not (args and "task" in call and type(_decode(call["task"])) is str):
             return self._value("payload", Raw(escaped(raw)) if self._escapes else raw, paths)
         call["args"] = self._arguments(args, paths)
-        hints = call.get("types", Raw(b"\x90"))
-        if len(hints) > SMALL_VALUE_BYTES or _is_encoded_reference(hints):
-            call["types"] = self._value("types", hints)
-        elif moved := [name for name, value in call["args"].items() if is_reference(value)]:
-            call["types"] = [*_items_of(hints), [HINT, moved[0]]]
+        if "types" in call:
+            call["types"] = self._value("types", call["types"])
         return call if self._moves else raw
 
     def _arguments(self, args: Mapping[Any, Raw], paths: list[list[str]]) -> dict[Any, Any]:
@@ -208,11 +203,3 @@ def places_in(payload: Any) -> Iterator[tuple[Any, Any]]:
         if type(values) in (dict, list):
             items = values.items() if type(values) is dict else enumerate(values)
             yield from [(values, key) for key, value in items if is_reference(value)]
-
-
-def remove_hint(payload: Any) -> None:
-    """Remove `HINT` from a call whose values have been loaded."""
-    if is_call(payload) and type(hints := payload.get("types")) is list:
-        payload["types"] = [hint for hint in hints if type(hint) is not list or hint[:1] != [HINT]]
-        if not payload["types"]:
-            del payload["types"]

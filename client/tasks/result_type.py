@@ -81,7 +81,7 @@ class ResultType:
             return result
         try:
             stored, packed = _pack(result, other_keys)
-            plain = msgspec.msgpack.decode(packed)
+            plain = stored if type(stored) in (bytes, str) else msgspec.msgpack.decode(packed)
         except Exception:  # noqa: BLE001 (the worker reports why the result cannot be stored)
             return result
         if len(packed) > MAX_STORED_BYTES:

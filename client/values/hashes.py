@@ -24,6 +24,7 @@ from timeball.client.headers import is_call
 
 _MAX_PARTS = 10_000
 _MAX_DEPTH = 32
+_SLICE = 65_536
 _LEFT_OUT = "?"
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d[\d:.+Z-]*)?")
 
@@ -34,9 +35,12 @@ class _TooLarge(Exception):
 
 def hash_of(name: str, arguments: Iterable[object]) -> int:
     """Return a positive number of 48 bits."""
-    text = ",".join([name, *map(_describe_argument, arguments)])
-    digest = hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()
-    return int.from_bytes(digest) or 1
+    hasher = hashlib.blake2b(name.encode(errors="replace"), digest_size=6)
+    for text in map(_describe_argument, arguments):
+        hasher.update(b",")
+        for start in range(0, len(text), _SLICE):  # a large text is not copied again
+            hasher.update(text[start : start + _SLICE].encode(errors="replace"))
+    return int.from_bytes(hasher.digest()) or 1
 
 
 def hash_of_call(

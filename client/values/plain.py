@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from timeball.client.errors import InvalidRequest, TooLarge
-from timeball.client.messages import MAX_PAYLOAD_BYTES, MAX_STORED_BYTES
+from timeball.client.messages import MAX_STORED_BYTES, SMALL_VALUE_BYTES
 from timeball.client.times import encode_time, standard_class
 from timeball.client.values import pydantic_models
 from timeball.client.values.annotations import attributes_of
@@ -93,8 +93,8 @@ to_builtins = functools.partial(msgspec.to_builtins, str_keys=True, enc_hook=_en
 def to_plain(value: Any, field: str, max_bytes: float = MAX_STORED_BYTES) -> Any:
     """Return a value as a worker will find it in the payload. Raises `InvalidRequest`."""
     try:
-        # Base64 would take several copies of bytes that only an object store can hold.
-        if type(value) in _EXACT or (type(value) is bytes and len(value) > MAX_PAYLOAD_BYTES):
+        # Base64 would copy large bytes, and make them a third larger than their limit allows.
+        if type(value) in _EXACT or (type(value) is bytes and len(value) > SMALL_VALUE_BYTES):
             plain, packed = value, pack(value)
         else:
             packed = pack(to_builtins(value))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from timeball.client.api.client import Client
 from timeball.client.errors import ACCESS_ERRORS, InvalidRequest, TimeballError
@@ -107,6 +107,20 @@ class LeaseKeeper:
         """Send the next heartbeat of a lease no later than `at_ms`, and recheck its deadline."""
         lease.beat_due_ms = min(lease.beat_due_ms, at_ms)
         self._wake_by(min(at_ms, lease.deadline_ms))
+
+    @contextlib.contextmanager
+    def timeout_paused(self, lease: Lease) -> Iterator[None]:
+        """Keep the time of this block out of an attempt's timeout. Use it in the worker's loop."""
+        if not lease.delivery.timeout_ms:
+            yield
+            return
+        lease.pause_timeout(self.now_ms())
+        self.beat_by(lease, self.now_ms())
+        try:
+            yield
+        finally:
+            lease.resume_timeout(self.now_ms())
+            self._wake_by(lease.deadline_ms)
 
     def on_progress(self, token: int) -> None:
         """Send the new progress of a lease soon."""

@@ -44,8 +44,8 @@ class Lease:
     __slots__ = (
         "arrived_ms", "beat_due_ms", "beat_sent_ms", "began_s", "cancellable", "context",
         "deadline_ms", "delivery", "extended_ms", "finished", "handler", "has_references",
-        "limit_ms", "progress_due_ms", "queue", "reserved", "slot_taken_s", "started",
-        "started_wall_ms", "task", "timed_out",
+        "left_ms", "limit_ms", "pauses", "progress_due_ms", "queue", "reserved", "slot_taken_s",
+        "started", "started_wall_ms", "stored_bytes", "task", "timed_out",
     )  # fmt: skip
 
     def __init__(
@@ -56,6 +56,8 @@ class Lease:
         self.context = ExecutionContext(delivery)
         self.has_references = has_references(delivery)
         """Whether its values must be loaded from the object store before its handler starts."""
+        self.stored_bytes = 0
+        """The size of its values in the object store, as far as the worker has met them."""
         self.reserved = reserved
         """Whether the cluster still regards the attempt as prefetched and not started."""
         self.arrived_ms = now_ms
@@ -75,6 +77,8 @@ class Lease:
         self.progress_due_ms = NEVER_MS
         self.limit_ms = NEVER_MS
         """When `timeout_ms` is over at the latest."""
+        self.pauses = self.left_ms = 0
+        """The transfers that pause the timeout, and what is left of it meanwhile."""
         self.timed_out = False
         """Whether `deadline_ms` is the attempt's timeout rather than the end of the lease."""
         length_ms = delivery.lease_ms
@@ -102,6 +106,18 @@ class Lease:
         """Give an attempt without a timeout one."""
         self.limit_ms = at_ms
         self._clip_deadline()
+
+    def pause_timeout(self, now_ms: int) -> None:
+        """Stop counting `timeout_ms`. The deadline moves only with the next heartbeat."""
+        self.pauses += 1
+        if self.pauses == 1:
+            self.left_ms, self.limit_ms = self.limit_ms - now_ms, NEVER_MS
+
+    def resume_timeout(self, now_ms: int) -> None:
+        """Undo one `pause_timeout`."""
+        self.pauses -= 1
+        if not self.pauses:
+            self.limit(now_ms + self.left_ms)
 
     def outlast_timeout(self, now_ms: int) -> bool:
         """Keep the lease if only the timeout of its handler is over. Return whether it is kept."""

@@ -9,6 +9,7 @@ memory and the work that a crash repeats.
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -45,9 +46,11 @@ from timeball.client.worker.shared import Shared
 log = logging.getLogger("timeball.worker")
 _refusal = attrgetter("refusal")
 _warnings = attrgetter("warnings")
+_stored_bytes = attrgetter("stored_bytes")
 
 MAX_UNACKNOWLEDGED = 6 * MAX_BATCH
 MAX_LARGE_RESULTS = 32
+_MAX_GARBAGE_BYTES = 32 * 1024 * 1024
 _REJECTED = (400, 413, 422)
 """Statuses that blame the content of a request. Any other error may pass."""
 _NO_ROOM_S = 1.0
@@ -181,6 +184,7 @@ class Reporter:
             ReportFallback[Suspension](self._send_suspensions), self._settle_suspensions, 0, rng
         )
         self._large_results: set[Lease] = set()
+        self._garbage_bytes = 0
         self.uploads: set[asyncio.Task[None]] = set()
         self._waiting_for_room = 0
         """Refused suspensions that will be sent again."""
@@ -245,7 +249,9 @@ class Reporter:
 
         async def upload() -> None:
             try:
-                queue.put(lease, await persistently(client, partial(client._with_stored, report)))
+                with self._keeper.timeout_paused(lease):
+                    stored = await persistently(client, partial(client._with_stored, report))
+                queue.put(lease, stored)
             except TimeballError as error:
                 settled([lease], error)
 
@@ -403,7 +409,19 @@ class Reporter:
                     log.warning("%s was leased again: its report is ignored", response.execution_id)
             refused = len(stale)
         self._counts += Counter({outcome: len(leases) - refused, "refused": refused})
+        if any(map(_stored_bytes, leases)):
+            self._free_values(leases, outcome)
         self._acknowledged()
+
+    def _free_values(self, leases: list[Lease], outcome: str) -> None:
+        """A context outlives its run, and the collector of reference cycles counts no bytes."""
+        for lease in filter(_stored_bytes, leases):
+            self._garbage_bytes += lease.stored_bytes
+            if outcome != "failed":  # else hooks may still need it
+                lease.context.delivery, lease.context.durable = lease.delivery, None
+        if self._garbage_bytes > _MAX_GARBAGE_BYTES:
+            self._garbage_bytes = 0
+            asyncio.get_running_loop().call_soon(gc.collect)
 
 
 def _log_warnings(leases: list[Lease], responses: Sequence[Report]) -> None:

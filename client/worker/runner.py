@@ -29,7 +29,7 @@ from timeball.client.worker.slots import (
     Slots,
     needs_committed_start,
 )
-from timeball.client.worker.transfers import loaded
+from timeball.client.worker.transfers import load_values
 
 
 class HandlerRunner:
@@ -49,6 +49,7 @@ class HandlerRunner:
     ) -> None:
         self.slots = Slots(concurrency, None if middleware else route, self._launch, environment)
         self._route = route
+        self._keeper = environment.keeper
         self._reporter = environment.reporter
         self._outside_loop = outside_loop
         self._loop = asyncio.get_running_loop()
@@ -96,7 +97,7 @@ class HandlerRunner:
                 slots.begin(lease)
                 shared.enter(lease)
                 if lease.has_references:
-                    context.delivery = await loaded(context.client, context.delivery)
+                    await load_values(self._keeper, lease)
                 if chosen is not None and chosen.run_in == "loop":
                     result = await chosen.function(context)
                 else:

@@ -78,7 +78,7 @@ class Session:
         )
         self._shared = shared = Shared(client, options, queues, counts, keeper, self._fail)
         self._checkpoints = CheckpointWriter(client, self._fail, keeper.is_held, keeper.lose_token)
-        write = partial(write_checkpoint, client, self._checkpoints.write, keeper.is_held)
+        write = partial(write_checkpoint, client, keeper, self._checkpoints.write)
         target = ProxyTarget(client, write, self._is_handing_over)
         writer = writer_of(target)._replace(may_stay=self._may_stay, clock=clock_of(self.loop))
         durable = partial(DurableRun, writer)

@@ -1,6 +1,7 @@
 """A worker's use of the object store: it loads deliveries, stores outcomes and cleans up.
 
-An outage of the store or of the cluster is waited out, while heartbeats keep the leases.
+An outage of the store or of the cluster is waited out, while heartbeats keep the leases. The time
+of a transfer does not count towards an attempt's timeout, so an outage uses up no attempts.
 """
 
 from __future__ import annotations
@@ -11,18 +12,27 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from timeball.client.api.client import Client
 from timeball.client.api.stored_values import holds_values, persistently
-from timeball.client.errors import (
-    TimeballError,
+from timeball.client.errors import TimeballError, TooLarge
+from timeball.client.handlers.context import ExecutionCancelled, NonRetryable, post
+from timeball.client.messages import (
+    MAX_LOADED_BYTES,
+    CheckpointResult,
+    CheckpointWrite,
+    Delivery,
+    is_reference,
+    stored_size,
 )
-from timeball.client.handlers.context import ExecutionCancelled, post
-from timeball.client.messages import CheckpointWrite, Delivery, is_reference
 from timeball.client.sensitive import arguments_in
 from timeball.client.store.objects import Store, configured_store
+from timeball.client.store.references import places_in
 from timeball.client.store.sweep import Sweep
+from timeball.client.worker.heartbeats import LeaseKeeper
+from timeball.client.worker.lease import Lease
 from timeball.client.workflows.steps import INPUTS
 
 log = logging.getLogger("timeball.worker")
@@ -31,6 +41,23 @@ T = TypeVar("T")
 
 _SWEEPS_PER_KEEP = 4
 _FIRST_SWEEP_S = 60
+
+
+async def load_values(keeper: LeaseKeeper, lease: Lease) -> None:
+    """Replace the references in a lease's delivery with their values."""
+    context, delivery = lease.context, lease.delivery
+    values = [delivery.payload, *(at[key] for at, key in places_in(delivery.payload))]
+    if delivery.durable is not None:
+        values += [each.value for each in delivery.durable.checkpoints]
+    if delivery.step is not None and _takes_outputs(delivery.payload):
+        values += [each.result for each in delivery.step.parents or ()]
+    try:
+        _count(lease, sum(map(stored_size, values)))
+    except TooLarge as error:
+        raise NonRetryable(error.detail) from None
+    with keeper.timeout_paused(lease):
+        context.delivery = await loaded(context.client, delivery)
+    context.notes.clear()  # a warning has created a masker, which does not know the values
 
 
 async def loaded(client: Client, delivery: Delivery) -> Delivery:
@@ -46,7 +73,7 @@ async def loaded(client: Client, delivery: Delivery) -> Delivery:
         durable = replace(durable, checkpoints=table)
     if step is not None and any(is_reference(parent.result) for parent in step.parents or ()):
         parents = None  # as if they were too large to deliver: the handler reads those it needs
-        if isinstance(args := arguments_in(payload), dict) and INPUTS in args:
+        if _takes_outputs(payload):
             parents = [await load(client._load_result, parent) for parent in step.parents or ()]
         step = replace(step, parents=parents)
     return replace(delivery, payload=payload, durable=durable, step=step)
@@ -54,24 +81,44 @@ async def loaded(client: Client, delivery: Delivery) -> Delivery:
 
 async def write_checkpoint(
     client: Client,
-    write: Callable[[Any], Awaitable[Any]],
-    is_held: Callable[[int], bool],
-    item: Any,
-) -> Any:
+    keeper: LeaseKeeper,
+    write: Callable[[CheckpointWrite], Awaitable[CheckpointResult]],
+    item: CheckpointWrite,
+) -> CheckpointResult:
     """Call `write` with a reference in place of a large value, and load the one that it returns."""
-    if not isinstance(item, CheckpointWrite):
-        return await write(item)
 
-    def check() -> None:
-        if not is_held(item.token):
+    def held() -> Lease:
+        if not keeper.is_held(item.token):
             raise ExecutionCancelled("the handler was interrupted")
+        return keeper.leases[item.token]
+
+    async def transfer(method: Callable[[T], Awaitable[T]], message: T) -> T:
+        with keeper.timeout_paused(held()):
+            return await persistently(client, partial(method, message), held)
 
     if holds_values(item):
-        item = await persistently(client, partial(client._with_stored, item), check)
+        item = await transfer(client._with_stored, item)
+        if isinstance(item.value, msgspec.Raw):
+            _count(held(), stored_size(msgspec.msgpack.decode(item.value)))
     result = await write(item)
     if result.checkpoint is None or not is_reference(result.checkpoint.value):
         return result
-    return await persistently(client, partial(client._load_checkpoint, result), check)
+    _count(held(), stored_size(result.checkpoint.value))
+    return await transfer(client._load_checkpoint, result)
+
+
+def _takes_outputs(payload: Any) -> bool:
+    return isinstance(args := arguments_in(payload), dict) and INPUTS in args
+
+
+def _count(lease: Lease, size: int) -> None:
+    lease.stored_bytes += size
+    if lease.stored_bytes > MAX_LOADED_BYTES:
+        raise TooLarge(
+            f"the execution's stored values have {lease.stored_bytes} bytes, but a worker loads at "
+            f"most {MAX_LOADED_BYTES}; split the work into several jobs, call `restart` in a long "
+            "loop, or pass the locations of files instead of their content"
+        )
 
 
 class Cleaner:

@@ -152,11 +152,12 @@ class ClaimPreferences:
         self.prefetch: Final = _preferred(prefer, "lease") == "reserved"
         self.ahead: Final = self.prefetch and _preferred(prefer, "delivery") == "ahead"
         self.share: Final = _number(_preferred(prefer, "share"))
+        self.loads_values: Final = _preferred(prefer, "values") == "stored"
 
 
 @lru_cache(maxsize=64)
 def claim_preferences(prefer: str) -> ClaimPreferences:
-    """Parse the header of a claim."""
+    """Parse the header of a claim or of a write of checkpoints."""
     return ClaimPreferences(prefer)
 
 

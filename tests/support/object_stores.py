@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 from pathlib import Path
 
 from support.programs import program
@@ -27,6 +28,10 @@ class DirectoryStore:
             self.root.unlink()
             self.root.with_name("away").rename(self.root)
 
+    async def remove(self) -> None:
+        await self.start()
+        shutil.rmtree(self.root)
+
     async def kill(self) -> None:
         self.root.rename(self.root.with_name("away"))
         self.root.touch()
@@ -36,8 +41,8 @@ class S3Store:
     """It listens on loopback only. Its URL has the endpoint and the credentials."""
 
     def __init__(self, directory: Path, keep: str = "1d") -> None:
-        self._directory = directory / "weed"
-        self._directory.mkdir()
+        self.root = directory / "weed"
+        self.root.mkdir()
         self._process = None
         names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
         self._ports = dict(zip(names, free_ports(len(names)), strict=True))
@@ -49,16 +54,16 @@ class S3Store:
     async def start(self) -> None:
         credentials = [{"accessKey": KEY, "secretKey": SECRET}]
         user = {"name": KEY, "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
-        (self._directory / "s3.json").write_text(json.dumps({"identities": [user]}))
-        with (self._directory / "log").open("ab") as log:
+        (self.root / "s3.json").write_text(json.dumps({"identities": [user]}))
+        with (self.root / "log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(program("weed"), "server", "-s3", "-s3.config=s3.json", "-dir=."),
                 *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"),
                 *("-s3.port.iceberg=0", "-master.volumeSizeLimitMB=1024", "-volume.max=100"),
                 *("-master.electionTimeout=1s", "-volume.minFreeSpace=0"),
                 *(f"-{name}={port}" for name, port in self._ports.items()),
-                cwd=self._directory,
-                env={"HOME": str(self._directory), "PATH": os.defpath},
+                cwd=self.root,
+                env={"HOME": str(self.root), "PATH": os.defpath},
                 stdout=log,
                 stderr=log,
             )
@@ -69,12 +74,16 @@ class S3Store:
                     return await asyncio.to_thread(backend.put, "ready", memoryview(b"yes"))
                 except OSError:
                     await asyncio.sleep(0.3)
-        raise AssertionError((self._directory / "log").read_text()[-2_000:])
+        raise AssertionError((self.root / "log").read_text()[-2_000:])
 
     async def kill(self) -> None:
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
             await self._process.wait()
+
+    async def remove(self) -> None:
+        await self.kill()
+        shutil.rmtree(self.root)
 
 
 def objects_in(url: str) -> list[str]:

@@ -131,6 +131,8 @@ def pack_at_level(level: int, value: Any, field: str, prefix: str = "") -> bytes
 
 def _too_large(field: str, size: str, max_bytes: int) -> TooLarge:
     detail = f"{size} bytes as MessagePack, more than {max_bytes}; send a reference to the data"
+    if max_bytes == MAX_PAYLOAD_BYTES:
+        detail += ", or set TIMEBALL_STORE for the Python client"
     return TooLarge(f"{field}: {detail}", errors=[FieldError(field=field, detail=detail)])
 
 

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import sys
 import uuid
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -31,11 +32,13 @@ from timeball.cluster.api.spec import (
     prefer,
 )
 from timeball.cluster.api.views.executions import deliveries, expiries, repeated_expiries
+from timeball.cluster.api.views.parents import parents_page
 from timeball.cluster.dispatch.claims.waiters import ClaimRequest
 from timeball.cluster.dispatch.interfaces import TooManyClaims
 from timeball.cluster.dispatch.leases.tracker import Lease
 from timeball.cluster.http.messages import Format
 from timeball.cluster.services.node import PARTLY_APPLIED, Services
+from timeball.cluster.state.model.records import payload_of
 from timeball.cluster.state.schema import operations
 from timeball.cluster.wire.ids import encode_execution_id
 from timeball.wheel import NOTHING
@@ -52,13 +55,14 @@ Hold = tuple[int, int, int]
 class _PendingClaim(Deferred):
     """A claim that is waiting for its leases."""
 
-    def __init__(self, call: Call, claim: ClaimRequest, request_id: str) -> None:
-        """`request_id` is the claim's as the client knows it."""
+    def __init__(self, call: Call, claim: ClaimRequest, request_id: str, loads: bool) -> None:
+        """`request_id` is the claim's as the client knows it. `loads` allows references."""
         super().__init__(call.services.dispatcher.claim(claim))
         self._call = call
         self._services = call.services
         self._request_id = request_id
         self._claim = claim
+        self._loads = loads
         self._format: Format = call.request.response_format
 
     def finish(self) -> HandlerResult:
@@ -75,6 +79,8 @@ class _PendingClaim(Deferred):
             if is_others or first.execution.job.queue != claim.queue:
                 raise request_id_reused()  # the leases stay with the claim that got them
             reserved = attempt.reserved
+            if not self._loads:
+                leases = [lease for lease in leases if not self._fails_if_stored(lease)]
         if self._claim.prefetch:
             may_prefetch = dispatcher.allows_prefetch(self._claim.queue)
         now_ms = dispatcher.time_if_ahead(leases) if self._claim.ahead else 0
@@ -95,6 +101,23 @@ class _PendingClaim(Deferred):
             undelivered=(lambda: dispatcher.release_unused(leases)) if leases else None,
         )
 
+    def _fails_if_stored(self, lease: Lease) -> bool:
+        """Fail an attempt whose worker would take a reference for data. Another may retry it."""
+        execution = lease.execution
+        job_id, values = execution.job.id, [payload_of(execution)]
+        if execution.table is not None:
+            values += [each.value for each in execution.table.checkpoints.values()]
+        if step := self._services.state.workflows.steps_by_job.get(job_id):
+            parents, _ = parents_page(step[0], step[1], None, sys.maxsize, sys.maxsize)
+            values += [end.result for at, place in parents if (end := at.ends[place]) is not None]
+        if not any(messages.ENCODED_REFERENCE in value for value in values):
+            return False
+        failure = operations.Failure(
+            job_id, execution.nominal_ms, lease.token, "StoredValueLost", messages.CANNOT_LOAD
+        )
+        self._services.propose(operations.Fail([failure]))
+        return True
+
 
 @endpoints.post(
     "/v1/claims",
@@ -107,7 +130,8 @@ class _PendingClaim(Deferred):
         prefer(
             "`lease=reserved`: ask for leases that the worker may buffer before it starts them. "
             "`delivery=ahead`: with those, accept executions shortly before they are due. "
-            "`share=N`: beyond N executions, take only an equal share with other waiting workers."
+            "`share=N`: beyond N executions, take only an equal share with other waiting workers. "
+            "`values=stored`: accept references to the object store."
         ),
     ),
     replies={
@@ -139,7 +163,7 @@ def claim_executions(call: Call) -> Deferred:
         tasks=task_set(tasks) if isinstance(tasks, tuple) and tasks else None,
     )
     try:
-        return _PendingClaim(call, claim, request_id)
+        return _PendingClaim(call, claim, request_id, preferences.loads_values)
     except TooManyClaims as error:
         raise cluster_full(str(error)) from error
 

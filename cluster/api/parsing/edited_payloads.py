@@ -62,6 +62,8 @@ def with_arguments(payload: Any, changed: Mapping[str, Any], removed: Sequence[s
 def _edited(old: Any, changed: Mapping[str, Any], removed: Sequence[str]) -> Any:
     if not changed and not removed:
         return old
+    if is_reference(old):
+        raise InvalidRequest.at("args", "the payload is in the object store: replace all of it")
     if not isinstance(old, dict):
         raise InvalidRequest.at("args", "the job has no named arguments: replace its `payload`")
     for name in removed:

@@ -107,6 +107,22 @@ RULES = (
         ["test_nothing_is_deleted_while_an_archive_is_incomplete"],
     ),
     Mutant(
+        "store-gives-a-reference-to-any-worker",
+        "A worker that cannot load a reference is not given one.",
+        "cluster/api/endpoints/claims.py::_PendingClaim.finish",
+        "not self._loads",
+        "False",
+        ["test_a_worker_that_cannot_load_references_gets_none"],
+    ),
+    Mutant(
+        "store-counts-an-outage-as-a-timeout",
+        "An outage of the store does not repeat a finished function.",
+        "client/worker/heartbeats.py::LeaseKeeper.timeout_paused",
+        "not lease.delivery.timeout_ms",
+        "True",
+        ["test_an_outage_does_not_count_towards_the_timeout"],
+    ),
+    Mutant(
         "store-asks-one-node",
         "A value is unused only if every node says so.",
         "cluster/api/endpoints/store.py::find_unused_values",

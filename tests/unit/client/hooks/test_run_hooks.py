@@ -70,6 +70,7 @@ async def run_once(cluster, one, payload=None, **worker_options):
         (raising(NonRetryable()), "NonRetryable", 1),
         (raising(KeyError()), "KeyError", 1),
         (lambda: object(), "ResultNotStored", 1),
+        (lambda: "x" * 1_100_000, "ResultNotStored", 1),
     ],
 )
 async def test_on_failure_runs_once_and_only_for_the_last_attempt(
@@ -80,12 +81,6 @@ async def test_on_failure_runs_once_and_only_for_the_last_attempt(
     assert (view.state, len(view.attempts)) == ("dead", attempts)
     retried = ["before_run", f"on_retry {error}", f"after_run {error}"] * (attempts - 1)
     assert calls == [*retried, "before_run", f"on_failure {error}", f"after_run {error}"]
-
-
-async def test_a_result_that_needs_a_store_fails_like_a_refused_completion(cluster):
-    calls = record(one := make(lambda: "x" * 1_100_000, True))
-    assert (await run_once(cluster, one)).state == "dead"
-    assert calls == ["before_run", "after_run", "on_failure ResultNotStored"]
 
 
 async def test_an_error_outside_retry_on_is_final(cluster):

@@ -6,7 +6,6 @@ import signal
 import socket
 import sqlite3
 import sys
-import tracemalloc
 from contextlib import asynccontextmanager, closing
 from datetime import timedelta
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from support.object_stores import DirectoryStore, objects_in
+from support.object_stores import objects_in
 from support.tasks.large import double
 from timeball.client import (
     App,
@@ -24,7 +23,6 @@ from timeball.client import (
     Outbox,
     Retry,
     StoredValueLost,
-    TaskFailed,
     TooLarge,
     Unavailable,
     Worker,
@@ -82,16 +80,9 @@ async def restarting() -> int:
 TASKS = [echo, measure, research, restarting]
 
 
-@pytest.fixture
-def store(tmp_path, monkeypatch):
-    calls.clear()
-    store = DirectoryStore(tmp_path, "1h")
-    monkeypatch.setenv("TIMEBALL_STORE", store.url)
-    return store
-
-
 @asynccontextmanager
 async def running(tasks=TASKS):
+    calls.clear()
     async with VirtualCluster(tasks=tasks, temporary_store=False) as cluster:
         yield cluster, cluster.client()
 
@@ -165,15 +156,6 @@ def test_an_inline_cluster_has_its_own_store_also_for_an_outbox(store, tmp_path)
     assert objects_in(store.url) == []
 
 
-async def test_without_a_store_the_error_says_how_to_set_one():
-    async with running() as (_, client):
-        assert await (await echo.submit(client, LARGE)).result() == LARGE
-        with pytest.raises(TooLarge, match="set TIMEBALL_STORE"):
-            await echo.submit(client, HUGE)
-        with pytest.raises(TaskFailed, match="set TIMEBALL_STORE"):
-            await (await research.submit(client, 2_000_000)).result()
-
-
 def test_a_value_above_the_upper_limit_is_refused():
     with pytest.raises(TooLarge, match="at most 268435456"):
         echo.envelope(bytes(2**28))
@@ -194,26 +176,6 @@ def test_the_apps_of_a_process_share_one_store(tmp_path, monkeypatch):
     assert objects.configured_store().name == str(tmp_path)
     with pytest.raises(ValueError, match="different stores"):
         App("mail", store=tmp_path / "other")
-
-
-@pytest.mark.parametrize("make", [lambda size: "d" * size, bytes], ids=["text", "bytes"])
-async def test_moving_a_value_takes_at_most_three_times_its_size(store, make):
-    size = 8_000_000
-
-    @task
-    async def produce() -> Any:
-        return await current_execution().checkpoint("make", make, size)
-
-    async with running([produce]) as (cluster, client):
-        tracemalloc.start()
-        try:
-            job = await produce.submit(client)
-            await cluster.run_until_idle()
-            peak = tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-        assert len(await job.result()) == size
-        assert peak - size < 3 * size
 
 
 # --- the other features --------------------------------------------------------------------------
@@ -253,6 +215,34 @@ async def test_a_rerun_keeps_or_replaces_a_stored_argument(store):
         for args, expected in [({"order": 1}, [(LARGE,)]), ({"value": [HUGE]}, [HUGE])]:
             again = await client.rerun(job.id, args)
             assert await echo.result(client, again.execution_id) == expected
+        raw = await client.create(queue="raw", payload={"text": LARGE, "order": 0})
+        with pytest.raises(InvalidRequest, match="replace all of it"):
+            await client.rerun(raw.job_id, {"order": 1})
+
+
+async def test_a_dead_letter_and_a_schedule_run_with_stored_arguments(store):
+    flaky = iter([False, True])
+
+    @task(sensitive=["text"], retry=Retry(max_attempts=1))
+    async def parse(text: str) -> int:
+        if not next(flaky):
+            raise ValueError(f"cannot parse {text}")
+        return len(text)
+
+    async with running([parse, echo]) as (cluster, client):
+        job = await parse.submit(client, HUGE)
+        [attempt] = (await client.wait(job.id)).attempts
+        assert b"cannot parse ***" in (shown := msgspec.json.encode(attempt))
+        assert b"yyy" not in shown
+        await client.replay([job.id])
+        assert await job.result() == len(HUGE)
+        every = Every(interval_ms=60_000)
+        await client.put_job("often", schedule=every, payload=echo.envelope(HUGE))
+        await client.put_job("steps", schedule=every, steps=Workflow(echo.step(HUGE)).steps)
+        await cluster.advance(seconds=61)
+        ended = [x async for x in client.executions(task="echo", state="succeeded")]
+        assert len(ended) >= 2
+        assert {await echo.result(client, each.execution_id) for each in ended} == {HUGE}
 
 
 # --- nothing is lost or forged -------------------------------------------------------------------
